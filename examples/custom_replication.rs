@@ -12,9 +12,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
+use taffrail::cluster::replication::{
+    Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata,
+};
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::replication::{Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Acks, Log, Offset, Reader, Record, Replication, TopicConfig};
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use taffrail::config::{ClusterConfig, Retention};
-use taffrail::{Log, Record, Timestamp, TopicConfig, transport::InProcessNetwork, types::NodeId};
+use taffrail::{Log, Record, Timestamp, TopicConfig, cluster::transport::InProcessNetwork, types::NodeId};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

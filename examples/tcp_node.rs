@@ -24,8 +24,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use taffrail::cluster::transport::TcpTransport;
 use taffrail::config::ClusterConfig;
-use taffrail::transport::TcpTransport;
 use taffrail::types::NodeId;
 use taffrail::{Log, Producer, Record, TopicConfig};
 
@@ -120,7 +120,7 @@ impl<'a> Node<'a> {
                 let ca = read(format!("{dir}/ca.pem"))?;
                 let certificate = read(format!("{dir}/node-{id}.pem"))?;
                 let key = read(format!("{dir}/node-{id}.key"))?;
-                let tls = taffrail::transport::TlsConfig::from_pem(ca, certificate, key)?;
+                let tls = taffrail::cluster::transport::TlsConfig::from_pem(ca, certificate, key)?;
                 Ok(builder.tls(tls).bind(address)?)
             }
             #[cfg(not(feature = "tls"))]

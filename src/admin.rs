@@ -1,12 +1,17 @@
 //! Arguments and results of the administrative methods of [`Log`](crate::Log).
 
-pub use crate::group::{GroupProtocol, GroupState};
-pub use crate::log::{
-    ClusterDescription, DataLoss, EnsureTopicResult, GroupDescription, GroupListing, GroupMember, GroupOffset,
-    LogStats, MemberState, NodeDescription, OffsetResetTarget, PartitionsAdded, QuorumDescription, QuorumMember,
-    ReadOnlyLog, ReassignmentPlan, ReassignmentProgress, TopicDescription,
+pub use crate::cluster::admin::description::{ClusterDescription, DataLoss, NodeDescription};
+pub use crate::cluster::admin::quorum::{QuorumDescription, QuorumMember};
+pub use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
+pub use crate::log::admin::groups::{
+    GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget,
 };
-pub use crate::node::{
-    BackupInfo, BackupOptions, BackupProgress, BackupReport, ExportOptions, ExportProgress, ExportReport,
-    ImportProgress, ImportReport, ImportedTopic, SkippedSetting, StoredTopic,
-};
+pub use crate::log::admin::stats::LogStats;
+pub use crate::log::admin::topics::{EnsureTopicResult, PartitionsAdded, TopicDescription};
+pub use crate::log::group::state_machine::{GroupProtocol, GroupState};
+pub use crate::tools::backup::{BackupOptions, BackupProgress, BackupReport};
+pub use crate::tools::backup_dir::BackupInfo;
+pub use crate::tools::kafka_export::{ExportOptions, ExportProgress, ExportReport};
+pub use crate::tools::kafka_import::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
+pub use crate::tools::read_only::log::ReadOnlyLog;
+pub use crate::tools::read_only::stored_log::StoredTopic;

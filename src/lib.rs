@@ -76,53 +76,40 @@
 
 pub mod admin;
 pub mod clock;
+pub mod cluster;
 pub mod config;
 pub mod consumer;
-mod controller;
-mod epochs;
 pub mod error;
-mod group;
 #[cfg(any(doc, doctest))]
 pub mod guide;
-mod journal;
 pub mod lag;
 mod log;
-mod metrics;
-mod mutants;
-mod node;
 pub mod partition;
 pub mod producer;
 mod protocol;
-pub mod quorum;
-mod random;
 pub mod record;
-pub mod replication;
 pub mod segment;
-mod state_machine;
 pub mod storage;
-mod sync;
 #[cfg(feature = "testkit")]
 pub mod testkit;
-mod trace;
-pub mod transport;
-mod txn;
+pub mod tools;
 pub mod types;
-pub mod verify;
+mod util;
 #[cfg(feature = "wire")]
 pub mod wire;
 
 /// The `bytes` crate, whose `Bytes` type appears in this API.
 pub use bytes;
+pub use cluster::replication::Replication;
+pub use cluster::transport::Transport;
 pub use config::{PartitionConfig, TopicConfig};
 pub use consumer::{Consumer, Reader};
 pub use error::{Error, ErrorKind, Result};
-pub use log::{Log, LogBuilder};
+pub use log::handle::{Log, LogBuilder};
 pub use partition::{Partition, ReadOptions};
 pub use producer::Producer;
 pub use record::{BatchBuilder, Record};
-pub use replication::Replication;
 pub use segment::{OffsetIndex, Segment};
-pub use transport::Transport;
 pub use types::{Acks, Offset, Timestamp, TopicPartition};
 
 /// Compiles the code in the README. `tests/process/readme.rs` runs it.

@@ -7,44 +7,56 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// The top-level modules, lowest layer first. A module may import only from lower layers.
+/// The layers, lowest first. A module belongs to the longest entry that is a prefix of its path. It may import only from
+/// that entry and from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["types"],
+    &["types", "util::collections"],
     &["error"],
-    &["config", "clock", "random", "sync", "metrics", "trace", "mutants"],
-    &["record", "storage", "transport"],
-    &["protocol", "segment", "journal", "epochs", "state_machine"],
-    &["partition", "group", "txn", "controller", "replication", "quorum"],
-    &["node"],
-    &["producer", "consumer", "lag", "verify"],
-    &["log"],
+    &["config", "clock", "util"],
+    &["record", "storage", "cluster::transport"],
+    &["protocol", "segment", "partition::journal", "partition::metadata::leader_epochs", "log::state_machine"],
+    &[
+        "partition",
+        "log::group::state_machine",
+        "log::transaction::state_machine",
+        "log::metadata::state_machine",
+        "log::metadata::quorum",
+        "cluster::replication",
+    ],
+    NODE,
+    &["producer", "consumer", "lag"],
+    &["log::admin::groups", "log::admin::stats", "cluster::admin"],
+    &["tools::read_only::log"],
+    &["log::handle"],
     &["wire"],
     &["admin", "testkit", "guide"],
 ];
+
+/// The components of a node, which may import from each other.
+const NODE: &[&str] = &["log", "cluster", "tools"];
 
 /// Restricted names, each with the files and directories that may use it.
 const RESTRICTED: &[(&str, &[&str])] = &[
     ("std::fs", &["segment/tests/", "storage/"]),
     ("memmap2", &["storage/mmap.rs"]),
     ("unsafe", &["storage/mmap.rs"]),
-    ("thread::spawn", &["node/"]),
-    ("thread::Builder", &["node/", "transport/tcp/"]),
-    ("std::net", &["transport/tcp/"]),
-    ("rustls", &["transport/tcp/tls.rs"]),
+    ("thread::spawn", &["log/runtime/", "log/group/coordinator/tests.rs"]),
+    ("thread::Builder", &["log/runtime/", "cluster/transport/tcp/"]),
+    ("std::net", &["cluster/transport/tcp/"]),
+    ("rustls", &["cluster/transport/tcp/tls.rs"]),
     ("SystemTime", &["clock.rs"]),
     ("Instant", &["clock.rs"]),
-    ("fastrand", &["random.rs"]),
-    ("tracing", &["trace.rs"]),
-    ("::metrics", &["metrics.rs", "lag/tests/metrics.rs"]),
-    // `node` has a submodule named `metrics`.
-    ("use metrics", &["metrics.rs", "node/mod.rs"]),
-    ("parking_lot", &["sync/mod.rs"]),
-    ("std::sync::Mutex", &["sync/mod.rs"]),
-    ("std::sync::RwLock", &["sync/mod.rs"]),
+    ("fastrand", &["util/random.rs"]),
+    ("tracing", &["util/trace.rs"]),
+    ("::metrics", &["util/metrics.rs", "lag/tests/metrics.rs"]),
+    ("use metrics", &["util/metrics.rs"]),
+    ("parking_lot", &["util/sync/mod.rs"]),
+    ("std::sync::Mutex", &["util/sync/mod.rs"]),
+    ("std::sync::RwLock", &["util/sync/mod.rs"]),
     ("HashMap", &["storage/file/mod.rs"]),
     ("HashSet", &[]),
     // The in-memory file system has an unrelated `Node` type.
-    ("impl Node", &["node/mod.rs", "storage/memory/"]),
+    ("impl Node", &["log/node.rs", "storage/memory/"]),
 ];
 
 /// The command-line tool. It is a separate crate, so the layers do not apply to it.
@@ -54,6 +66,7 @@ const ALLOWED_IN_CLI: &[&str] =
     &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
 
 const MAX_ROOT_EXPORTS: usize = 25;
+const MAX_FOLDER_ENTRIES: usize = 25;
 
 struct Source {
     /// The file's path, relative to `src`.
@@ -71,6 +84,11 @@ impl Source {
     /// Returns the module's path from the crate root.
     fn module(&self) -> Vec<&str> {
         self.path.trim_end_matches(".rs").split('/').filter(|name| !matches!(*name, "mod" | "lib" | "main")).collect()
+    }
+
+    /// Returns `true` if the module only declares other modules, to group them by subject.
+    fn is_plain_folder(&self) -> bool {
+        self.code.lines().all(|line| line.is_empty() || line.starts_with("#[") || contains_word(line, "mod"))
     }
 
     /// Returns the paths that start with `crate` or `super`, rewritten to start at the crate root.
@@ -158,21 +176,36 @@ fn paths(mut code: &str) -> Vec<Vec<&str>> {
 
 /// Returns the imports that are part of a cycle between sibling modules.
 ///
-/// A name that the parent re-exports counts as an import from the sibling that defines it.
+/// A name that the parent re-exports counts as an import from the sibling that defines it. The modules in a plain folder
+/// count as siblings of the modules next to the folder.
 fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     let modules: BTreeMap<_, _> = sources.iter().map(|source| (source.module(), paths(&source.code))).collect();
+    let folders: BTreeSet<_> = sources.iter().filter(|source| source.is_plain_folder()).map(Source::module).collect();
+    let enter_folders = |path: &[&str], mut length: usize| {
+        while length < path.len() && folders.iter().any(|folder| *folder == path[..length]) {
+            length += 1;
+        }
+        path[..length].join("::")
+    };
     let mut edges: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for source in sources.iter().filter(|source| !source.module().contains(&"tests")) {
         let module = source.module();
         for import in source.imports() {
             let depth = module.iter().zip(&import).take_while(|(a, b)| a == b).count();
-            let (Some(importer), Some(&name)) = (module.get(..=depth), import.get(depth)) else { continue };
+            if depth == module.len() || depth == import.len() {
+                continue;
+            }
             let parent = &module[..depth];
-            let re_exports = modules[parent].iter().filter(|path| path.last() == Some(&name));
-            let candidates = [name].into_iter().chain(re_exports.map(|path| path[usize::from(path[0] == "self")]));
-            let sibling = candidates.map(|child| [parent, &[child]].concat()).find(|path| modules.contains_key(path));
-            if let Some(sibling) = sibling.filter(|sibling| sibling != importer) {
-                edges.entry((importer.join("::"), sibling.join("::"))).or_default().extend(import.last().copied());
+            let re_exports = modules[parent].iter().filter(|path| path.last() == Some(&import[depth]));
+            let mut candidates = vec![import.clone()];
+            candidates.extend(re_exports.map(|path| [parent, path.strip_prefix(&["self"]).unwrap_or(path)].concat()));
+            let Some(definition) = candidates.iter().find(|path| modules.contains_key(&path[..=depth])) else {
+                continue;
+            };
+            let importer = enter_folders(&module, depth + 1);
+            let sibling = enter_folders(definition, depth + 1);
+            if importer != sibling {
+                edges.entry((importer, sibling)).or_default().extend(import.last().copied());
             }
         }
     }
@@ -193,8 +226,15 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
     cyclic.map(|((from, to), names)| format!("{from} imports {names:?} from {to}")).collect()
 }
 
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|layer| layer.contains(&module))
+/// Returns the index of the layer that contains `path`, and the matching entry of that layer.
+fn layer(path: &[&str]) -> Option<(usize, String)> {
+    for length in (1..=path.len()).rev() {
+        let prefix = path[..length].join("::");
+        if let Some(index) = LAYERS.iter().position(|layer| layer.contains(&prefix.as_str())) {
+            return Some((index, prefix));
+        }
+    }
+    None
 }
 
 fn contains_word(code: &str, word: &str) -> bool {
@@ -214,17 +254,22 @@ fn assert_no_violations(mut violations: Vec<String>) {
 fn modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
     for source in library_and_cli().0 {
-        let Some(&module) = source.module().first() else { continue };
+        let module = source.module();
+        if module.is_empty() {
+            continue;
+        }
         let path = &source.path;
-        let own_layer = layer(module).unwrap_or_else(|| panic!("add the module {module} to LAYERS"));
+        let (own_layer, own_entry) = layer(&module).unwrap_or_else(|| panic!("add the module of {path} to LAYERS"));
         let mut imports = source.imports();
         if source.module().contains(&"tests") {
             // Unit tests of the group coordinator and of lag need a real group member.
             imports.retain(|import| import != &["consumer", "MembershipManager"]);
         }
-        for imported in imports.iter().map(|import| import[0]).filter(|imported| *imported != module) {
-            match layer(imported) {
-                Some(imported_layer) if imported_layer < own_layer => {}
+        for import in imports {
+            let imported = import.join("::");
+            match layer(&import) {
+                Some((index, entry)) if index < own_layer || entry == own_entry => {}
+                Some((index, _)) if index == own_layer && LAYERS[index] == NODE => {}
                 Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),
                 None => violations.push(format!("{path} imports crate::{imported}; import it from its module")),
             }
@@ -310,6 +355,20 @@ fn modules_with_a_directory_use_mod_rs() {
 }
 
 #[test]
+fn folders_have_few_entries() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut violations = Vec::new();
+    for source in sources() {
+        let folder = Path::new(&source.path).parent().unwrap();
+        let count = fs::read_dir(root.join(folder)).unwrap().count();
+        if count > MAX_FOLDER_ENTRIES {
+            violations.push(format!("src/{} has {count} entries; group them by subject", folder.display()));
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
 fn crate_root_exports_few_names() {
     let code = strip_comments_and_tests(include_str!("../src/lib.rs"));
     let statements: Vec<_> = code.split(';').filter_map(|item| Some(item.split_once("pub use ")?.1)).collect();
@@ -323,7 +382,7 @@ fn imports_are_expanded_and_resolved() {
     let source = Source::new("m/a.rs", "use crate::{types::{A, B}, error::E};\npub(super) fn f() { super::b::g() }");
     let imports: Vec<_> = source.imports().iter().map(|path| path.join("::")).collect();
     assert_eq!(imports, ["types::A", "types::B", "error::E", "m::b::g"]);
-    assert!(layer("segment") < layer("partition"));
+    assert!(layer(&["segment"]) < layer(&["partition"]));
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Log, Record, TopicConfig};
 

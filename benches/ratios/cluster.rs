@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Acks, Log, Producer, Record, TopicConfig};
 

@@ -12,8 +12,8 @@ use taffrail::config::Durability;
 use taffrail::partition::FetchData;
 use taffrail::record::RecordView;
 use taffrail::storage::{FileStorage, ReadMode};
+use taffrail::tools::verify::Verifier;
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
-use taffrail::verify::Verifier;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 use crate::data::{AppendParams, RecordSource, SyncParams, batch_bytes, touch};

@@ -20,7 +20,7 @@ use super::reader::{Reader, ReaderBuilder};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::group::TransactionOffsets;
+use crate::log::group::state_machine::TransactionOffsets;
 use crate::types::TopicPartition;
 
 impl ConsumerBuilder {

@@ -23,7 +23,8 @@ use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, Result};
-use crate::node::{ClientThread, Node, Reply};
+use crate::log::node::Node;
+use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::types::{Offset, TopicId};
 
 /// The longest time for which a consumer returns single records from one poll before it polls again. The limit is

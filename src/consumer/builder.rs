@@ -14,8 +14,11 @@ use super::position::{OffsetResetPolicy, StartOffset};
 use super::position_initializer::PositionInitializer;
 use super::rebalance::RebalanceListener;
 use crate::error::{Error, Result};
-use crate::group::{Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id};
-use crate::node::{Node, RetryPolicy};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::group::state_machine::{
+    Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
+};
+use crate::log::node::Node;
 use crate::types::IsolationLevel;
 
 /// Builder for a [`Consumer`], created by [`Log::consumer`](crate::Log::consumer).

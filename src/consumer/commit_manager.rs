@@ -30,8 +30,8 @@ use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, MembershipProblem, Result};
-use crate::group::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
-use crate::node::PendingReply;
+use crate::log::group::client::PendingReply;
+use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;

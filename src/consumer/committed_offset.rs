@@ -1,7 +1,7 @@
 //! The public form of a committed offset, and its conversions.
 
 use super::position::Position;
-use crate::group;
+use crate::log::group::state_machine;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 
 /// A consumer group's committed offset for one partition. Equivalent to Kafka's `OffsetAndMetadata`.
@@ -52,19 +52,21 @@ impl From<Position> for CommittedOffset {
     }
 }
 
-impl From<group::OffsetAndMetadata> for CommittedOffset {
-    fn from(group::OffsetAndMetadata { offset, leader_epoch, metadata, .. }: group::OffsetAndMetadata) -> Self {
+impl From<state_machine::OffsetAndMetadata> for CommittedOffset {
+    fn from(
+        state_machine::OffsetAndMetadata { offset, leader_epoch, metadata, .. }: state_machine::OffsetAndMetadata,
+    ) -> Self {
         Self { offset, leader_epoch, metadata }
     }
 }
 
-impl From<CommittedOffset> for group::OffsetAndMetadata {
+impl From<CommittedOffset> for state_machine::OffsetAndMetadata {
     fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
         Self { offset, leader_epoch, metadata, is_cleared: false }
     }
 }
 
-pub(super) type PartitionOffsets = Vec<(TopicPartition, group::OffsetAndMetadata)>;
+pub(super) type PartitionOffsets = Vec<(TopicPartition, state_machine::OffsetAndMetadata)>;
 
 /// Converts offsets to the coordinator's representation.
 pub(super) fn to_partition_offsets(
@@ -74,7 +76,7 @@ pub(super) fn to_partition_offsets(
     for (partition, offset) in offsets {
         let partition: TopicPartition = partition.into();
         let offset: CommittedOffset = offset.into();
-        converted.push((partition, group::OffsetAndMetadata::from(offset)));
+        converted.push((partition, state_machine::OffsetAndMetadata::from(offset)));
     }
     converted
 }

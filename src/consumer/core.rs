@@ -9,7 +9,7 @@ use super::position_initializer::PositionInitializer;
 use super::subscription_state::PartitionSelector;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::PartitionSet;
+use crate::log::group::state_machine::PartitionSet;
 use crate::types::TopicPartition;
 
 /// A consumer's components, and the operations that involve several of them.

@@ -24,12 +24,15 @@ use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
+use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
-use crate::group::PartitionSet;
-use crate::node::{Node, OffsetSpec, PartitionQuery, Replica, Target};
+use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::log::group::state_machine::PartitionSet;
+use crate::log::manager::local_topics::Target;
+use crate::log::node::Node;
 use crate::partition::{FetchData, FetchSplitter, ReadOptions};
-use crate::sync::{self, Signal};
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::util::sync::{self, Signal};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::fetcher::Fetcher;
 use super::membership::MembershipManager;
 use crate::error::{Error, MembershipProblem, Result};
-use crate::group::{
+use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
 use crate::types::TopicPartition;

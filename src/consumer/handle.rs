@@ -15,9 +15,9 @@ use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::{Subscription, TransactionOffsets};
-use crate::sync::ProcessLocal;
+use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
+use crate::util::sync::ProcessLocal;
 
 /// Reads topics as part of a consumer group, whose committed offsets are stored in the log.
 ///

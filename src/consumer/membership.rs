@@ -10,13 +10,16 @@ use std::sync::{Arc, Weak};
 
 use crate::clock::MonotonicTime;
 use crate::error::{CloseReason, Error, MembershipProblem, Result};
-use crate::group::{
+use crate::log::group::client::PendingReply;
+use crate::log::group::coordinator::{LocalMember, LocalMemberId};
+use crate::log::group::state_machine::{
     AssignmentChanges, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberConfig, MemberIdentity,
     MemberStateMachine, OffsetsOwner, PartitionSet, Subscription,
 };
-use crate::node::{COMPLETION_POLL_INTERVAL, LocalMember, LocalMemberId, Node, PendingReply};
-use crate::random::Random;
-use crate::sync::{self, Mutex, Signal};
+use crate::log::node::Node;
+use crate::log::runtime::scheduler::COMPLETION_POLL_INTERVAL;
+use crate::util::random::Random;
+use crate::util::sync::{self, Mutex, Signal};
 
 /// Manages one consumer's group membership.
 #[derive(Debug)]
@@ -322,8 +325,8 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
     use crate::config::TopicConfig;
-    use crate::controller::Command;
-    use crate::group::MemberDetails;
+    use crate::log::group::state_machine::MemberDetails;
+    use crate::log::metadata::state_machine::Command;
     use crate::storage::MemoryStorage;
     use crate::types::Timestamp;
 

@@ -53,7 +53,7 @@ mod waker;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-pub use crate::group::{Assignor, TransactionOffsets};
+pub use crate::log::group::state_machine::{Assignor, TransactionOffsets};
 #[cfg(feature = "async")]
 pub use async_consumer::{AsyncConsumer, AsyncReader};
 pub use builder::ConsumerBuilder;

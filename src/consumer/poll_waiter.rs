@@ -14,7 +14,7 @@ use super::consumer_records::ConsumerRecords;
 use super::fetcher::{FetchOutcome, Fetcher};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::node::NodeListenerGuard;
+use crate::log::runtime::scheduler::NodeListenerGuard;
 
 /// A client that the poll loop can drive.
 pub(super) trait Pollable {

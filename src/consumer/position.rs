@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::node::OffsetSpec;
+use crate::log::fetch::read_service::OffsetSpec;
 use crate::types::{LeaderEpoch, Offset, ParseError, Timestamp, named_variants, serde_as_text};
 
 /// A fetch position: the next offset to read from a partition.

@@ -16,8 +16,9 @@ use super::position::{FetchPosition, StartOffset};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{CommittedOffsets, OffsetCommit};
-use crate::node::{PendingReply, Topics};
+use crate::log::group::client::PendingReply;
+use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
+use crate::log::manager::local_topics::Topics;
 use crate::types::{TopicId, TopicPartition};
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.

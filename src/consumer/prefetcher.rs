@@ -29,13 +29,16 @@ use std::time::Duration;
 use super::position::FetchPosition;
 use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::is_routing_error;
 use crate::error::{Error, Result};
-use crate::node::executor::{Executor, Task};
-use crate::node::router::is_routing_error;
-use crate::node::{FetchLimits, FetchSpec, MAX_FETCH_BYTES, Node, OffsetSpec, PartitionClient, PartitionQuery, Target};
+use crate::log::fetch::partition_client::PartitionClient;
+use crate::log::fetch::read_service::{FetchLimits, FetchSpec, MAX_FETCH_BYTES, OffsetSpec, PartitionQuery};
+use crate::log::manager::local_topics::Target;
+use crate::log::node::Node;
+use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::RawFetch;
-use crate::sync::{self, Signal, signal_waker};
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::util::sync::{self, Signal, signal_waker};
 
 /// The requests in flight for one consumer or reader in a cluster.
 pub(super) struct Prefetcher {

@@ -11,9 +11,9 @@ use super::position::{OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
 use crate::error::{Error, Result};
-use crate::node::Node;
-use crate::sync::ProcessLocal;
+use crate::log::node::Node;
 use crate::types::{IsolationLevel, Timestamp, TopicPartition};
+use crate::util::sync::ProcessLocal;
 
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
 ///

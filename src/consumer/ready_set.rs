@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 
 use super::subscription_state::SubscriptionState;
-use crate::sync::Signal;
+use crate::util::sync::Signal;
 
 /// The indexes of the partitions that the next fetch must try.
 #[derive(Debug, Default)]

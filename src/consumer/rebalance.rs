@@ -16,7 +16,7 @@ use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::TopicPartitionState;
 use crate::error::Result;
-use crate::group::{AssignmentChanges, PartitionSet};
+use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
 
 /// Callbacks for changes to a [`Consumer`](crate::Consumer)'s assignment. Equivalent to Kafka's

@@ -9,7 +9,7 @@ use crate::config::settings::{
     parse_enum, parse_number, set,
 };
 use crate::error::Result;
-use crate::group::Assignor;
+use crate::log::group::state_machine::Assignor;
 use crate::types::{IsolationLevel, Named};
 
 const FETCH_SETTERS: &[Setter<FetchOptions>] = &[

@@ -19,11 +19,11 @@ use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::group::PartitionSet;
-use crate::mutants;
-use crate::node::{Route, Target, Topic, Topics};
+use crate::log::group::state_machine::PartitionSet;
+use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::util::mutants;
 
 /// The period for which a partition is fetched from its leader after a follower has returned an error.
 const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);

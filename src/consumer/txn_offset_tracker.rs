@@ -7,7 +7,7 @@
 use super::committed_offset::PartitionOffsets;
 use super::position::Position;
 use super::subscription_state::{SubscriptionState, TopicPartitionState};
-use crate::group::TxnOffsetsStatus;
+use crate::log::group::state_machine::TxnOffsetsStatus;
 use crate::types::TopicPartition;
 
 /// Tracks a transaction's offset commit, and detects partitions that are revoked before their offsets are committed.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::sync::{self, Signal};
+use crate::util::sync::{self, Signal};
 
 /// A handle that interrupts a blocked poll from any thread.
 ///

@@ -13,11 +13,14 @@ use super::sampler::RateSampler;
 use super::settings::MonitorSettings;
 use super::{LagAlert, PartitionLag, Rate};
 use crate::clock::ClockReading;
-use crate::controller::is_internal;
-use crate::metrics;
-use crate::node::{LeaderStats, Node, PartitionQuery, RetentionLoss, RetentionLossQueue, RetryPolicy, Topic, Topics};
-use crate::sync;
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::{LeaderStats, PartitionQuery};
+use crate::log::manager::local_topics::{Topic, Topics};
+use crate::log::manager::retention_loss::{RetentionLoss, RetentionLossQueue};
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::node::Node;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::{metrics, sync};
 
 /// State carried from one check to the next.
 #[derive(Debug, Default)]

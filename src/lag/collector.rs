@@ -11,9 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::error::{Error, Result};
-use crate::group::OffsetAndMetadata;
-use crate::node::executor::join_all;
-use crate::node::{HeldGroupOffsets, LeaderStats, LocateSpec, Node, PartitionQuery, RetryPolicy, Topic, Topics};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::{LeaderStats, LocateSpec, PartitionQuery};
+use crate::log::group::state_machine::OffsetAndMetadata;
+use crate::log::manager::local_topics::{Topic, Topics};
+use crate::log::manager::retention::HeldGroupOffsets;
+use crate::log::node::Node;
+use crate::log::runtime::executor::join_all;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 
 /// Caches each group's resume offset and the timestamp of its next unread record, so that the record is not read again
@@ -131,7 +135,7 @@ pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldG
 pub(super) async fn fetch_offsets(
     node: &Node,
     groups: &BTreeSet<String>,
-) -> Vec<(String, crate::group::CommittedOffsets)> {
+) -> Vec<(String, crate::log::group::state_machine::CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
     let fetches = groups
         .iter()

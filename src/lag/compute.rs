@@ -8,9 +8,9 @@ use super::alert_tracker::MarginZone;
 use super::sampler::Throughput;
 use super::{GroupLag, InvalidOffset, PartitionLag, Rate, RetentionMargin, TotalLag};
 use crate::config::TopicConfig;
-use crate::metrics::to_f64;
 use crate::partition::OffsetLocation;
 use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::util::metrics::to_f64;
 
 /// A group's committed offset and the partition state needed to compute its lag.
 #[derive(Clone, Debug, PartialEq, Eq)]

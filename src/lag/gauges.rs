@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::PartitionLag;
-use crate::metrics;
 use crate::types::TopicPartition;
+use crate::util::metrics;
 
 /// Tracks the groups and partitions that have published gauges.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{LagAlert, Rate};
 use crate::clock::MonotonicTime;
-use crate::metrics::to_f64;
 use crate::types::TopicPartition;
+use crate::util::metrics::to_f64;
 
 /// Below this rate a topic counts as idle, because it has too few records to compare its partitions.
 const MIN_RECORDS_PER_SECOND: f64 = 10.0;

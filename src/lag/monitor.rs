@@ -17,12 +17,14 @@ use super::settings::MonitorSettings;
 use super::{LagAlert, Rate, RetentionMargin};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::metrics;
-use crate::node::executor::BoxFuture;
-use crate::node::{Node, RetentionLossQueue, ScheduledTask, Scheduler};
-use crate::sync::{self, Mutex, ProcessLocal, Signal};
-use crate::trace;
+use crate::log::manager::retention_loss::RetentionLossQueue;
+use crate::log::node::Node;
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::scheduled_task::ScheduledTask;
+use crate::log::runtime::scheduler::Scheduler;
 use crate::types::TopicPartition;
+use crate::util::sync::{self, Mutex, ProcessLocal, Signal};
+use crate::util::{metrics, trace};
 
 /// The value of `MonitorTask::next_check` that marks the monitor as stopped.
 const NEVER: u64 = u64::MAX;

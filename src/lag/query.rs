@@ -7,7 +7,8 @@ use super::collector::{LagTarget, collect};
 use super::compute::{aggregate_group_lag, compute_partition_lag};
 use super::monitor::MonitorRegistry;
 use crate::error::Result;
-use crate::node::{Node, TopicNames};
+use crate::log::manager::local_topics::TopicNames;
+use crate::log::node::Node;
 use crate::types::TopicPartition;
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.

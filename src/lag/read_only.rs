@@ -10,8 +10,8 @@ use super::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_pa
 use super::sampler::RateSampler;
 use crate::clock::ClockReading;
 use crate::error::Result;
-use crate::node::{StoredLog, StoredTopic};
 use crate::partition::{AppendTotals, ReadOnlyPartition};
+use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// The sliding window over which rates are averaged.

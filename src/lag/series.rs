@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::Rate;
 use crate::clock::MonotonicTime;
-use crate::metrics::to_f64;
+use crate::util::metrics::to_f64;
 
 const SAMPLES_PER_WINDOW: u32 = 12;
 

@@ -20,24 +20,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::Partition;
-use super::findings::FINDINGS_FILE;
-use super::manifest::manifest_for_copy;
-use super::metadata_store::LogMetadata;
-use super::offset_checkpoints::CheckpointKind;
-use super::partition_dir::{PartitionDir, PartitionFlags};
-use super::pins::RetentionPin;
+use super::corruption::findings::FINDINGS_FILE;
+use super::metadata::manifest::manifest_for_copy;
+use super::metadata::offset_checkpoints::CheckpointKind;
+use super::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use super::metadata::store::LogMetadata;
+use super::metadata::user_metadata;
+use super::producers::txn_index_checksums::TxnIndexChecksums;
+use super::producers::{snapshot_codec, snapshot_files};
 use super::published::LogSegments;
-use super::snapshot_codec;
-use super::snapshot_files;
-use super::txn_index_checksums::TxnIndexChecksums;
-use super::user_metadata;
-use super::writer::Writer;
+use super::retention::pins::RetentionPin;
+use super::write::writer::Writer;
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, Result};
 use crate::segment::SegmentReader;
 use crate::storage::directory::restrict_access;
-use crate::sync::{self, Mutex};
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::sync::{self, Mutex};
 
 impl Partition {
     /// Exports the current contents of the partition and returns the export's log end offset.

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use super::clock_monitor::ClockMonitor;
-use super::flush_state::{FlushListener, FlushState};
 use super::health::Health;
-use super::high_watermark::HighWatermark;
-use super::partition_dir::PartitionDir;
-use super::pending_deletes::PendingDeletes;
-use super::pins::PinRegistry;
-use super::producer_state::ProducerState;
+use super::metadata::partition_dir::PartitionDir;
+use super::producers::state::ProducerState;
 use super::published::PublishedState;
-use super::role::Role;
+use super::replica::high_watermark::HighWatermark;
+use super::replica::role::Role;
+use super::retention::clock_monitor::ClockMonitor;
+use super::retention::pending_deletes::PendingDeletes;
+use super::retention::pins::PinRegistry;
 use super::settings::AtomicSettings;
+use super::write::flush_state::{FlushListener, FlushState};
 use crate::clock::Clock;
-use crate::sync::Mutex;
 use crate::types::Offset;
+use crate::util::sync::Mutex;
 
 /// Shared state for constructing the writer, flusher, retention manager and cleaner. Each clones the handles it needs.
 pub(super) struct Handles {

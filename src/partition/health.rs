@@ -7,12 +7,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::flush_state::FlushState;
-use super::partition_dir::PartitionDir;
+use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
+use super::write::flush_state::FlushState;
 use crate::error::{CloseReason, Error, Result};
-use crate::sync::Mutex;
-use crate::trace;
+use crate::util::sync::Mutex;
+use crate::util::trace;
 
 /// The status of a partition. Changing it wakes blocked readers and sync waiters.
 pub(super) struct Health {

@@ -3,15 +3,15 @@
 
 use std::sync::Weak;
 
-use super::append::AppendInfo;
 use super::health::Status;
-use super::producer_state::OpenTransaction;
-use super::role::LeadershipId;
+use super::producers::state::OpenTransaction;
+use super::replica::role::LeadershipId;
+use super::write::append::AppendInfo;
 use super::{Components, Partition};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
-use crate::sync::{Arc, ProcessLocal, Signal};
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
+use crate::util::sync::{Arc, ProcessLocal, Signal};
 
 /// Identifies an append so that its durability can be checked later, without borrowing the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use super::Partition;
-use super::cleanup_stall::CleanupStall;
-use super::compact::CompactionReport;
-use super::retention::{DeletedSegment, GroupProgress, RetentionPolicy};
+use super::compaction::CompactionReport;
+use super::retention::cleanup_stall::CleanupStall;
+use super::retention::rules::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};

@@ -4,29 +4,29 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use super::corruption_tracker::CorruptionHandling;
-use super::flush_state::FlushListener;
+use super::corruption::tracker::CorruptionHandling;
 use super::handles::Handles;
 use super::health::Status;
-use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
-use super::partition_dir::PartitionDir;
+use super::metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use super::metadata::partition_dir::PartitionDir;
 use super::published::PublishedState;
-use super::quota::{DiskFullHandler, QuotaShare};
 use super::reconfigure::check_no_group_hold;
-use super::recovery::LogLoader;
+use super::recovery::loader::LogLoader;
 use super::settings::AtomicSettings;
-use super::writer::Writer;
+use super::write::flush_state::FlushListener;
+use super::write::quota::{DiskFullHandler, QuotaShare};
+use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::journal::Journal;
+use crate::partition::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
-use crate::sync::ProcessLocal;
 use crate::types::TopicId;
+use crate::util::sync::ProcessLocal;
 
 /// Builder for a [`Partition`] with custom storage, clock or configuration.
 ///

@@ -15,18 +15,18 @@
 use std::fmt;
 use std::sync::OnceLock;
 
-use super::partition_dir::PartitionDir;
-use super::replica_history::ReplicaHistory;
+use super::metadata::partition_dir::PartitionDir;
+use super::replica::history::ReplicaHistory;
 use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
 use crate::segment::ReadBounds;
-use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{self, ArcCell, Event, Mutex};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::util::sync::atomic::{AtomicU64, Ordering};
+use crate::util::sync::{self, ArcCell, Event, Mutex};
 
 /// An immutable view of a partition's segments, log start offset and leader epochs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LogSegments {
+pub(crate) struct LogSegments {
     /// Ascending by base offset; empty only if a roll has deleted the sole, empty segment and not yet replaced it.
     pub(super) segments: SegmentList,
     /// The first offset that may be read.
@@ -132,7 +132,7 @@ pub enum ReadLimit {
 
 /// The offsets that bound reads. They only decrease on truncation or reopen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct LogOffsets {
+pub(crate) struct LogOffsets {
     pub(super) log_end: Offset,
     pub(super) high_watermark: Offset,
     pub(super) last_stable: Offset,
@@ -315,8 +315,8 @@ impl<V> PublishedState<V> {
 #[cfg(all(test, loom))]
 mod loom_tests {
     use super::{LogOffsets, PublishedState};
-    use crate::sync::Arc;
     use crate::types::Offset;
+    use crate::util::sync::Arc;
 
     fn offsets_at(offset: u64) -> LogOffsets {
         LogOffsets { log_end: Offset(offset), high_watermark: Offset(offset), last_stable: Offset(offset) }

@@ -10,8 +10,8 @@ use crate::config::{Durability, HighWatermarkMode, PartitionConfig, TimestampTyp
 use crate::error::{Error, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
-use crate::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 use crate::types::{Compression, Offset, Timestamp};
+use crate::util::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 // The bits of `AtomicSettings::flags`.
 const DURABILITY_SYNC: u32 = 1;

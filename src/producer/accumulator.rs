@@ -13,10 +13,11 @@ use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
-use crate::node::executor::BoxFuture;
-use crate::node::{ScheduledTask, Topic};
+use crate::log::manager::local_topics::Topic;
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
-use crate::sync::{self, Signal};
+use crate::util::sync::{self, Signal};
 
 pub(super) struct RecordAccumulator {
     pub(super) context: Arc<ProducerContext>,

@@ -14,7 +14,7 @@ use super::builder::{BufferFullPolicy, ProducerBuilder};
 use super::delivery::{Delivery, RecordMetadata};
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
-use crate::node::{ClientThread, Reply};
+use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::record::builder::Record;
 
 impl ProducerBuilder {

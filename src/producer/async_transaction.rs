@@ -16,8 +16,8 @@ use super::transaction_manager::TransactionManager;
 #[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::group::TransactionOffsets;
-use crate::node::{ClientThread, Reply};
+use crate::log::group::state_machine::TransactionOffsets;
+use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::record::builder::Record;
 
 impl TransactionalProducerBuilder {

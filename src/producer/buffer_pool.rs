@@ -18,7 +18,7 @@ use std::task::Waker;
 use std::task::{Context, Poll};
 
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
-use crate::sync::{self, Event, Mutex, Signal};
+use crate::util::sync::{self, Event, Mutex, Signal};
 
 /// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
 const MAX_POOLED_COMPRESSION_BUFFERS: usize = 2;
@@ -291,7 +291,7 @@ mod tests {
     use std::time::Duration;
 
     use super::BufferPool;
-    use crate::sync::{Arc, Signal};
+    use crate::util::sync::{Arc, Signal};
 
     /// Returns the number of pooled buffers and their total capacity.
     fn pooled(pool: &BufferPool) -> (usize, usize) {

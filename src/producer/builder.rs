@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Producer;
 use super::partitioner::{DefaultPartitioner, Partitioner};
 use crate::error::{Error, Result};
-use crate::node::Node;
+use crate::log::node::Node;
 use crate::types::{Acks, Compression};
 
 /// The behaviour of `send` when the producer's buffer memory is exhausted.

@@ -14,9 +14,9 @@ use super::context::ProducerContext;
 use super::send_window::{Callback, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::node::executor::current_waker;
-use crate::sync::{Mutex, Notify};
+use crate::log::runtime::executor::current_waker;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::sync::{Mutex, Notify};
 
 pub(super) struct ClusterSender {
     context: Arc<ProducerContext>,

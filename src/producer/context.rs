@@ -6,11 +6,13 @@ use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
-use crate::node::executor::Task;
-use crate::node::produce::ProduceClient;
-use crate::node::{ClientThread, Node, ScheduledTask};
-use crate::sync::Mutex;
+use crate::log::node::Node;
+use crate::log::produce::ProduceClient;
+use crate::log::runtime::client_thread::ClientThread;
+use crate::log::runtime::executor::Task;
+use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::types::{Acks, ProducerId};
+use crate::util::sync::Mutex;
 
 pub(super) struct ProducerContext {
     pub(super) node: Arc<Node>,

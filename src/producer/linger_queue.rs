@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
-use crate::sync::Mutex;
+use crate::util::sync::Mutex;
 
 /// Identifies a batch by its creation time, with a counter to break ties.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,15 +16,16 @@ use super::partition_queue::PartitionQueue;
 use super::partitioner::{PartitionerContext, murmur2};
 use super::sticky::StickyPartition;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::controller::is_internal;
 use crate::error::{Error, Result};
-use crate::mutants::{self, REORDERED_BATCHES};
-use crate::node::{ScheduledTask, Topic};
+use crate::log::manager::local_topics::Topic;
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
-use crate::random::Random;
 use crate::record::builder::Record;
-use crate::sync::RwLock;
 use crate::types::Compression;
+use crate::util::mutants::{self, REORDERED_BATCHES};
+use crate::util::random::Random;
+use crate::util::sync::RwLock;
 
 /// The [`TopicRoute`] of each topic that a producer has sent to.
 pub(super) struct ProducerMetadata {

@@ -59,11 +59,12 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use crate::error::{Error, Result};
-use crate::node::executor::Task;
-use crate::node::{ClientThread, Node};
+use crate::log::node::Node;
+use crate::log::runtime::client_thread::ClientThread;
+use crate::log::runtime::executor::Task;
 use crate::record::builder::Record;
-use crate::sync::ProcessLocal;
 use crate::types::{ProducerId, Timestamp};
+use crate::util::sync::ProcessLocal;
 
 #[cfg(feature = "async")]
 pub use async_producer::{AsyncProducer, DeliveryFuture};

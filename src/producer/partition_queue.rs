@@ -33,15 +33,15 @@ use super::linger_queue::{BatchId, LingerQueue};
 use super::standalone_sender::{SendState, StandaloneSender};
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
-use crate::node::Topic;
-use crate::node::executor::Task;
-use crate::node::produce::{Acknowledgement, StandaloneLeader};
+use crate::log::manager::local_topics::Topic;
+use crate::log::produce::{Acknowledgement, StandaloneLeader};
+use crate::log::runtime::executor::Task;
+use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, BatchLimits};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
-use crate::trace;
 use crate::types::{Acks, Compression, Timestamp, TopicPartition};
+use crate::util::sync::Mutex;
+use crate::util::trace;
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {

@@ -22,13 +22,13 @@ use std::task::{Context, Poll, ready};
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::{Backoff, Leader, is_routing_error};
 use crate::error::{Error, ErrorKind, Result};
-use crate::mutants::{self, CLUSTER_RETRY_WITH_NEW_SEQUENCE};
-use crate::node::executor::BoxFuture;
-use crate::node::produce::{Acknowledgement, Attempt, Destination};
-use crate::node::router::{Backoff, Leader, is_routing_error};
-use crate::state_machine::ProducerIdentity;
+use crate::log::produce::{Acknowledgement, Attempt, Destination};
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
+use crate::util::mutants::{self, CLUSTER_RETRY_WITH_NEW_SEQUENCE};
 
 /// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
 const MAX_IN_FLIGHT: usize = 5;

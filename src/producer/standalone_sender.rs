@@ -9,13 +9,13 @@ use super::context::ProducerContext;
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
 use crate::error::{Error, Result};
-use crate::node::Topic;
-use crate::node::produce::StandaloneLeader;
+use crate::log::manager::local_topics::Topic;
+use crate::log::produce::StandaloneLeader;
+use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket};
 use crate::record::builder::BatchBuilder;
-use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
 use crate::types::{Acks, Sequence, TopicId, TopicPartition};
+use crate::util::sync::Mutex;
 
 pub(super) struct StandaloneSender {
     context: Arc<ProducerContext>,

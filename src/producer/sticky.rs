@@ -6,8 +6,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::random::Random;
-use crate::sync::Mutex;
+use crate::util::random::Random;
+use crate::util::sync::Mutex;
 
 /// The sticky partition of one topic.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ fn random_partition(random: &mut Random, partitions: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::StickyPartition;
-    use crate::random::Random;
+    use crate::util::random::Random;
 
     #[test]
     fn switches_after_ready_batch_or_twice_batch_size() {

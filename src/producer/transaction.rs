@@ -21,14 +21,14 @@ use super::partitioner::Partitioner;
 use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
 use crate::error::{Error, Result};
-use crate::group::{TransactionOffsets, TxnOffsetsStatus};
-use crate::node::Node;
+use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
+use crate::log::node::Node;
+use crate::log::state_machine::ProducerIdentity;
 use crate::record::builder::Record;
 use crate::record::control::TransactionResult;
-use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
-use crate::trace;
 use crate::types::{Compression, ProducerEpoch, ProducerId};
+use crate::util::sync::Mutex;
+use crate::util::trace;
 
 /// Builder for a [`TransactionalProducer`], created by
 /// [`Log::transactional_producer`](crate::Log::transactional_producer).

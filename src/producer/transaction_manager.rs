@@ -19,11 +19,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::node::Node;
-use crate::node::produce::StandaloneLeader;
-use crate::state_machine::ProducerIdentity;
-use crate::sync::Mutex;
+use crate::log::node::Node;
+use crate::log::produce::StandaloneLeader;
+use crate::log::state_machine::ProducerIdentity;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::sync::Mutex;
 
 /// A transactional id and the state of its current transaction.
 #[derive(Debug)]

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use crate::error::{Corruption, ErrorKind, LogDirProblem, MembershipProblem, classify_io_error};
 use crate::record::varint;
-use crate::sync::StaticMutex;
 use crate::types::{
     LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
 };
+use crate::util::sync::StaticMutex;
 
 /// An error, or a field of one, that can be encoded and decoded.
 pub(super) trait Detail {

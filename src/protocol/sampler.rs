@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use crate::random::Random;
+use crate::util::random::Random;
 
 pub(crate) struct Sampler {
     random: Random,

@@ -11,12 +11,11 @@ use std::slice;
 use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
-use crate::record::BatchError;
-use crate::record::compression;
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
+use crate::record::{BatchError, compression};
 use crate::types::{Compression, Offset};
 
 /// Validated record batches in log order.

@@ -16,11 +16,10 @@
 use std::fmt;
 
 use crate::error::{Error, Result};
-use crate::record::BatchError;
 use crate::record::compression::Compressor;
 use crate::record::decode::Header;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, LOG_OVERHEAD, MAX_BATCH_BYTES, crc32c};
-use crate::record::varint;
+use crate::record::{BatchError, varint};
 use crate::types::Compression;
 
 /// Spare bytes after the records, enough for all fields that precede a record's key: length (5 bytes), attributes (1),

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crc_fast::{CrcAlgorithm, Digest};
 
 use super::bounds::ReadBounds;
-use super::offset_index::IndexEntry;
+use super::index::offset_index::IndexEntry;
 use super::scan::{BatchCursor, conflicts_with_successors, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;

@@ -18,13 +18,13 @@ use std::sync::{Arc, OnceLock};
 use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
 use crate::storage::{Storage, StorageFile};
-use crate::sync::Mutex;
-use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::trace;
 use crate::types::Offset;
+use crate::util::sync::Mutex;
+use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::util::trace;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileKind {
+pub(crate) enum FileKind {
     Log,
     OffsetIndex,
     TimeIndex,
@@ -47,7 +47,7 @@ impl FileKind {
 
 /// The files of a segment, shared by its writer and readers.
 #[derive(Debug)]
-pub(super) struct SegmentFiles {
+pub(crate) struct SegmentFiles {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     base_offset: Offset,

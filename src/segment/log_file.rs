@@ -15,8 +15,8 @@ use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
 use crate::storage::{Storage, StorageFile};
-use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::types::{Offset, Timestamp};
+use crate::util::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// Chunk size for copying, zeroing or rewriting a range.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -27,32 +27,21 @@
 //! A segment on its own does not assign offsets, roll over when it is full, filter out aborted transactions, or remove
 //! a torn write after a crash. It also takes no file lock, so do not open a segment that a log or a broker is using.
 
-mod active_indexes;
-mod append_only_vec;
 mod bounds;
 mod config;
 mod file_scan;
 mod files;
-mod index_cache;
-mod index_check;
-mod index_table;
-mod indexer;
+mod index;
 mod log_file;
-mod offset_index;
 mod offset_search;
 mod read_batches;
 mod reader;
 mod recovery;
 mod roll;
 mod scan;
-mod sparse_index;
 #[cfg(all(test, not(loom)))]
 mod tests;
-mod time_index;
 mod timestamp_search;
-mod txn_index;
-mod txn_index_cache;
-mod txn_index_writer;
 mod validator;
 mod writer;
 
@@ -60,10 +49,10 @@ pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
 pub use config::SegmentConfig;
 pub use file_scan::{FileScan, Region};
-pub use offset_index::{IndexEntry, OffsetIndex};
+pub use index::offset_index::{IndexEntry, OffsetIndex};
+pub use index::time_index::{TimeIndex, TimeIndexEntry};
+pub use index::txn_index::{AbortedTransaction, TxnIndex};
 pub use reader::SegmentReader;
 pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
 pub(crate) use roll::RollParams;
-pub use time_index::{TimeIndex, TimeIndexEntry};
-pub use txn_index::{AbortedTransaction, TxnIndex};
 pub use writer::Segment;

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
-use super::index_cache::IndexCache;
+use super::index::cache::IndexCache;
+use super::index::offset_index::OffsetIndex;
 use super::log_file::LogFile;
-use super::offset_index::OffsetIndex;
 use super::read_batches::{ReadOutput, ReadRequest, RejectedBatch, read_batches};
 use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};

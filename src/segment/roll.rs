@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::config::SegmentConfig;
-use super::sparse_index::relative_offset;
+use super::index::sparse_index::relative_offset;
 use crate::types::{Offset, Timestamp};
 
 /// Describes a pending append, for deciding whether to roll the segment first.

@@ -5,7 +5,7 @@
 //! by batch, which reports the corruption.
 
 use super::bounds::{Decoding, ReadBounds};
-use super::index_cache::IndexCache;
+use super::index::cache::IndexCache;
 use super::log_file::{HeaderSearch, LogFile};
 use super::offset_search::OffsetSearch;
 use super::validator::BatchValidator;

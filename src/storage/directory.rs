@@ -6,7 +6,7 @@ use std::path::Path;
 use super::checkpoint::{partition_metadata, read_all};
 use super::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::error::{Error, LogDirProblem, Result};
-use crate::trace;
+use crate::util::trace;
 
 /// The name of a directory's lock file, which holds the owner's process id.
 pub(crate) const LOCK_FILE_NAME: &str = ".lock";

@@ -29,8 +29,8 @@
 
 use std::ops::Range;
 
-use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{Arc, RwLock};
+use crate::util::sync::atomic::{AtomicU64, Ordering};
+use crate::util::sync::{Arc, RwLock};
 
 /// The length of one inode and the bounds of its leases.
 #[derive(Debug)]

@@ -37,7 +37,7 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 use rustix::process::{Resource, getrlimit};
 
 use super::lease::MmapLease;
-use crate::sync::{ProcessLocal, StaticMutex};
+use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
 #[derive(Debug)]
@@ -231,7 +231,7 @@ fn map_wipe_on_fork_page() -> Option<memmap2::MmapMut> {
 mod tests {
     use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
     use super::*;
-    use crate::sync::Arc;
+    use crate::util::sync::Arc;
 
     #[test]
     fn lease_is_clamped_to_file_and_outlives_it() {

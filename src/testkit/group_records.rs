@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::group::{Event, GroupCoordinatorShard};
-use crate::state_machine::CoordinatorShard;
+use crate::log::group::state_machine::{Event, GroupCoordinatorShard};
+use crate::log::state_machine::CoordinatorShard;
 use crate::types::TopicId;
 
 /// Encodes a `ConsumerGroupTargetAssignmentMember` record and returns its key and value.

@@ -18,14 +18,14 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! To test a custom [`Replication`](crate::replication::Replication), run [`replication_suite`].
+//! To test a custom [`Replication`](crate::cluster::replication::Replication), run [`replication_suite`].
 //!
 //! To test a custom [`Transport`](crate::Transport), run [`transport_suite`]:
 //!
 //! ```no_run
 //! use std::sync::Arc;
 //! use taffrail::testkit;
-//! use taffrail::transport::InProcessNetwork;
+//! use taffrail::cluster::transport::InProcessNetwork;
 //!
 //! testkit::transport_suite(&|nodes| {
 //!     let network = InProcessNetwork::new();
@@ -33,11 +33,11 @@
 //! });
 //! ```
 //!
-//! To test a custom [`MetadataQuorum`](crate::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and, with a
+//! To test a custom [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and, with a
 //! single voter, [`quorum_suite`]:
 //!
 //! ```
-//! use taffrail::quorum::SingleNodeQuorum;
+//! use taffrail::cluster::quorum::SingleNodeQuorum;
 //! use taffrail::types::NodeId;
 //! use taffrail::testkit;
 //!

@@ -16,11 +16,11 @@ use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::quorum::raft_log::RaftLogLoader;
-use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, Role};
-use crate::random::Random;
+use crate::log::metadata::quorum::raft_log::RaftLogLoader;
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, RaftLog, Role};
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::random::Random;
 
 /// Creates an engine from a recovered log and a random seed.
 type RestoreFn<'a> = &'a dyn Fn(&RaftLog, u64) -> Box<dyn MetadataQuorum>;

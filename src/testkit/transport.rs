@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::transport::{Frame, MAX_FRAME_BYTES, Transport};
+use crate::cluster::transport::{Frame, MAX_FRAME_BYTES, Transport};
 use crate::types::NodeId;
 
 const NODES: [NodeId; 3] = [NodeId(0), NodeId(1), NodeId(2)];

@@ -7,10 +7,10 @@ use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::config::TopicConfig;
-use crate::controller::{Command, MetadataImage, Reply};
 use crate::error::{Error, Result};
-use crate::node::executor::join_all;
-use crate::state_machine::StateMachine as _;
+use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::runtime::executor::join_all;
+use crate::log::state_machine::StateMachine as _;
 
 /// The number of a request's entries that are handled at once.
 const MAX_CONCURRENT_ENTRIES: usize = 32;

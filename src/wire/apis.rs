@@ -8,7 +8,7 @@ use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
-use crate::node::executor::BoxFuture;
+use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, Format, Message, Request,
     SaslAuthenticateRequest, SaslHandshakeRequest, SupportedFeatureKey,

@@ -10,8 +10,8 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
 use crate::config::TopicConfig;
-use crate::controller::{Command, Reply, default_min_isr};
 use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{Command, Reply, default_min_isr};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,

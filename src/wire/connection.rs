@@ -18,11 +18,11 @@ use super::outcome::Outcome;
 use super::output::Output;
 use super::sasl::SaslState;
 use crate::clock::MonotonicTime;
-use crate::node::executor::BoxFuture;
+use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ApiVersionsRequest, OffsetCommitRequest, ProduceRequest, Request, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
-use crate::sync::{NotifyGuard, ProcessLocal};
+use crate::util::sync::{NotifyGuard, ProcessLocal};
 
 /// The number of pipelined requests that may wait for their acknowledgement on one connection.
 const MAX_IN_FLIGHT: usize = 64;

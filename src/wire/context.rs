@@ -10,11 +10,12 @@ use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::node::executor::Executor;
-use crate::node::produce::LeaderAppender;
-use crate::node::{Node, Topic};
-use crate::sync::Mutex;
+use crate::log::manager::local_topics::Topic;
+use crate::log::node::Node;
+use crate::log::produce::LeaderAppender;
+use crate::log::runtime::executor::Executor;
 use crate::types::TopicId;
+use crate::util::sync::Mutex;
 
 /// The time that a request waits for other nodes. It is below the 30 s after which clients give up by default.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);

@@ -9,14 +9,14 @@ use std::task::{Poll, Waker};
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
+use crate::cluster::replica::Replica;
 use crate::error::Result;
-use crate::node::Replica;
 use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
 };
-use crate::sync::NotifyGuard;
 use crate::types::{IsolationLevel, Offset};
+use crate::util::sync::NotifyGuard;
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;

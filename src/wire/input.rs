@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 
 use super::disconnect::Disconnect;
-use crate::sync::{Notify, NotifyGuard};
+use crate::util::sync::{Notify, NotifyGuard};
 
 /// The buffer size that is not charged to the pool.
 pub(super) const FREE_BYTES: usize = 64 << 10;

@@ -7,9 +7,9 @@ use super::admin::{self, Budget};
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
-use crate::controller::{check_allowed_topic_name, is_internal};
 use crate::error::{Error, Result};
-use crate::node::{Route, Topic};
+use crate::log::manager::local_topics::{Route, Topic};
+use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
 use crate::protocol::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, FindCoordinatorRequest,
     FindCoordinatorResponse, FoundCoordinator, MetadataRequest, MetadataRequestTopic, MetadataResponse,

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
-use crate::controller::is_internal;
 use crate::error::Result;
-use crate::node::{PartitionQuery, Topic};
+use crate::log::fetch::read_service::PartitionQuery;
+use crate::log::manager::local_topics::Topic;
+use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{OffsetAndTimestamp, Partition};
 use crate::protocol::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::disconnect::Disconnect;
-use crate::node::executor::BoxFuture;
+use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::Message;
 
 /// The action that the connection takes once a handler has finished.

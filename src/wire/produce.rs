@@ -14,10 +14,11 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::controller::is_internal;
+use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
-use crate::node::produce::{AppendOptions, Attempt};
-use crate::node::{Replica, Topic};
+use crate::log::manager::local_topics::Topic;
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::produce::{AppendOptions, Attempt};
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,

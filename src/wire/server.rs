@@ -10,9 +10,9 @@ use super::disconnect::Disconnect;
 use super::security::{Authenticator, Authorizer};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::Log;
-use crate::node::Node;
-use crate::node::produce::LeaderAppender;
+use crate::log::handle::Log;
+use crate::log::node::Node;
+use crate::log::produce::LeaderAppender;
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///

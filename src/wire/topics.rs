@@ -7,8 +7,8 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::config::TopicConfig;
-use crate::controller::{Command, Reply};
 use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
     CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,

@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
-use crate::controller::is_internal;
 use crate::error::{Error, Result};
-use crate::node::TxnRequest;
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::coordinator::TxnRequest;
+use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
 use crate::protocol::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
     AddPartitionsToTxnTopicResult, EndTxnRequest, EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse,
     PartitionError,
 };
 use crate::record::control::TransactionResult;
-use crate::state_machine::ProducerIdentity;
-use crate::txn::{Reply, validate_id, validate_timeout};
 use crate::types::{ProducerEpoch, TopicPartition};
 
 /// The first version of `EndTxn` whose response has the producer's next epoch.

@@ -8,8 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use taffrail::cluster::transport::TcpTransport;
 use taffrail::config::{ClusterConfig, GroupConfig};
-use taffrail::transport::TcpTransport;
 use taffrail::types::NodeId;
 use taffrail::{Acks, Log};
 

@@ -10,7 +10,7 @@
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
-//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/mutants.rs`, which the
+//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/util/mutants.rs`, which the
 //!   simulator must detect.
 //!
 //! `simulation` runs the main loop, and `world` holds the state that the actors share.

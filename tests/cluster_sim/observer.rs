@@ -2,7 +2,7 @@
 
 use taffrail::Replication;
 use taffrail::clock::MonotonicTime;
-use taffrail::replication::{
+use taffrail::cluster::replication::{
     Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction, IsrChange, IsrOutcome, IsrReplication,
     LeaderOutput, LogView, PartitionMetadata, ReplicationContext,
 };

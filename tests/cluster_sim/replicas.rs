@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use taffrail::cluster::replication::IsrChange;
 use taffrail::config::Durability;
 use taffrail::error::CloseReason;
-use taffrail::replication::IsrChange;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
 use taffrail::{Error, Offset, Partition, ReadOptions};

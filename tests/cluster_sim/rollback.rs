@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use taffrail::quorum::ReplicaKey;
+use taffrail::cluster::quorum::ReplicaKey;
 use taffrail::storage::MemoryStorage;
 
 use crate::rng::Rng;

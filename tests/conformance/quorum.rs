@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use taffrail::clock::MonotonicTime;
-use taffrail::quorum::{
+use taffrail::cluster::quorum::{
     Entry, EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus, RaftLog,
     Role, SingleNodeQuorum,
 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
-use taffrail::replication::{
+use taffrail::cluster::replication::{
     Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction, IsrChange, IsrOutcome, IsrReplication,
     LeaderOutput, LogView, PartitionMetadata, Replication,
 };

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use taffrail::cluster::transport::{Frame, InProcessNetwork, InProcessTransport, Transport};
 use taffrail::testkit::transport_suite;
-use taffrail::transport::{Frame, InProcessNetwork, InProcessTransport, Transport};
 use taffrail::types::NodeId;
 
 /// Replaces `Transport::send`. The `u32` is the number of frames that the node has sent before this one.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Log, Record, TopicConfig};
 

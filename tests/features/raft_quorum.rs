@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use taffrail::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
+use taffrail::cluster::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
 use taffrail::testkit::fuzzing::forged_quorum_messages;
 use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;

@@ -10,8 +10,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use taffrail::Transport;
+use taffrail::cluster::transport::{Frame, MAX_FRAME_BYTES, PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
 use taffrail::testkit::transport_suite;
-use taffrail::transport::{Frame, MAX_FRAME_BYTES, PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
 use taffrail::types::NodeId;
 
 pub(crate) const ANY_PORT: &str = "127.0.0.1:0";

@@ -7,8 +7,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use taffrail::Transport;
+use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
 use taffrail::testkit::transport_suite;
-use taffrail::transport::{TcpTransport, TcpTransportBuilder, TlsConfig};
 use taffrail::types::NodeId;
 
 use crate::tcp::{

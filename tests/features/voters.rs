@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::{QuorumDescription, QuorumMember};
+use taffrail::cluster::quorum::SingleNodeQuorum;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::error::LogDirProblem;
-use taffrail::quorum::SingleNodeQuorum;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Producer, Record, Result, TopicConfig};
 

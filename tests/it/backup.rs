@@ -11,7 +11,7 @@ use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};

@@ -7,9 +7,10 @@ use std::iter::FusedIterator;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use taffrail::cluster::{quorum, transport};
 use taffrail::types::{NodeId, ParseError, ProducerId};
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
-use taffrail::{admin, clock, config, consumer, lag, partition, producer, quorum, record, storage, transport};
+use taffrail::{admin, clock, config, consumer, lag, partition, producer, record, storage};
 
 /// Fails to compile unless each type has the bounds.
 macro_rules! assert_impl {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{CleanupPolicy, ClusterConfig, Durability, Retention};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Log, LogBuilder, Offset, Timestamp, TopicConfig};
 

@@ -8,8 +8,8 @@ use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::storage::{FileStorage, MemoryStorage};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Log, Offset, ReadOptions, Record, TopicConfig};
 
@@ -168,7 +168,7 @@ fn dropping_a_partition_and_its_records_leaves_its_files_alone() {
 #[test]
 fn dropping_a_tcp_transport_leaves_its_connections_open() {
     use taffrail::Transport;
-    use taffrail::transport::TcpTransport;
+    use taffrail::cluster::transport::TcpTransport;
 
     isolated(|| {
         let first = TcpTransport::builder(NodeId(1)).bind("127.0.0.1:0").unwrap();

@@ -1,7 +1,7 @@
 //! Checks that the memory use of verification does not grow with the size of the log.
 
 use taffrail::config::Durability;
-use taffrail::verify::Verifier;
+use taffrail::tools::verify::Verifier;
 use taffrail::{Log, TopicConfig};
 
 use crate::heap;

@@ -8,7 +8,7 @@
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TRACE=1` prints the trace during the run.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
-//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/mutants.rs`, which the simulator must
+//! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/util/mutants.rs`, which the simulator must
 //!   detect.
 //!
 //! [`World`] runs the main loop. At each step it picks an actor, which calls the real log and checks the result against

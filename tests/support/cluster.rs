@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
+use taffrail::cluster::transport::Frame;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::{MemoryStorage, Storage};
-use taffrail::transport::Frame;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig, Transport};
 

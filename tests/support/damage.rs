@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use taffrail::Error;
 use taffrail::error::LogDirProblem;
 use taffrail::storage::{MemoryStorage, Storage};
-use taffrail::verify::Verifier;
+use taffrail::tools::verify::Verifier;
 
 /// A change to a file that is made without the log's knowledge.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
-use taffrail::transport::Frame;
+use taffrail::cluster::transport::Frame;
 
 /// The faults on all links. Without faults, each frame takes 1 ms.
 #[derive(Clone, Copy, Debug, Default)]

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Log, Producer, Record, TopicConfig};
 

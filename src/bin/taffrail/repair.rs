@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 use taffrail::Log;
-use taffrail::verify::{LostSettings, RepairMode};
+use taffrail::tools::verify::{LostSettings, RepairMode};
 
 use crate::output::{Output, exit_code, note, note_dry_run};
 use crate::verify::{problems_to_json, verifier};

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use taffrail::Log;
-use taffrail::verify::{Problem, ProblemKind, Verifier};
+use taffrail::tools::verify::{Problem, ProblemKind, Verifier};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
 use crate::{Result, directory};

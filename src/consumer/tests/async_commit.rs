@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::group::GroupFixture;
 use crate::consumer::{Consumer, RebalanceContext, RebalanceListener};
-use crate::controller::Command as ControllerCommand;
 use crate::error::{Error, Result};
-use crate::sync::Mutex;
+use crate::log::metadata::state_machine::Command as ControllerCommand;
 use crate::types::{Offset, TopicPartition};
+use crate::util::sync::Mutex;
 
 /// An ordered log of commit results and rebalance callbacks.
 #[derive(Clone, Default)]

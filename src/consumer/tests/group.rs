@@ -8,18 +8,20 @@ use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
-use crate::controller::Command as ControllerCommand;
 use crate::error::{Error, Result};
-use crate::group::{Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, Reply};
-use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, OffsetAndMetadata};
-use crate::node::Node;
+use crate::log::group::state_machine::{
+    Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OFFSETS_PARTITIONS,
+    OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+};
+use crate::log::metadata::state_machine::Command as ControllerCommand;
+use crate::log::node::Node;
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::state_machine::partition_for::partition_for;
+use crate::log::transaction::state_machine::{Command, Reply as TxnResponse};
 use crate::record::control::TransactionResult;
-use crate::state_machine::ProducerIdentity;
-use crate::state_machine::partition_for::partition_for;
 use crate::storage::MemoryStorage;
-use crate::sync::Mutex;
-use crate::txn::{Command, Reply as TxnResponse};
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::util::sync::Mutex;
 
 /// A node with topic `t`, which has two partitions of ten records each.
 pub(super) struct GroupFixture {
@@ -155,7 +157,7 @@ fn transaction_offsets_carry_member_and_positions() {
     let fixture = GroupFixture::new();
     let mut consumer = fixture.consumer().auto_commit(Duration::from_secs(60)).open().unwrap();
     assert!(consumer.transaction_offsets().auto_commit);
-    let commit_error = |offsets: crate::group::TransactionOffsets| {
+    let commit_error = |offsets: crate::log::group::state_machine::TransactionOffsets| {
         fixture
             .node
             .groups()

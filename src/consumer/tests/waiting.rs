@@ -10,9 +10,10 @@ use super::{Fixture, append, insert_topic};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::consumer::{ConsumerRecords, PartitionSelector, Reader};
 use crate::error::{Error, Result};
-use crate::node::{Node, Topics};
-use crate::sync::Mutex;
+use crate::log::manager::local_topics::Topics;
+use crate::log::node::Node;
 use crate::types::Timestamp;
+use crate::util::sync::Mutex;
 
 /// A poll reaches this timeout only if it misses its wake-up.
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);

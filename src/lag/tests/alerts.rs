@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use super::{BATCH_BYTES, Fixture, MILLISECOND, SECOND, retention_secs, topic_partition};
 use crate::config::{Ratio, Retention};
-use crate::controller::Command;
 use crate::error::Error;
 use crate::lag::{InvalidOffset, LagAlert, LagMonitor, RetentionMargin};
-use crate::metrics;
+use crate::log::metadata::state_machine::Command;
 use crate::partition::TruncateMode;
-use crate::sync::Mutex;
 use crate::types::Offset;
+use crate::util::metrics;
+use crate::util::sync::Mutex;
 
 /// With 100 s of retention and a 25% margin, the alert fires when the record is 75 s old.
 #[test]

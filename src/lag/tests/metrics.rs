@@ -11,11 +11,11 @@ use ::metrics::{
 
 use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::controller::Command;
-use crate::group::Command as GroupCommand;
-use crate::metrics::{ALL, MetricKind};
+use crate::log::group::state_machine::Command as GroupCommand;
+use crate::log::metadata::state_machine::Command;
 use crate::record::builder::{BatchBuilder, Record};
-use crate::sync::Mutex;
+use crate::util::metrics::{ALL, MetricKind};
+use crate::util::sync::Mutex;
 
 /// A counter value, or the bits of a gauge's `f64`.
 #[derive(Debug, Default)]

@@ -13,16 +13,16 @@ use std::time::Duration;
 use super::{GroupLag, LagAlert, LagMonitor, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::clock::{Clock, ManualClock};
 use crate::config::{Retention, TopicConfig};
-use crate::controller::Command;
 use crate::error::Result;
-use crate::group::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, OffsetAndMetadata};
-use crate::node::Node;
+use crate::log::group::state_machine::{OFFSETS_PARTITIONS, OFFSETS_TOPIC, OffsetAndMetadata};
+use crate::log::metadata::state_machine::Command;
+use crate::log::node::Node;
+use crate::log::state_machine::partition_for::partition_for;
 use crate::partition::Partition;
 use crate::record::builder::{BatchBuilder, Record};
-use crate::state_machine::partition_for::partition_for;
 use crate::storage::{Fault, MemoryStorage, OperationKind};
-use crate::sync::Mutex;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::util::sync::Mutex;
 
 const START_TIME_MS: i64 = 1_000_000;
 /// Size of one batch written by [`Fixture::append`], and so of each single-record segment.

@@ -7,13 +7,13 @@ use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
 use crate::config::{Retention, TopicConfig};
 use crate::consumer::MembershipManager;
 use crate::error::Error;
-use crate::group::{MemberConfig, MemberDetails, Subscription};
-use crate::metrics::to_f64;
+use crate::log::group::state_machine::{MemberConfig, MemberDetails, Subscription};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::{set_base_offset, set_leader_epoch};
-use crate::sync::{self, Signal};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
+use crate::util::metrics::to_f64;
+use crate::util::sync::{self, Signal};
 
 #[test]
 fn reports_lag_per_partition() {
@@ -168,7 +168,11 @@ fn omits_deleted_topics() {
     fixture.create_topic("u", 1, retention_secs(100));
     fixture.commit("billing", "t", 0, 0);
     fixture.commit("billing", "u", 0, 0);
-    fixture.node.admin().execute("t", crate::controller::Command::DeleteTopic { name: "t".to_owned() }).unwrap();
+    fixture
+        .node
+        .admin()
+        .execute("t", crate::log::metadata::state_machine::Command::DeleteTopic { name: "t".to_owned() })
+        .unwrap();
     let lag = fixture.lag("billing").unwrap();
     assert_eq!(lag.partitions.iter().map(|lag| lag.partition.to_string()).collect::<Vec<_>>(), ["u-0"]);
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::{Corruption, Error, Result};
-use crate::partition::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
+use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::{FileScan, IndexEntry, OffsetIndex, ReadBounds, TimeIndex};
 use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, render_epochs};

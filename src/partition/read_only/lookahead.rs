@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
-use crate::partition::producer_state::{ProducerState, parse_control_record};
-use crate::partition::raw_fetch::AbortedRange;
+use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::read::raw_fetch::AbortedRange;
 use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::offset_location::OffsetLocation;
 use super::published::{LogOffsets, ReadLimit};
-use super::raw_fetch::RawFetch;
-use super::read::{FetchData, ReadOptions};
-use super::retention::SegmentSummary;
-use crate::epochs::divergent_offset;
+use super::read::fetch::{FetchData, ReadOptions};
+use super::read::offset_location::OffsetLocation;
+use super::read::raw_fetch::RawFetch;
+use super::retention::rules::SegmentSummary;
 use crate::error::{Error, Result};
+use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartition};
 use lookahead::Lookahead;
@@ -157,7 +157,7 @@ impl ReadOnlyPartition {
     }
 
     /// Returns the offsets of the segments that are missing or too short. No batches are checked; use a
-    /// [`Verifier`](crate::verify::Verifier) to find corruption within a segment.
+    /// [`Verifier`](crate::tools::verify::Verifier) to find corruption within a segment.
     ///
     /// # Errors
     ///

@@ -9,21 +9,21 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{Error, Result};
-use crate::journal::{self, Marker, PendingReplays};
-use crate::partition::integrity_check::end_of_lost_directory;
-use crate::partition::manifest::Manifest;
-use crate::partition::merged_segments::{Merge, find_merges, swap_end_offset};
-use crate::partition::offset_checkpoints::CheckpointKind;
-use crate::partition::partition_dir::{
+use crate::partition::journal::{self, Marker, PendingReplays};
+use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::{
     EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, parse_base_offset,
     read_findings,
 };
-use crate::partition::recovery_report::CorruptRange;
+use crate::partition::recovery::integrity_check::end_of_lost_directory;
+use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
+use crate::partition::recovery::report::CorruptRange;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
-use crate::sync::Mutex;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::sync::Mutex;
 
 /// The number of times that an operation runs before it gives up because the writer keeps replacing files.
 const MAX_ATTEMPTS: usize = 100;

@@ -2,9 +2,9 @@
 
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
-use crate::partition::producer_state::{ProducerState, parse_control_record};
-use crate::partition::snapshot_codec;
-use crate::partition::snapshot_files::{MAX_SNAPSHOT_BYTES, file_name};
+use crate::partition::producers::snapshot_codec;
+use crate::partition::producers::snapshot_files::{MAX_SNAPSHOT_BYTES, file_name};
+use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::read_all;
 use crate::types::{Offset, Timestamp};

@@ -377,7 +377,7 @@ fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
         let gap = open_replica(&storage.crash(seed), config.clone()).recovery().first_corrupt_offset();
         let crashed = storage.crash(seed);
         crashed.fail_when(|operation| {
-            operation.path.to_str()?.contains(findings::FINDINGS_FILE).then_some(Fault::NoSpace)
+            operation.path.to_str()?.contains(corruption::findings::FINDINGS_FILE).then_some(Fault::NoSpace)
         });
         // Opening may fail at the injected fault.
         let _ = builder(&crashed, config.clone()).in_log(context(&crashed, /* clean_shutdown */ false)).open();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Fixture, HOUR, records_per_batch};
 use crate::clock::MonotonicTime;
-use crate::node::ScheduledTask;
+use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::record::builder::Record;
 use crate::types::Acks;
 

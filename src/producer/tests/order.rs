@@ -2,8 +2,8 @@
 
 use super::Fixture;
 use crate::record::builder::Record;
-use crate::sync::Mutex;
 use crate::types::Compression;
+use crate::util::sync::Mutex;
 
 const KEYS: usize = 6;
 const THREADS: usize = 4;

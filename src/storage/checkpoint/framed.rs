@@ -17,7 +17,7 @@ use bytes::{Buf, Bytes};
 use super::super::Storage;
 use super::{ParseError, ParseResult, malformed, read_all, write_atomically};
 use crate::error::Result;
-use crate::trace;
+use crate::util::trace;
 
 const MAGIC: [u8; 4] = *b"TAFF";
 const CHECKSUMMED_START: usize = 8;

@@ -18,8 +18,8 @@ use std::path::Path;
 use super::super::Storage;
 use super::{ParseResult, malformed, parse_number, read_all, write_atomically};
 use crate::error::Result;
-use crate::trace;
 use crate::types::NodeId;
+use crate::util::trace;
 
 const HEADER_PREFIX: &str = "#\n#taffrail crc32 ";
 const MAX_FILE_BYTES: u64 = 64 << 10;

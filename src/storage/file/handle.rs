@@ -44,8 +44,8 @@ use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
 use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, retry_with_eviction, write_slices};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use crate::sync::{self, Mutex, RwLock};
+use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::util::sync::{self, Mutex, RwLock};
 
 /// Files whose length and capacity are both below this size are cheaper to copy than to map.
 const MIN_MAPPED_BYTES: u64 = 64 << 10;

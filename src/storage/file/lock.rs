@@ -20,7 +20,7 @@ use super::location::{Location, Status};
 use super::pool::{DescriptorPool, LockSlot};
 use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
-use crate::sync::ProcessLocal;
+use crate::util::sync::ProcessLocal;
 
 /// A lock on a directory, which is held until it is dropped.
 #[derive(Debug)]

@@ -25,8 +25,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::sync::{Mutex, ProcessLocal};
 use crate::types::{Timestamp, named_variants};
+use crate::util::sync::{Mutex, ProcessLocal};
 use access::CreationMode;
 use handle::FileHandle;
 use location::Location;

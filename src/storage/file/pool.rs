@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use crate::sync::{Mutex, StaticMutex};
+use crate::util::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::util::sync::{Mutex, StaticMutex};
 
 /// The result of an attempt to close a pooled file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,7 +226,7 @@ impl DescriptorPool {
 #[cfg(all(test, not(loom)))]
 mod tests {
     use super::*;
-    use crate::sync::atomic::AtomicBool;
+    use crate::util::sync::atomic::AtomicBool;
 
     struct FakeFile {
         last_used: AtomicU64,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::{env, fs, io};
 
 use super::location::{FileId, Location};
-use crate::sync::RwLock;
+use crate::util::sync::RwLock;
 
 #[derive(Debug)]
 pub(super) struct Resolver {

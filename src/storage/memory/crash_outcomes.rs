@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::random::Random;
+use crate::util::random::Random;
 
 /// The effect of a crash on one unsynced change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::machine::SimulatedMachine;
 use super::normalize_path;
 use crate::storage::{StorageFile, StorageLock};
-use crate::sync::Mutex;
+use crate::util::sync::Mutex;
 
 /// An open file on a simulated machine.
 pub(super) struct MemoryFile {

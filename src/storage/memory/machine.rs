@@ -13,9 +13,9 @@ use super::crash_outcomes::CrashOutcomes;
 use super::faults::{FaultDecision, FaultInjector, PendingOperation};
 use super::inode::Inode;
 use super::namespace::{Namespace, Node, Tree, parent};
-use crate::random::Random;
 use crate::storage::BootId;
 use crate::types::Timestamp;
+use crate::util::random::Random;
 
 /// The unit in which files and directories occupy the disk.
 pub(super) const BLOCK_BYTES: u64 = 4096;

@@ -38,8 +38,8 @@ use self::file::{MemoryFile, MemoryLock};
 use self::inode::Inode;
 use self::machine::SimulatedMachine;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
-use crate::sync::Mutex;
 use crate::types::Timestamp;
+use crate::util::sync::Mutex;
 
 /// An in-memory [`Storage`] for tests that simulates power loss, process kills and I/O errors.
 ///

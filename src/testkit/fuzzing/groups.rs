@@ -8,13 +8,13 @@ use super::take_up_to;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
 use crate::error::Result;
-use crate::group::{
+use crate::log::group::state_machine::{
     Action, AssignableTopic, Command, Epoch, GroupCoordinatorShard, GroupSnapshot, GroupState, HeartbeatIntent,
     HeartbeatRequest, HeartbeatResponse, Incarnation, MemberDetails, MemberReport, PartitionSet, Reply, Subscription,
     TopicsSnapshot,
 };
+use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
-use crate::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
 /// The topic that each newly joining member subscribes to, so all of its partitions must eventually be assigned.

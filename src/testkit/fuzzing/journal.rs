@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::journal::{Entry, FILE_NAMES, JournalContents, Marker, PendingReplays};
+use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, Marker, PendingReplays};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 

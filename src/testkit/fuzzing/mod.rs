@@ -18,15 +18,15 @@ pub use segment::segment_recovery;
 pub use wire::{WireReport, wire};
 
 use crate::clock::ClockReading;
-use crate::controller::MetadataImage;
-use crate::quorum::raft_log::RaftLogLoader;
-use crate::quorum::record::{RaftRecord, write_checksum};
+use crate::log::metadata::quorum::raft_log::RaftLogLoader;
+use crate::log::metadata::quorum::record::{RaftRecord, write_checksum};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::state_machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
+use crate::log::transaction::state_machine::{Action, Command, TransactionCoordinatorShard};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::BatchHeader;
-use crate::state_machine::{CoordinatorShard, EventContext, RaftStateMachine, StateMachine};
 use crate::storage::checkpoint::{OffsetCheckpoint, framed, parse_epochs, partition_metadata, render_epochs};
-use crate::txn::{Action, Command, TransactionCoordinatorShard};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
 /// Parses `bytes` as each checkpoint and metadata file format, and checks that accepted input round-trips.
@@ -68,7 +68,7 @@ pub fn cluster_metadata(bytes: &[u8]) {
 
 /// Parses `bytes` as length-prefixed frames from another node.
 pub fn frames(bytes: &[u8]) {
-    crate::node::router::fuzzing::fuzz_frames(bytes);
+    crate::cluster::rpc::router::fuzzing::fuzz_frames(bytes);
 }
 
 /// Removes `count` bytes from the start of `input` and returns them. Returns fewer if `input` is shorter.

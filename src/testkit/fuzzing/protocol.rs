@@ -40,7 +40,7 @@ pub fn messages(bytes: &[u8]) {
 mod tests {
     use super::*;
     use crate::protocol::sampler::Sampler;
-    use crate::random::Random;
+    use crate::util::random::Random;
 
     #[test]
     fn every_message_round_trips_and_survives_corruption() {

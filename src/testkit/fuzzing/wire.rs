@@ -9,7 +9,7 @@ use bytes::{Buf as _, Bytes};
 use super::take_up_to;
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
-use crate::log::Log;
+use crate::log::handle::Log;
 use crate::protocol::MESSAGE_TYPES;
 use crate::protocol::sampler::Sampler;
 use crate::storage::{Fault, MemoryStorage};

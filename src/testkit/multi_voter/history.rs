@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, EntryId, Persist, RaftLog, ReplicaKey, VoterSet};
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{Entry, EntryId, Persist, RaftLog, ReplicaKey, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// The size of each entry's checksum in the simulated state machine.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::history::{History, check};
-use crate::quorum::record::RaftRecord;
-use crate::quorum::{
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{
     MetadataQuorum, Output, Persist, PersistSeq, QuorumContext, QuorumFactory, RaftLog, RaftLogLoader, ReplicaKey,
 };
 use crate::types::{LeaderEpoch, NodeId, Offset};

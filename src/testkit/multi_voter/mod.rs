@@ -1,4 +1,4 @@
-//! Conformance suite for a [`MetadataQuorum`](crate::quorum::MetadataQuorum) with several voters.
+//! Conformance suite for a [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum) with several voters.
 //!
 //! The numbers in failure messages refer to the rules documented on that trait.
 
@@ -15,10 +15,10 @@ use self::history::{History, check};
 use self::host::{Disk, Host, MAX_MESSAGE_BYTES};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
-use crate::quorum::record::RaftRecord;
-use crate::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
-use crate::random::Random;
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::random::Random;
 
 const NODES: usize = 5;
 /// Each seed draws its number of initial voters from this list.
@@ -31,7 +31,7 @@ const MAX_RECOVERY_STEPS: usize = 1000;
 /// The number of sent messages that are kept as templates for forged messages.
 const MAX_RECENT_MESSAGES: usize = 32;
 
-/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::quorum::MetadataQuorum) contract.
+/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum) contract.
 ///
 /// Each seed runs five nodes in virtual time. One to five are initial voters, and one of those may start with the log
 /// of a single-node quorum. Proposals, snapshots, resignations and voter changes are mixed with these faults:

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::model_controller::ModelController;
 use super::model_log::{ModelLog, ModelRecord};
 use crate::clock::MonotonicTime;
-use crate::replication::{
+use crate::cluster::replication::{
     Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction, IsrChange, IsrOutcome, Replication,
     ReplicationContext,
 };

@@ -7,8 +7,8 @@ mod model_log;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::random::Random;
-use crate::replication::{Replication, ReplicationContext};
+use crate::cluster::replication::{Replication, ReplicationContext};
+use crate::util::random::Random;
 use harness::Step::{
     AlterPartition, Append, ApplyMetadata, DeleteRecords, DeliverOutcome, DeliverResponse, DiskLoss, Elect, Fence,
     Flush, InvalidFetches, PowerLoss, Replicate, SendFetch, TimeOut, Unfence, Wait,
@@ -27,7 +27,7 @@ const REPLICA_COUNTS: [usize; 6] = [1, 2, 3, 3, 3, 5];
 /// logs and the controller, and does no I/O.
 ///
 /// ```
-/// use taffrail::replication::IsrReplication;
+/// use taffrail::cluster::replication::IsrReplication;
 /// taffrail::testkit::replication_suite(0..10, &|context| Box::new(IsrReplication::new(context)));
 /// ```
 ///

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::replication::{IsrChange, IsrOutcome, PartitionMetadata};
+use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata};
 use crate::types::{NodeId, PartitionState};
 
 /// The controller's state, or a node's copy of it.

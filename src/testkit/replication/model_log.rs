@@ -1,8 +1,8 @@
 //! A simplified partition log for the replication conformance suite. It has offsets and leader epochs, but no files or
 //! record contents.
 
-use crate::epochs::LeaderEpochCache;
-use crate::replication::LogView;
+use crate::cluster::replication::LogView;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::types::{LeaderEpoch, Offset};
 
 /// A record's offset and leader epoch, which together identify it.

@@ -6,8 +6,10 @@ use bytes::Bytes;
 
 use super::{check_group, distinct, execute, execute_classic, to_code};
 use crate::error::{Error, Result};
-use crate::group::{ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState};
-use crate::node::group_messages::{encode_description, encode_summary};
+use crate::log::group::messages::{encode_description, encode_summary};
+use crate::log::group::state_machine::{
+    ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState,
+};
 use crate::protocol::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DeletableGroupResult, DeleteGroupsRequest,
     DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedAssignment, DescribedClassicGroup,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{MAX_ENTRIES, check_group, client_host, execute, execute_classic, new_member_id, to_code};
 use crate::error::{Error, Result};
-use crate::group::{
+use crate::log::group::state_machine::{
     self, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, HeartbeatIntent, JoinRequest, MemberIdentity,
     MemberName, MemberReport, NameProblem, Protocol, SyncRequest,
 };
@@ -146,7 +146,7 @@ async fn leave(
 
     // No classic member was removed, so the group may use the consumer protocol.
     let reply = execute(context, Command::Describe { group: group.to_owned() }).await;
-    let Ok(description) = reply.and_then(group::Reply::into_description) else { return Ok(results) };
+    let Ok(description) = reply.and_then(state_machine::Reply::into_description) else { return Ok(results) };
     if description.protocol != GroupProtocol::Consumer {
         return Ok(results);
     }
@@ -156,7 +156,7 @@ async fn leave(
         let entry = names.iter().zip(&mut results).find(|(name, _)| refers_to(name, &member.member_id, instance_id));
         let Some((_, result)) = entry else { continue };
         *result = Ok(());
-        let leave = group::HeartbeatRequest {
+        let leave = state_machine::HeartbeatRequest {
             group: group.to_owned(),
             member_id: member.member_id,
             intent: HeartbeatIntent::Leave,

@@ -2,7 +2,7 @@
 
 use super::{check_group, client_host, execute, new_member_id, to_code};
 use crate::error::{Error, Result};
-use crate::group::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, Reply};
+use crate::log::group::state_machine::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, Reply};
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
 use crate::types::check_topic_name;
 use crate::wire::codes;

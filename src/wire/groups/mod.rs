@@ -16,8 +16,8 @@ use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
-use crate::group::{ClassicReply, ClassicRequest, Command, Reply, check_group_id};
-use crate::random::Random;
+use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, Reply, check_group_id};
+use crate::util::random::Random;
 
 /// The maximum number of groups or partitions that one request can name. An entry of the response is much larger than
 /// one of the request.

@@ -5,15 +5,17 @@ use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, to_code};
 use crate::error::{Error, Result};
-use crate::group::{Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply};
-use crate::node::Topic;
+use crate::log::group::state_machine::{
+    Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply,
+};
+use crate::log::manager::local_topics::Topic;
+use crate::log::state_machine::ProducerIdentity;
 use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchResponse,
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, PartitionError, TopicErrors,
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
-use crate::state_machine::ProducerIdentity;
 use crate::types::{TopicId, TopicPartition};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;

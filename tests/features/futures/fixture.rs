@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
 use taffrail::storage::{FileStorage, MemoryStorage, Storage};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Record, TopicConfig};
 use tempfile::TempDir;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::wire::Server;
 use taffrail::{BatchBuilder, Log, TopicConfig};

@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use taffrail::clock::ManualClock;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::record::Batches;
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::wire::{Server, ServerBuilder};
 use taffrail::{BatchBuilder, Log, Record, Timestamp, TopicConfig};

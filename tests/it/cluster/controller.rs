@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::{Clock, SystemClock};
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Durability};
 use taffrail::error::LogDirProblem;
 use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, HighWatermarkMode};
 use taffrail::error::LogDirProblem;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 

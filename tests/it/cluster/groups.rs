@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use taffrail::admin::{GroupState, OffsetResetTarget};
 use taffrail::clock::{Clock, SystemClock};
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 

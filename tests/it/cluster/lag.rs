@@ -8,10 +8,10 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, SystemClock};
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::lag::{LagAlert, LagMonitor};
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, TopicConfig};
 

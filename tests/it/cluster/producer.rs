@@ -8,10 +8,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, SystemClock};
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Acks, Error, Log, Producer, Record, TopicConfig};
 

@@ -8,10 +8,10 @@
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
-use taffrail::config::{CleanupPolicy, Durability, Retention};
-use taffrail::replication::{
+use taffrail::cluster::replication::{
     Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata, Replication,
 };
+use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::storage::{Fault, Operation, OperationKind};
 use taffrail::types::NodeId;
 use taffrail::{BatchBuilder, Error, Offset, Partition, Record, Timestamp, TopicConfig};

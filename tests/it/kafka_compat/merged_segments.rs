@@ -6,8 +6,8 @@ use std::sync::Arc;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::tools::verify::Verifier;
 use taffrail::types::LeaderEpoch;
-use taffrail::verify::Verifier;
 use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::damage::files_in;

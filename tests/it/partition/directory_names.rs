@@ -2,7 +2,7 @@
 
 use taffrail::error::LogDirProblem;
 use taffrail::storage::MemoryStorage;
-use taffrail::verify::Verifier;
+use taffrail::tools::verify::Verifier;
 use taffrail::{Error, Offset, Partition, PartitionConfig};
 
 use crate::support::clients::ClientFixture;

@@ -13,8 +13,8 @@ use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode};
 use taffrail::partition::{CompactionStatus, ReadLimit, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
-use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, TopicConfig,
 };

@@ -2,7 +2,7 @@
 
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
-use taffrail::verify::{ProblemKind, RepairMode, Verifier};
+use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::{Error, Offset, Partition, PartitionConfig};
 
 use crate::support::clients::ClientFixture;

@@ -5,10 +5,10 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::producer::RecordMetadata;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Producer, Record, Result, TopicConfig};
 

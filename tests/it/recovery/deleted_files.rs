@@ -8,8 +8,8 @@ use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::partition::FetchData;
 use taffrail::record::TransactionResult;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
-use taffrail::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::compacted::append_marker;

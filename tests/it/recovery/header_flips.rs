@@ -11,7 +11,7 @@ use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::partition::FetchData;
 use taffrail::record::BatchHeader;
 use taffrail::storage::{MemoryStorage, Storage};
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp,
     TopicConfig,

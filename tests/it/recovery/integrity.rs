@@ -12,7 +12,7 @@ use std::ops::Range;
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};

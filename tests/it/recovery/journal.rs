@@ -19,7 +19,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, JournalConfig};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };

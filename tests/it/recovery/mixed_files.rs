@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy};
 use taffrail::storage::MemoryStorage;
+use taffrail::tools::verify::Verifier;
 use taffrail::types::IsolationLevel;
-use taffrail::verify::Verifier;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, TopicConfig};
 
 use crate::support::damage::Damage;

@@ -6,7 +6,7 @@ use std::path::Path;
 use taffrail::admin::{ExportOptions, OffsetResetTarget};
 use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::MemoryStorage;
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ErrorKind, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};

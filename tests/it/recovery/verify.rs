@@ -15,8 +15,8 @@ use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::tools::verify::{Problem, ProblemKind, RepairMode, RepairReport, Verifier};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
-use taffrail::verify::{Problem, ProblemKind, RepairMode, RepairReport, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp,
     TopicConfig,

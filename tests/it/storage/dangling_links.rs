@@ -6,8 +6,8 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use taffrail::config::ClusterConfig;
+use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::types::NodeId;
-use taffrail::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::{Log, Offset, Record, Result, TopicConfig};
 use tempfile::TempDir;
 

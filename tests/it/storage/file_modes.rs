@@ -9,7 +9,7 @@ use taffrail::admin::ExportOptions;
 use taffrail::config::{CleanupPolicy, JournalConfig};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::FileStorage;
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Log, Offset, Record, TopicConfig};
 
 use crate::support::kafka::format_broker;

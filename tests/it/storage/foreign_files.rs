@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::ReassignmentPlan;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, Storage};
-use taffrail::transport::InProcessNetwork;
+use taffrail::tools::verify::Verifier;
 use taffrail::types::NodeId;
-use taffrail::verify::Verifier;
 use taffrail::{Log, Offset, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::sync::Arc;
 
 use taffrail::storage::FileStorage;
-use taffrail::verify::{RepairMode, Verifier};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Log, Offset, TopicConfig};
 
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};

@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use taffrail::cluster::replication::IsrReplication;
+use taffrail::cluster::transport::{Frame, InProcessNetwork, InProcessTransport};
 use taffrail::config::Durability;
-use taffrail::replication::IsrReplication;
-use taffrail::transport::{Frame, InProcessNetwork, InProcessTransport};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Record, Transport};
 

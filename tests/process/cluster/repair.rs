@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use taffrail::Log;
-use taffrail::transport::InProcessNetwork;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 
 use super::workload::{VOTER, Writers, assert_exactly_once, cluster_config, topic_config};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crossbeam_channel::unbounded;
+use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::storage::MemoryStorage;
-use taffrail::transport::InProcessNetwork;
 use taffrail::types::NodeId;
 use taffrail::{Log, Record, TopicConfig};
 

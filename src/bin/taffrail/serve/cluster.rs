@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
 use taffrail::config::{ClusterConfig, Durability};
-use taffrail::transport::{TcpTransport, TcpTransportBuilder};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
@@ -174,7 +174,7 @@ fn with_tls(builder: TcpTransportBuilder, dir: &Path, id: NodeId) -> Result<TcpT
     let authorities = read(&dir.join("ca.pem"))?;
     let chain = read(&dir.join(format!("node-{id}.pem")))?;
     let key = read(&dir.join(format!("node-{id}.key")))?;
-    let config = taffrail::transport::TlsConfig::from_pem(authorities, chain, key)?;
+    let config = taffrail::cluster::transport::TlsConfig::from_pem(authorities, chain, key)?;
     Ok(builder.tls(config))
 }
 

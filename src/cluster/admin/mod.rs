@@ -1,0 +1,5 @@
+//! Administration of a cluster.
+
+pub(crate) mod description;
+pub(crate) mod quorum;
+pub(crate) mod reassignment;

@@ -1,0 +1,67 @@
+//! The description of the metadata quorum.
+
+use crate::error::Error;
+use crate::log::node::Node;
+use crate::protocol::QuorumReplica;
+use crate::types::{LeaderEpoch, NodeId, Offset};
+
+/// The state of the metadata quorum, as the controller last reported it to this node. Equivalent to Kafka's
+/// `QuorumInfo`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(alias = "describeMetadataQuorum")]
+pub struct QuorumDescription {
+    /// The active controller, or `None` if it has stepped down or has been silent for an election timeout.
+    pub leader: Option<NodeId>,
+    /// The epoch of the last known leader. It increases with each election, and is 0 in a standalone log.
+    pub epoch: LeaderEpoch,
+    /// The number of committed entries in the metadata log. It is 0 in a standalone log.
+    pub high_watermark: Offset,
+    /// The nodes that elect the leader. A majority of them must store each change.
+    pub voters: Vec<QuorumMember>,
+    /// The nodes that become voters once they have caught up. A voter that lost its metadata log is in both `voters`
+    /// and `learners` while it copies the log again.
+    pub learners: Vec<QuorumMember>,
+}
+
+/// A voter or learner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QuorumMember {
+    /// The node id.
+    pub id: NodeId,
+    /// The number of committed entries that the node has not acknowledged, or `None` if there is no leader or the
+    /// leader does not know the node's progress.
+    pub lag: Option<u64>,
+}
+
+impl QuorumDescription {
+    pub(crate) fn new(node: &Node) -> Self {
+        let Some(member) = node.controller().cluster() else {
+            let id = node.env().node_id();
+            let voters = vec![QuorumMember { id, lag: Some(0) }];
+            let learners = Vec::new();
+            return Self { leader: Some(id), epoch: LeaderEpoch(0), high_watermark: Offset::ZERO, voters, learners };
+        };
+        let quorum = member.quorum();
+        let describe = |replica: &QuorumReplica| {
+            let lag = match replica.end_index {
+                Some(end) if quorum.is_active => Some(quorum.high_watermark.0.saturating_sub(end.0)),
+                _ => None,
+            };
+            QuorumMember { id: replica.node_id, lag }
+        };
+        Self {
+            leader: if quorum.is_active { Some(quorum.controller) } else { None },
+            epoch: quorum.epoch,
+            high_watermark: quorum.high_watermark,
+            voters: quorum.voters.iter().map(describe).collect(),
+            learners: quorum.learners.iter().map(describe).collect(),
+        }
+    }
+}
+
+/// Returns the error for an attempt to change the voters of a standalone log.
+pub(crate) fn standalone_error(node: NodeId) -> Error {
+    Error::InvalidVoterChange { node, reason: "the log is not part of a cluster".to_owned() }
+}

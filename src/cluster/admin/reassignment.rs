@@ -1,0 +1,180 @@
+//! Plans for moving replicas, and the progress of running reassignments.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::NonZeroU64;
+
+use crate::cluster::membership::ClusterMember;
+use crate::error::{Error, Result};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
+use crate::log::metadata::state_machine::{Command, MetadataImage, Targets};
+use crate::log::node::Node;
+use crate::types::{NodeId, TopicPartition};
+
+/// The replicas that partitions should have. [`Log::reassign`](crate::Log::reassign) carries out a plan.
+///
+/// Build one by hand, or get one from a method such as [`Log::plan_rebalance`](crate::Log::plan_rebalance).
+///
+/// # Examples
+///
+/// ```
+/// use taffrail::admin::ReassignmentPlan;
+/// use taffrail::types::NodeId;
+///
+/// let plan = ReassignmentPlan::new().assign(("orders", 0), [2, 3, 4].map(NodeId)).throttle(10 << 20);
+/// assert_eq!(plan.to_string(), "orders-0 -> [2, 3, 4]\n");
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReassignmentPlan {
+    targets: Targets,
+    /// The limit in bytes per second.
+    throttle: Option<u64>,
+    /// The node that the plan moves all replicas off, if any. Starting the plan cordons it.
+    drained_node: Option<NodeId>,
+}
+
+impl ReassignmentPlan {
+    /// Creates an empty plan without a throttle.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets the replicas of a partition, starting with the preferred leader. Their number may differ from the current
+    /// replication factor.
+    #[must_use]
+    pub fn assign(mut self, partition: impl Into<TopicPartition>, replicas: impl IntoIterator<Item = NodeId>) -> Self {
+        self.targets.insert(partition.into(), replicas.into_iter().collect());
+        self
+    }
+
+    /// Limits the bytes per second that each node sends to new replicas, in total (Kafka:
+    /// `leader.replication.throttled.rate`). Must not be zero. Default: unlimited.
+    ///
+    /// The limit stops applying to a new replica once that replica is within `max_replica_lag` of its leader. It never
+    /// applies to the original replicas. A reassignment may never finish if producers write faster than the limit.
+    #[must_use]
+    #[doc(alias = "leader.replication.throttled.rate")]
+    pub const fn throttle(mut self, bytes_per_second: u64) -> Self {
+        self.throttle = Some(bytes_per_second);
+        self
+    }
+
+    /// Returns the new replicas of each partition in the plan.
+    #[must_use]
+    pub const fn targets(&self) -> &BTreeMap<TopicPartition, Vec<NodeId>> {
+        &self.targets
+    }
+
+    pub(crate) const fn computed(targets: Targets, drained_node: Option<NodeId>) -> Self {
+        Self { targets, throttle: None, drained_node }
+    }
+
+    pub(crate) fn start(&self, node: &Node) -> Result<()> {
+        if self.throttle == Some(0) {
+            return Err(Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() });
+        }
+        let throttle = self.throttle.and_then(NonZeroU64::new);
+        let alter = |targets: Targets| {
+            let targets = targets.into_iter().map(|(name, target)| (name, Some(target))).collect();
+            execute(node, Command::AlterReassignments { targets, throttle })
+        };
+        alter(self.targets.clone())?;
+        let Some(drained) = self.drained_node else { return Ok(()) };
+        execute(node, Command::CordonNode { node: drained, is_cordoned: true })?;
+        // The node may have received replicas since the plan was computed.
+        alter(crate::log::metadata::state_machine::plan_drain(&node.metadata().image(), drained)?)
+    }
+}
+
+/// Prints one line per partition.
+impl fmt::Display for ReassignmentPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (name, target) in &self.targets {
+            let ids: Vec<_> = target.iter().map(|node| node.0).collect();
+            writeln!(f, "{name} -> {ids:?}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A running reassignment, returned by [`Log::reassignments`](crate::Log::reassignments).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReassignmentProgress {
+    /// The partition that is moving.
+    pub partition: TopicPartition,
+    /// The replicas before the reassignment. Cancelling it restores them.
+    pub original: Vec<NodeId>,
+    /// The replicas after the reassignment.
+    pub target: Vec<NodeId>,
+    /// The [throttle](ReassignmentPlan::throttle) in bytes per second.
+    pub throttle: Option<u64>,
+    /// The number of offsets that the slowest target replica has yet to copy, or `None` if the leader is unavailable. A
+    /// replica that has not fetched from the current leader is assumed to have copied nothing.
+    pub remaining_offsets: Option<u64>,
+    /// The approximate size of those records up to the last stable offset, or `None` if the leader is unavailable.
+    pub remaining_bytes: Option<u64>,
+}
+
+pub(crate) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
+    node.check_open()?;
+    node.sync_metadata();
+    let mut listed = Vec::new();
+    let mut queries = Vec::new();
+    for topic in node.metadata().image().topics() {
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            let Some(reassignment) = &partition.reassignment else { continue };
+            queries.push(PartitionQuery::new(topic.id, index, None));
+            listed.push(ReassignmentProgress {
+                partition: (&topic.name, index).into(),
+                original: partition.assigned_replicas().to_vec(),
+                target: reassignment.target.clone(),
+                throttle: reassignment.throttle.map(NonZeroU64::get),
+                remaining_offsets: None,
+                remaining_bytes: None,
+            });
+        }
+    }
+    let fetch_stats =
+        |queries: &[_]| node.scheduler().block_on(node.partitions().stats(queries, RetryPolicy::BestEffort));
+    let results = fetch_stats(&queries)?;
+    // The reassignments whose progress is known, and a query for the remaining bytes of each.
+    let mut with_progress = Vec::new();
+    let mut size_queries = Vec::new();
+    for ((progress, query), result) in listed.iter_mut().zip(&queries).zip(results) {
+        let Ok(leader) = result else { continue };
+        let Some(offset) = leader.copied_offset else { continue };
+        progress.remaining_offsets = Some(leader.stats.log_end_offset.0.saturating_sub(offset.0));
+        with_progress.push(progress);
+        // Setting `cached_offset` makes the leader skip the timestamp lookup, which is not needed here.
+        let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset) });
+        size_queries.push(PartitionQuery { spec, ..*query });
+    }
+    let size_results = fetch_stats(&size_queries)?;
+    for (progress, result) in with_progress.into_iter().zip(size_results) {
+        progress.remaining_bytes = result.ok().map(|leader| leader.location.lag_bytes);
+    }
+    Ok(listed)
+}
+
+/// Returns metadata that includes everything committed before the call.
+pub(crate) fn latest_image(node: &Node) -> Result<crate::util::sync::Arc<MetadataImage>> {
+    member(node)?.latest_image()
+}
+
+pub(crate) fn execute(node: &Node, command: Command) -> Result<()> {
+    member(node)?.execute_blocking(command)?;
+    Ok(())
+}
+
+fn member(node: &Node) -> Result<&ClusterMember> {
+    node.check_open()?;
+    match node.controller().cluster() {
+        Some(member) => Ok(member),
+        None => Err(Error::InvalidReassignment {
+            reason: "a standalone log has no other nodes; convert it to a cluster first".to_owned(),
+        }),
+    }
+}

@@ -1,0 +1,151 @@
+//! Turns a standalone log into the first node of a cluster.
+//!
+//! 1. The log is opened and recovered as usual, and one entry in its metadata log enables the cluster. From then on,
+//!    the directory cannot be opened as a standalone log.
+//! 2. `meta.properties` gets the cluster id and the node id.
+//! 3. `node.taffrail`, which holds the state of a cluster node, is created. From then on, the directory can be opened
+//!    as a node.
+//!
+//! Each step is atomic, and a repeated call continues with the first step that is missing.
+
+use std::io;
+use std::sync::Arc;
+
+use super::membership::NodeState;
+use crate::clock::Clock;
+use crate::config::ClusterConfig;
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
+use crate::log::metadata::controller_client::ControllerMode;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum_controller::QuorumController;
+use crate::log::metadata::state_machine::{Command, MetadataImage};
+use crate::log::node::Node;
+use crate::log::runtime::environment::mix_seed;
+use crate::log::startup::NodeOptions;
+use crate::partition::OffsetCheckpoints;
+use crate::types::{NodeId, TopicId};
+use crate::util::random::Random;
+use crate::util::{sync, trace};
+
+/// Implements [`Log::convert_to_cluster`](crate::Log::convert_to_cluster).
+pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    check_arguments(&options, node_id, cluster)?;
+    let storage = Arc::clone(&options.storage);
+    let clock = Arc::clone(&options.clock);
+    let directory = options.directory.clone();
+    // Two logs must get different ids even if the application fixes the seed.
+    let node_seed = Random::seeded(mix_seed(options.seed, node_id.0.into())).below(u64::MAX);
+    let wall_time = clock.wall().0.cast_unsigned();
+    let mut random = Random::seeded(mix_seed(node_seed, wall_time));
+    let log_id = random.uuid();
+    let directory_id = random.uuid();
+
+    let standalone =
+        NodeOptions { background_threads: false, cluster_id: None, member: None, transport: None, ..options };
+    match Node::open(standalone) {
+        Ok(node) => {
+            // Close the node even after a failure.
+            let enabled = enable_cluster(&node, node_id, cluster, log_id);
+            let closed = node.close();
+            enabled?;
+            closed?;
+        }
+        Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedConversion, .. }) => {}
+        Err(Error::InvalidLogDir { path, reason: LogDirProblem::InCluster }) => {
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::AlreadyFormatted });
+        }
+        Err(error) => return Err(error),
+    }
+
+    let log_dir = LogDir::open(storage, &directory, None)?;
+    if log_dir.is_in_cluster {
+        // Another process finished the conversion while the directory was unlocked.
+        return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
+    }
+    let image = read_metadata(&log_dir, &clock)?;
+    check_same_ids(&log_dir, &image, node_id, cluster)?;
+    log_dir.write_meta_properties(&cluster.id, node_id, &TopicId(directory_id).to_string())?;
+    NodeState::create_converted(&log_dir, directory_id, &image)?;
+    trace::info(&directory, || format!("converted the log to node {node_id} of cluster {}", cluster.id));
+    Ok(())
+}
+
+fn check_arguments(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    if cluster.voters != [node_id] {
+        let reason = format!(
+            "must be only node {node_id} when its log is converted, because two logs cannot be merged; add the other \
+             voters once the cluster is running"
+        );
+        return Err(Error::InvalidConfig { setting: "voters", reason });
+    }
+    if i32::try_from(node_id.0).is_err() {
+        return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
+    }
+    cluster.validate()?;
+    // Opening a mistyped path would create an empty log.
+    match options.storage.list(&options.directory.join(METADATA_DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::NothingToConvert })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Commits the conversion to the metadata log of the standalone `node`.
+fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id: [u8; 16]) -> Result<()> {
+    let ControllerMode::Standalone(controller) = node.controller().mode() else {
+        return Err(Error::Internal("only a standalone log can be converted"));
+    };
+    // The conversion needs the leader epochs of all partitions.
+    for topic in node.metadata().image().topics() {
+        node.local_topics().check_available(&topic.name)?;
+    }
+    let topics = node.local_topics().snapshot();
+    let partitions = topics.values().flat_map(|topic| topic.local_partitions());
+    // Include the coordinator epochs of the existing transaction markers. A coordinator uses its leader epoch as its
+    // coordinator epoch, so it would be fenced if a partition copied from another log or a Kafka broker had markers
+    // with a higher epoch.
+    let epochs = partitions.map(|partition| partition.leader_epoch().max(partition.max_coordinator_epoch()));
+    let command = Command::ConvertToCluster {
+        cluster_id: cluster.id.clone(),
+        log_id,
+        node: node_id,
+        leader_epoch: epochs.max().unwrap_or_default(),
+        min_producer_id: node.producer_ids().min_id(),
+    };
+    let (reply, _) = controller.lock()?.execute(command);
+    reply?;
+    Ok(())
+}
+
+/// Loads the metadata log and makes it durable, without opening any other partition.
+fn read_metadata(log_dir: &LogDir, clock: &Arc<dyn Clock>) -> Result<sync::Arc<MetadataImage>> {
+    let node_id = log_dir.read_meta_properties()?.map(|meta| meta.node_id).unwrap_or_default();
+    let was_clean = log_dir.remove_clean_shutdown_file()?;
+    let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
+    let metadata_log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+    let controller = QuorumController::open(metadata_log, node_id)?;
+    controller.partition().close_with_reason(CloseReason::LogClosed)?;
+    checkpoints.save()?;
+    log_dir.restore_clean_shutdown_file(was_clean);
+    Ok(controller.image())
+}
+
+/// Checks that an interrupted conversion is continued with the ids that it started with.
+fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    if let Some(found) = image.cluster_id()
+        && found != cluster.id
+    {
+        let found = format!("cluster {found}");
+        let expected = format!("cluster {}", cluster.id);
+        return Err(Error::InconsistentClusterId { path: log_dir.directory.clone(), found, expected });
+    }
+    for partition in image.topics().flat_map(|topic| &topic.partitions) {
+        let found = partition.last_known_leader;
+        if found != node_id {
+            return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,252 @@
+//! A storage that records which operations are running, and whether one has failed.
+
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use bytes::Bytes;
+
+use crate::error::is_out_of_space;
+use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::types::Timestamp;
+use crate::util::sync::Notify;
+
+/// Tracks the running and the failed operations of a [`MonitoredStorage`], on all threads.
+///
+/// Reading the clock for every operation would be too slow. Instead, each operation is counted in one of two *groups*,
+/// and the groups swap roles whenever a sample finds that the older one has finished.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    running: [AtomicUsize; 2],
+    /// The index of the group that new operations join.
+    newer_group: AtomicUsize,
+    has_error: AtomicBool,
+    /// Fires when `has_error` is set.
+    pub(super) error_seen: Notify,
+}
+
+impl Activity {
+    /// Returns `true` if an operation that started before the previous sample is still running. Consecutive results of
+    /// `true` refer to the same operations. Only one task may call this.
+    pub(super) fn sample(&self) -> bool {
+        let older_group = 1 - self.newer_group.load(Ordering::Relaxed);
+        if self.running[older_group].load(Ordering::Relaxed) > 0 {
+            return true;
+        }
+        self.newer_group.store(older_group, Ordering::Relaxed);
+        false
+    }
+
+    /// Returns `true` if an operation has failed unexpectedly since the last [`Self::take_error`].
+    pub(super) fn has_error(&self) -> bool {
+        self.has_error.load(Ordering::Acquire)
+    }
+
+    pub(super) fn take_error(&self) -> bool {
+        self.has_error.swap(false, Ordering::AcqRel)
+    }
+
+    #[inline]
+    fn track<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let running = &self.running[self.newer_group.load(Ordering::Relaxed)];
+        running.fetch_add(1, Ordering::Relaxed);
+        let guard = RunningGuard(running);
+        let result = operation();
+        drop(guard);
+        if let Err(error) = &result {
+            self.on_error(error);
+        }
+        result
+    }
+
+    /// Like [`Self::track`], for an operation whose target must exist. If it does not, the whole log directory may have
+    /// been removed.
+    #[inline]
+    fn track_write<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let result = self.track(operation);
+        if matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
+            self.set_error();
+        }
+        result
+    }
+
+    #[cold]
+    fn on_error(&self, error: &io::Error) {
+        let is_routine = matches!(
+            error.kind(),
+            io::ErrorKind::NotFound
+                | io::ErrorKind::AlreadyExists
+                | io::ErrorKind::DirectoryNotEmpty
+                | io::ErrorKind::NotADirectory
+                | io::ErrorKind::ResourceBusy
+        );
+        if !is_routine && !is_out_of_space(error) {
+            self.set_error();
+        }
+    }
+
+    #[cold]
+    fn set_error(&self) {
+        self.has_error.store(true, Ordering::Release);
+        self.error_seen.notify();
+    }
+}
+
+/// Stops counting an operation as running, even if it panics.
+struct RunningGuard<'a>(&'a AtomicUsize);
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Forwards every operation to another storage, and records it in an [`Activity`].
+#[derive(Debug)]
+pub(super) struct MonitoredStorage {
+    pub(super) inner: Arc<dyn Storage>,
+    pub(super) activity: Arc<Activity>,
+}
+
+impl MonitoredStorage {
+    fn monitor(&self, file: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
+        Arc::new(MonitoredFile { inner: file, activity: Arc::clone(&self.activity) })
+    }
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner storage")]
+impl Storage for MonitoredStorage {
+    fn open(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
+        let file = self.activity.track(|| self.inner.open(path, capacity))?;
+        Ok(self.monitor(file))
+    }
+
+    fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        let file = self.activity.track(|| self.inner.open_read_only(path))?;
+        Ok(self.monitor(file))
+    }
+
+    fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
+        let file = self.activity.track_write(|| self.inner.create(path, capacity))?;
+        Ok(self.monitor(file))
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.activity.track_write(|| self.inner.create_directory(path))
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.remove(path))
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.remove_directory(path))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.rename(from, to))
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.link(from, to))
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<DirEntry>> {
+        self.activity.track(|| self.inner.list(directory))
+    }
+
+    fn modified(&self, path: &Path) -> io::Result<Timestamp> {
+        self.activity.track(|| self.inner.modified(path))
+    }
+
+    fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
+        self.activity.track(|| self.inner.set_modified(path, time))
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.sync_directory(path))
+    }
+
+    fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
+        self.activity.track(|| self.inner.lock(path, mode))
+    }
+
+    fn lock_subdirectory(&self, path: &Path) -> io::Result<Option<Box<dyn StorageLock>>> {
+        self.activity.track(|| self.inner.lock_subdirectory(path))
+    }
+
+    fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.restrict_access(copy, source))
+    }
+
+    fn boot_id(&self) -> Option<BootId> {
+        self.inner.boot_id()
+    }
+
+    fn open_file_count(&self) -> Option<usize> {
+        self.inner.open_file_count()
+    }
+
+    fn is_forked(&self) -> bool {
+        self.inner.is_forked()
+    }
+}
+
+#[derive(Debug)]
+struct MonitoredFile {
+    inner: Arc<dyn StorageFile>,
+    activity: Arc<Activity>,
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide that of the inner file")]
+impl StorageFile for MonitoredFile {
+    fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
+        self.activity.track_write(|| self.inner.write(position, slices))
+    }
+
+    fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
+        self.activity.track(|| self.inner.write_hint(position, bytes))
+    }
+
+    fn extend(&self, len: u64) -> io::Result<()> {
+        self.activity.track_write(|| self.inner.extend(len))
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        self.activity.track(|| self.inner.read(range))
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.activity.track(|| self.inner.truncate(len))
+    }
+
+    fn unshare(&self) -> io::Result<()> {
+        self.activity.track(|| self.inner.unshare())
+    }
+
+    fn rename(&self, to: &Path) -> io::Result<()> {
+        self.activity.track(|| self.inner.rename(to))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.activity.track(|| self.inner.sync())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.activity.track(|| self.inner.len())
+    }
+
+    fn is_empty(&self) -> io::Result<bool> {
+        self.activity.track(|| self.inner.is_empty())
+    }
+
+    fn release_range(&self, range: Range<u64>) {
+        self.inner.release_range(range);
+    }
+
+    fn release(&self) {
+        self.inner.release();
+    }
+}

@@ -1,0 +1,139 @@
+//! Sends requests to the active controller.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::locator::ControllerLocator;
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::config::ClusterConfig;
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::runtime::executor::{Executor, race};
+use crate::protocol::Request;
+use crate::types::NodeId;
+
+/// Sends requests to the voter that is believed to be the active controller, which may be this node.
+pub(super) struct ControllerConnection {
+    config: ClusterConfig,
+    executor: Arc<Executor>,
+    router: Arc<Router>,
+    locator: ControllerLocator,
+}
+
+impl ControllerConnection {
+    pub(super) const fn new(
+        config: ClusterConfig,
+        executor: Arc<Executor>,
+        router: Arc<Router>,
+        locator: ControllerLocator,
+    ) -> Self {
+        Self { config, executor, router, locator }
+    }
+
+    pub(super) const fn config(&self) -> &ClusterConfig {
+        &self.config
+    }
+
+    pub(super) const fn executor(&self) -> &Arc<Executor> {
+        &self.executor
+    }
+
+    pub(super) const fn locator(&self) -> &ControllerLocator {
+        &self.locator
+    }
+
+    /// Keeps track of the active controller until the future is dropped.
+    pub(super) async fn track_controller(self: Arc<Self>) {
+        self.locator.run(&self.executor, &self.router).await;
+    }
+
+    /// Returns the deadline for a request that starts now.
+    pub(super) fn request_deadline(&self) -> MonotonicTime {
+        self.executor.now().after(self.config.request_timeout)
+    }
+
+    pub(super) async fn call_node<R: Request>(
+        &self,
+        to: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Response> {
+        self.router.call(to, request, self.executor.now().after(timeout)).await
+    }
+
+    /// Sends the request without retrying.
+    pub(super) async fn call_once<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
+        self.call_controller(self.locator.controller(), request, deadline).await
+    }
+
+    /// Sends the request to `node`, and fails with `Error::NotController` as soon as another node is known to be the
+    /// controller.
+    pub(super) async fn call_controller<R: Request>(
+        &self,
+        node: NodeId,
+        request: &R,
+        deadline: MonotonicTime,
+    ) -> Result<R::Response> {
+        let replaced = async {
+            self.locator.until_replaced(node).await;
+            Err(Error::NotController { node })
+        };
+        let deadline = deadline.min(self.request_deadline());
+        let result = race(self.router.call(node, request, deadline), replaced).await;
+        if matches!(result, Err(Error::NotController { .. })) {
+            self.locator.mark_unavailable(node);
+        }
+        result
+    }
+
+    /// Sends the request, and retries until `deadline` while the controller is unavailable. The request may be executed
+    /// more than once.
+    pub(super) async fn call<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
+        let mut backoff = self.router.backoff();
+        loop {
+            let node = self.locator.controller();
+            let error = match self.call_controller(node, request, deadline).await {
+                Err(error) if is_unavailable(&error) => error,
+                result => return result,
+            };
+            let retry_at = self.executor.now().after(backoff.next_delay());
+            if retry_at >= deadline {
+                return Err(self.explain_timeout(error));
+            }
+            self.executor.timeout_at(retry_at, self.locator.until_replaced(node)).await;
+        }
+    }
+
+    /// Replaces `error` with `Error::QuorumUnavailable` if the cluster has several voters but no active controller.
+    pub(super) fn explain_timeout(&self, error: Error) -> Error {
+        let quorum = self.locator.quorum();
+        if quorum.voters.len() > 1 && !quorum.is_active { Error::QuorumUnavailable } else { error }
+    }
+}
+
+/// Returns `true` if `error` is a failure of the controller or the network, rather than the rejection of a command.
+pub(crate) fn is_unavailable(error: &Error) -> bool {
+    match error {
+        Error::StaleNodeEpoch { .. } => false,
+        Error::Io { .. } | Error::Closed { .. } => true,
+        _ => matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned),
+    }
+}
+
+/// Returns the only result in a response.
+pub(super) fn single_result<T>(results: Vec<T>) -> Result<T> {
+    let [result] = results.try_into().map_err(|_| invalid_response("expected exactly one result"))?;
+    Ok(result)
+}
+
+/// Returns `Err` if the error field of a response is set.
+pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
+    match error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn invalid_response(reason: impl std::fmt::Display) -> Error {
+    Error::InvalidRequest { reason: format!("invalid response from the controller: {reason}") }
+}

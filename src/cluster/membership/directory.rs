@@ -1,0 +1,215 @@
+//! Formats and validates the log directory of a node in a cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::node_state::NodeState;
+use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStorage, bootstrap_commands};
+use crate::clock::Clock;
+use crate::config::ClusterConfig;
+use crate::error::{CloseReason, Error, ErrorKind, LogDirProblem, Result};
+use crate::log::manager::log_dir::LogDir;
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum_controller::QuorumController;
+use crate::log::metadata::state_machine::{MetadataImage, PreviousRun};
+use crate::log::runtime::environment::mix_seed;
+use crate::partition::OffsetCheckpoints;
+use crate::types::{NodeId, TopicId};
+use crate::util::random::Random;
+
+/// A log directory that is known to belong to this node.
+#[derive(Clone)]
+pub(crate) struct ClusterDirectory {
+    pub(super) state: NodeState,
+    /// The node epoch of the previous run, if it stopped cleanly.
+    clean_node_epoch: Option<u64>,
+    random: Random,
+}
+
+impl ClusterDirectory {
+    /// Validates the directory, and records in its [`NodeState`] that the node has started. The clean-shutdown file
+    /// must not have been removed yet.
+    pub(crate) fn open(
+        log_dir: &LogDir,
+        node_id: NodeId,
+        config: &ClusterConfig,
+        clock: &dyn Clock,
+        seed: u64,
+    ) -> Result<Self> {
+        // A sole voter must have been formatted. A node in a cluster with other voters need not be, because it can copy
+        // the metadata from them.
+        if config.voters == [node_id] && !log_dir.has_metadata_log && !log_dir.is_in_cluster {
+            return Err(log_dir.error(LogDirProblem::NotFormatted));
+        }
+        let mut directory = Self::claim(log_dir, node_id, config, clock, seed)?;
+        let is_formatted = log_dir.has_metadata_log && directory.state.log_id.is_some();
+        if directory.state.known_voters(config) == [node_id] && !is_formatted {
+            return Err(log_dir.error(LogDirProblem::NotFormatted));
+        }
+        directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;
+        directory.clean_node_epoch = log_dir.read_clean_node_epoch()?;
+        // No replica changes until the node has registered again, so the epoch stays valid until then.
+        log_dir.set_node_epoch(directory.clean_node_epoch);
+        Ok(directory)
+    }
+
+    /// Returns what the controller needs to decide whether it trusts this directory.
+    pub(super) const fn previous_run(&self) -> PreviousRun {
+        PreviousRun {
+            clean_node_epoch: self.clean_node_epoch,
+            metadata_version: self.state.applied.version,
+            may_have_lost_unsynced_writes: self.state.may_have_lost_data,
+        }
+    }
+
+    /// Opens the node's metadata log, if it has one. If that log is corrupt and there are other voters, moves the log
+    /// to another directory and returns `None` in place of the `LocalVoter`.
+    pub(crate) fn open_voter(
+        &mut self,
+        log_dir: &LogDir,
+        node_id: NodeId,
+        config: &ClusterConfig,
+        protocol: &QuorumProtocol,
+        checkpoints: &Arc<OffsetCheckpoints>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<(VoterStorage, Option<LocalVoter>)> {
+        let mut storage = VoterStorage {
+            node_id,
+            cluster_id: config.id.clone(),
+            election_timeout: config.election_timeout,
+            protocol: protocol.clone(),
+            checkpoints: Arc::clone(checkpoints),
+            clock: Arc::clone(clock),
+            feed: Arc::new(MetadataFeed::new(config.metadata_snapshot_interval)),
+            random: Random::seeded(self.next_seed()),
+        };
+        if !log_dir.has_metadata_log {
+            return Ok((storage, None));
+        }
+        let has_other_voters = self.state.known_voters(config) != [node_id];
+        let voter = match storage.open(log_dir, self.state.directory_id, self.state.log_id.is_some()) {
+            Err(error) if error.kind() == ErrorKind::Corruption && has_other_voters => {
+                storage.set_aside(log_dir, &error)?;
+                None
+            }
+            result => result?,
+        };
+        let is_only_voter = match &voter {
+            Some(voter) => voter.is_only_voter,
+            None => !has_other_voters,
+        };
+        if is_only_voter {
+            self.check_metadata(&log_dir.directory, &storage.feed.image())?;
+            // This node is its cluster's only voter. If it founded the cluster, reject a configuration that names
+            // different voters, because that suggests an attempt to merge two clusters.
+            let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
+            let is_first_start = self.state.voters.is_empty();
+            let names_different_voters = !config.voters.contains(&node_id) || (is_first_start && has_other_voters);
+            if is_founder && names_different_voters {
+                let reason = format!(
+                    "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it \
+                     as the only voter, and add others with `Log::add_voter`"
+                );
+                return Err(Error::InvalidConfig { setting: "voters", reason });
+            }
+        }
+        Ok((storage, voter))
+    }
+
+    /// Creates a voter's metadata log. The directory is marked as formatted only in the last step, so an interrupted
+    /// call can be repeated.
+    ///
+    /// With several voters the log stays empty, and their first leader writes the first entries.
+    pub(crate) fn format(
+        log_dir: &LogDir,
+        node_id: NodeId,
+        config: &ClusterConfig,
+        clock: &Arc<dyn Clock>,
+        seed: u64,
+    ) -> Result<()> {
+        let Self { mut state, mut random, .. } = Self::claim(log_dir, node_id, config, &**clock, seed)?;
+        if state.log_id.is_some() || VoterIdentity::read(log_dir)?.is_some() {
+            return Err(log_dir.error(LogDirProblem::AlreadyFormatted));
+        }
+        log_dir.remove_clean_shutdown_file()?;
+        let checkpoints = Arc::new(OffsetCheckpoints::open(
+            Arc::clone(&log_dir.storage),
+            &log_dir.directory,
+            /* clean shutdown */ false,
+        )?);
+        let log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+        if config.voters.len() > 1 {
+            log.partition().close_with_reason(CloseReason::LogClosed)?;
+            checkpoints.save()?;
+            let identity = VoterIdentity { directory_id: random.uuid(), initial_voters: config.voters.clone() };
+            return identity.write(log_dir);
+        }
+        let mut controller = QuorumController::open(log, node_id)?;
+        for command in bootstrap_commands(&config.id, node_id, &mut random) {
+            controller.call(clock.now(), command)?;
+        }
+        controller.partition().close_with_reason(CloseReason::LogClosed)?;
+        checkpoints.save()?;
+        state.update(log_dir, |state| state.log_id = controller.image().log_id())
+    }
+
+    /// Checks that the directory belongs to `node_id`, or assigns it to that node if it is unused.
+    fn claim(log_dir: &LogDir, node_id: NodeId, config: &ClusterConfig, clock: &dyn Clock, seed: u64) -> Result<Self> {
+        // The generated ids must be unique even if the application uses a fixed seed. The node id distinguishes nodes,
+        // and the time distinguishes this directory from one that it replaces.
+        let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
+        let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
+        let state = NodeState::read_or_create(log_dir, random.uuid())?;
+        let is_claimed = match log_dir.read_meta_properties()? {
+            Some(meta) if meta.node_id != node_id => {
+                return Err(log_dir.error(LogDirProblem::WrongNodeId { found: meta.node_id, expected: node_id }));
+            }
+            Some(meta) => match &meta.cluster_id {
+                Some(cluster_id) => *cluster_id == config.id,
+                None => true,
+            },
+            None => false,
+        };
+        if !is_claimed {
+            // The file is missing or names another cluster. In the second case the directory is unused, because startup
+            // has already rejected a used directory of another cluster.
+            log_dir.write_meta_properties(&config.id, node_id, &TopicId(state.directory_id).to_string())?;
+        }
+        Ok(Self { state, clean_node_epoch: None, random })
+    }
+
+    /// Returns `true` if the directory was never formatted and has never joined a cluster.
+    pub(crate) fn is_unused(log_dir: &LogDir) -> Result<bool> {
+        if log_dir.has_metadata_log || !log_dir.list_partitions()?.is_empty() {
+            return Ok(false);
+        }
+        let has_joined_cluster = NodeState::read(log_dir)?.is_some_and(|state| state.log_id.is_some());
+        Ok(!has_joined_cluster)
+    }
+
+    /// Returns a seed that differs for each node and each start.
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        mix_seed(self.random.below(u64::MAX), self.state.start_count)
+    }
+
+    /// Checks that `image`, which must be up to date, comes from the same metadata log as in this node's previous run,
+    /// and includes everything that the node applied then.
+    pub(super) fn check_metadata(&self, directory: &Path, image: &MetadataImage) -> Result<()> {
+        check_log_id(directory, self.state.log_id, image.log_id())?;
+        if image.includes(self.state.applied) {
+            Ok(())
+        } else {
+            Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::MetadataLogRolledBack })
+        }
+    }
+}
+
+/// Checks that the id of the controller's metadata log (`offered`) is that of the log that this node has `followed` so
+/// far, if any.
+pub(super) fn check_log_id(directory: &Path, followed: Option<[u8; 16]>, offered: Option<[u8; 16]>) -> Result<()> {
+    if followed.is_none() || followed == offered {
+        return Ok(());
+    }
+    Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::MetadataLogReplaced })
+}

@@ -1,0 +1,244 @@
+//! Collects the descriptions of logs that the controller compares in an election, and tells the controller which
+//! offsets were lost in unclean elections.
+//!
+//! The controller's state machine cannot see the replicas' logs. The node that requests an election therefore asks the
+//! replicas, and passes their responses on. Logs do not grow while a partition has no leader, so a response stays valid
+//! for as long as the leader epoch and the replica's node epoch are unchanged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::connection::ControllerConnection;
+use super::publisher::MetadataPublisher;
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::PartitionId;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
+use crate::log::runtime::executor::{join_all, race};
+use crate::protocol::{
+    AcknowledgeLossRequest, ElectByLogsRequest, OfflinePartition, ReplicaLogInfo, ReplicaLogInfoRequest,
+    ReplicaLogInfoResponse, ReportLossRequest,
+};
+use crate::types::{LeaderEpoch, NodeId};
+
+/// The number of loss reports that are in flight at once.
+const MAX_CONCURRENT_REPORTS: usize = 32;
+const MAX_PARTITIONS_PER_ELECTION: usize = 1024;
+/// The interval at which failed elections are retried, and replicas with unacknowledged losses are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// This node's part in the elections that compare logs.
+pub(super) struct Elections {
+    pub(super) node_id: NodeId,
+    pub(super) connection: Arc<ControllerConnection>,
+    pub(super) publisher: Arc<MetadataPublisher>,
+    pub(super) router: Arc<Router>,
+    pub(super) topics: Arc<LocalTopics>,
+}
+
+impl Elections {
+    /// Registers the request handler and spawns the background task.
+    pub(super) fn start(self) -> Arc<Self> {
+        let elections = Arc::new(self);
+        let handler = Arc::clone(&elections);
+        elections.router.register(move |_, request| Arc::clone(&handler).describe_logs(request));
+        elections.connection.executor().spawn(Arc::clone(&elections).run()).detach();
+        elections
+    }
+
+    /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
+    /// partition already had a leader or got one in a clean election.
+    pub(super) async fn elect(&self, (id, index): PartitionId, deadline: MonotonicTime) -> Result<bool> {
+        let mut initial_epoch = None;
+        loop {
+            self.publisher.sync(deadline, deadline).await?;
+            let image = self.publisher.image();
+            let topic = image.topic_by_id(id).ok_or(Error::UnknownTopicId { id })?;
+            let partition = image.partition(id, index).ok_or(Error::UnknownTopicId { id })?;
+            initial_epoch.get_or_insert(partition.state.leader_epoch);
+            if partition.state.leader.is_some() {
+                return Ok(partition.unclean_leader_epoch > initial_epoch);
+            }
+            let partitions = [(id, index)];
+            let collection = self.collect_logs(&image, &partitions);
+            let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::TimedOut)?;
+            if logs.is_empty() {
+                return Err(Error::LeaderNotAvailable { partition: (topic.name.as_str(), index).into() });
+            }
+            self.connection.call(&ElectByLogsRequest { logs, accepts_loss: true }, deadline).await?;
+        }
+    }
+
+    /// Clears the controller's report of the loss in `epoch`, and waits until this node has applied the change.
+    pub(super) async fn acknowledge(
+        &self,
+        (topic_id, partition): PartitionId,
+        epoch: LeaderEpoch,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.connection.call(&AcknowledgeLossRequest { topic_id, partition, epoch }, deadline).await?;
+        self.publisher.sync(deadline, deadline).await
+    }
+
+    /// Reports the losses of the local replicas. On the active controller, also runs the automatic elections.
+    async fn run(self: Arc<Self>) {
+        let executor = self.connection.executor();
+        loop {
+            let version = self.topics.version();
+            let image = self.publisher.image();
+            let mut offline = Vec::new();
+            let mut reports = Vec::new();
+            let mut has_losses = false;
+            for topic in image.topics() {
+                for (index, partition) in (0..).zip(&topic.partitions) {
+                    if needs_comparison(topic, partition) {
+                        offline.push((topic.id, index));
+                    }
+                    has_losses |= topic.unacknowledged_loss(index).is_some();
+                    if let Some(report) = self.unreported_loss(topic, index) {
+                        reports.push(report);
+                    }
+                }
+            }
+            // Failed requests are repeated in the next round.
+            let deadline = self.connection.request_deadline();
+            for chunk in reports.chunks(MAX_CONCURRENT_REPORTS) {
+                join_all(chunk.iter().map(|report| self.connection.call(report, deadline)).collect()).await;
+            }
+            if self.connection.locator().controller() == self.node_id {
+                self.run_elections(&image, &offline).await;
+            }
+
+            // A node that becomes active changes the metadata, but not the topics.
+            let topics_changed = self.topics.changed().until(|| (self.topics.version() != version).then_some(()));
+            let nodes_changed = self.publisher.changed().until(|| {
+                let has_changed = !offline.is_empty() && self.publisher.image().version() != image.version();
+                has_changed.then_some(())
+            });
+            let wait = if has_losses || !offline.is_empty() { CHECK_INTERVAL } else { Duration::MAX };
+            executor.timeout_at(executor.now().after(wait), race(topics_changed, nodes_changed)).await;
+        }
+    }
+
+    /// Asks the controller to elect leaders for those of the `offline` partitions whose logs allow it.
+    async fn run_elections(&self, image: &MetadataImage, offline: &[PartitionId]) {
+        for partitions in offline.chunks(MAX_PARTITIONS_PER_ELECTION) {
+            let logs = self.collect_logs(image, partitions).await;
+            if logs.is_empty() {
+                continue;
+            }
+            let request = ElectByLogsRequest { logs, accepts_loss: false };
+            if self.connection.call(&request, self.connection.request_deadline()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Asks the available replicas of `partitions` to describe their logs.
+    async fn collect_logs(&self, image: &MetadataImage, partitions: &[PartitionId]) -> Vec<ReplicaLogInfo> {
+        let mut requests = BTreeMap::new();
+        for &(topic_id, index) in partitions {
+            let Some(partition) = image.partition(topic_id, index) else { continue };
+            for node in image.available_replicas(partition) {
+                let request = requests.entry(node).or_insert_with(|| ReplicaLogInfoRequest {
+                    metadata_version: image.version(),
+                    partitions: Vec::new(),
+                });
+                request.partitions.push(OfflinePartition { topic_id, partition: index });
+            }
+        }
+        let queries = requests.iter().map(|(&(node, node_epoch), request)| self.query(node, node_epoch, request));
+        let logs_by_node = join_all(queries.collect()).await;
+        logs_by_node.into_iter().flatten().collect()
+    }
+
+    /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after one session timeout.
+    async fn query(&self, node: NodeId, node_epoch: u64, request: &ReplicaLogInfoRequest) -> Vec<ReplicaLogInfo> {
+        let config = self.connection.config();
+        let executor = self.connection.executor();
+        let deadline = executor.now().after(config.session_timeout);
+        let response = async {
+            loop {
+                match self.router.call(node, request, deadline).await {
+                    Ok(response) => return response.logs,
+                    Err(_) => executor.sleep(config.retry_backoff).await,
+                }
+            }
+        };
+        let node_is_gone = async {
+            let is_gone = |image: &MetadataImage| image.active_node_epoch(node) != Some(node_epoch);
+            // A timeout has the same effect as a node that is gone.
+            let _ = self.publisher.wait_for(deadline, is_gone).await;
+            Vec::new()
+        };
+        race(response, node_is_gone).await
+    }
+
+    /// Describes the local replicas of offline partitions.
+    async fn describe_logs(self: Arc<Self>, request: ReplicaLogInfoRequest) -> Result<ReplicaLogInfoResponse> {
+        let is_current = |image: &MetadataImage| image.version() >= request.metadata_version;
+        self.publisher.wait_for(self.connection.request_deadline(), is_current).await?;
+        let Some(node_epoch) = self.publisher.node_epoch(&self.publisher.image()) else {
+            return Err(Error::NodeUnavailable { node: self.node_id });
+        };
+        let logs = request.partitions.iter().filter_map(|partition| self.describe_log(partition, node_epoch));
+        Ok(ReplicaLogInfoResponse { logs: logs.collect() })
+    }
+
+    /// Returns `None` if this node has no usable replica of the partition, or if the partition has a leader.
+    fn describe_log(&self, offline: &OfflinePartition, node_epoch: u64) -> Option<ReplicaLogInfo> {
+        let topic = self.topics.get_by_id(offline.topic_id).ok()?;
+        let state = &topic.route(offline.partition).ok()?.state;
+        let partition = topic.partition(offline.partition).ok()?;
+        if state.leader.is_some() || !partition.is_writable() {
+            return None;
+        }
+        let log = partition.log_state();
+        Some(ReplicaLogInfo {
+            topic_id: offline.topic_id,
+            partition: offline.partition,
+            node: self.node_id,
+            node_epoch,
+            leader_epoch: state.leader_epoch,
+            caught_up_epoch: partition.caught_up_epoch(&log, log.log_end),
+            log_end_offset: log.log_end,
+            high_watermark: log.high_watermark,
+            is_corrupt: partition.needs_repair(),
+        })
+    }
+
+    /// Returns the lost offsets that the local replica knows of, if the partition's report does not include them yet.
+    fn unreported_loss(&self, topic: &TopicImage, index: u32) -> Option<ReportLossRequest> {
+        let (epoch, known) = topic.unacknowledged_loss(index)?;
+        let replica = {
+            let local_topic = self.topics.get_by_id(topic.id).ok()?;
+            Arc::clone(local_topic.replica(index).ok()?)
+        };
+        let first_offset;
+        let end_offset;
+        if let Some(removed) = replica.cluster()?.offsets_lost_to(epoch) {
+            first_offset = removed.start;
+            end_offset = Some(removed.end);
+        } else {
+            // On the leader, the loss begins at the start offset of the first leader epoch since the election.
+            replica.check_leader(None).ok()?;
+            let log = replica.partition().log_state();
+            let (_, epoch_start) = log.epochs().iter().find(|(other, _)| *other >= epoch)?;
+            first_offset = *epoch_start;
+            end_offset = None;
+        }
+        if known.including(first_offset, end_offset) == known {
+            return None;
+        }
+        Some(ReportLossRequest { topic_id: topic.id, partition: index, epoch, first_offset, end_offset })
+    }
+}
+
+/// Returns `true` if the partition is offline, and comparing its replicas' logs could give it a leader.
+fn needs_comparison(topic: &TopicImage, partition: &PartitionImage) -> bool {
+    let may_elect = topic.config.unclean_leader_election || !partition.untrusted_replicas.is_empty();
+    partition.state.leader.is_none() && may_elect
+}

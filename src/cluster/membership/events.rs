@@ -1,0 +1,196 @@
+//! Reports changes of the cluster metadata as metrics and tracing events.
+//!
+//! Every node reports status changes of any node, partitions that go offline, and records that an unclean election may
+//! have lost. Only a partition's leader reports its elections, reassignments and ISR changes. Changes that cancel out
+//! between two applied images are not reported.
+
+use crate::log::metadata::state_machine::{MetadataImage, NodeStatus, PartitionImage, TopicImage};
+use crate::log::runtime::environment::Environment;
+use crate::types::NodeId;
+use crate::util::metrics::{self, Metric};
+use crate::util::trace;
+
+/// Reports the state of `image`, and its differences from the `previous` image that this node applied.
+pub(super) fn report_changes(env: &Environment, previous: &MetadataImage, image: &MetadataImage) {
+    let reporter = Reporter { env, node_label: env.node_id().to_string() };
+    reporter.report_nodes(previous, image);
+    reporter.report_cordons_and_removals(previous, image);
+    for topic in image.topics() {
+        let old = previous.topic_by_id(topic.id);
+        // Images share their unchanged topics, so the same address means that nothing changed.
+        if old.is_some_and(|old| std::ptr::eq(old, topic)) {
+            continue;
+        }
+        for (index, partition) in (0..).zip(&topic.partitions) {
+            reporter.report_loss(old, topic, index);
+            if let Some(old) = previous.partition(topic.id, index) {
+                reporter.report_partition(topic, index, old, partition);
+            }
+        }
+    }
+    if metrics::ENABLED {
+        reporter.set_gauges(image);
+    }
+}
+
+struct Reporter<'a> {
+    env: &'a Environment,
+    node_label: String,
+}
+
+impl Reporter<'_> {
+    fn report_nodes(&self, previous: &MetadataImage, image: &MetadataImage) {
+        // The first image shows the current state rather than changes.
+        if previous.version() == 0 {
+            return;
+        }
+        let directory = self.env.directory();
+        for node in image.nodes() {
+            let id = node.registration.id;
+            let old = match previous.node(id) {
+                Some(old) => old.status,
+                None => NodeStatus::Fenced,
+            };
+            if old == node.status {
+                continue;
+            }
+            match (old, node.status) {
+                (_, NodeStatus::Active) => trace::info(directory, || format!("node {id} is active")),
+                (_, NodeStatus::ShutDown) => {
+                    trace::info(directory, || format!("node {id} began a controlled shutdown"));
+                }
+                (NodeStatus::Active, NodeStatus::Fenced) => {
+                    trace::warn(directory, || {
+                        format!("node {id} was fenced, because it missed heartbeats or restarted")
+                    });
+                }
+                (_, NodeStatus::Fenced) => continue,
+            }
+            self.count(&metrics::CLUSTER_NODE_CHANGES, status_label(node.status), /* has occurred */ true);
+        }
+    }
+
+    fn report_cordons_and_removals(&self, previous: &MetadataImage, image: &MetadataImage) {
+        for id in previous.nodes().map(|node| node.registration.id) {
+            let change = if image.node(id).is_none() {
+                "unregistered"
+            } else {
+                match (previous.is_cordoned(id), image.is_cordoned(id)) {
+                    (false, true) => "cordoned",
+                    (true, false) => "uncordoned",
+                    _ => continue,
+                }
+            };
+            trace::info(self.env.directory(), || format!("node {id} was {change}"));
+        }
+    }
+
+    fn report_loss(&self, old: Option<&TopicImage>, topic: &TopicImage, index: u32) {
+        let loss = topic.unacknowledged_loss(index);
+        let old_loss = old.and_then(|old| old.unacknowledged_loss(index));
+        if loss == old_loss {
+            return;
+        }
+        let Some((epoch, report)) = loss else { return };
+        trace::warn(self.env.directory(), || {
+            let offsets = match (report.first_offset, report.end_offset) {
+                (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
+                (Some(first), None) => format!("from offset {first}"),
+                (None, _) => "at the end of its log".to_owned(),
+            };
+            format!("{}-{index} may have lost committed records {offsets} before leader epoch {epoch}", topic.name)
+        });
+    }
+
+    fn report_partition(&self, topic: &TopicImage, index: u32, old: &PartitionImage, new: &PartitionImage) {
+        let name = &topic.name;
+        let directory = self.env.directory();
+        let before = &old.state;
+        let after = &new.state;
+        if before.leader.is_some() && after.leader.is_none() {
+            trace::warn(directory, || {
+                format!("{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders))
+            });
+        }
+        if after.leader != Some(self.env.node_id()) || before == after {
+            return;
+        }
+        if new.reassignment.is_some() && old.reassignment != new.reassignment {
+            trace::info(directory, || format!("reassigning {name}-{index} to {:?}", ids(new.target_replicas())));
+        } else if old.reassignment != new.reassignment || before.replicas != after.replicas {
+            trace::info(directory, || {
+                format!("the reassignment of {name}-{index} ended with the replicas {:?}", ids(&after.replicas))
+            });
+        }
+        let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
+        if is_unclean || before.leader != after.leader {
+            trace::info(directory, || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch));
+            let kind = if is_unclean { "unclean" } else { "clean" };
+            self.count(&metrics::CLUSTER_ELECTIONS, kind, /* has occurred */ true);
+        }
+        if before.isr != after.isr {
+            let change =
+                || format!("the ISR of {name}-{index} changed from {:?} to {:?}", ids(&before.isr), ids(&after.isr));
+            if topic.is_under_min_isr(new) {
+                trace::warn(directory, || format!("{}, which is too small to commit records", change()));
+            } else {
+                trace::info(directory, change);
+            }
+            let has_shrunk = before.isr.iter().any(|id| !after.isr.contains(id));
+            let has_expanded = after.isr.iter().any(|id| !before.isr.contains(id));
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "shrink", has_shrunk);
+            self.count(&metrics::CLUSTER_ISR_CHANGES, "expand", has_expanded);
+        }
+    }
+
+    fn set_gauges(&self, image: &MetadataImage) {
+        let set = |metric: &Metric, label, count: usize| {
+            metric.set(&[&self.node_label, label], metrics::to_f64(count as u64));
+        };
+        for status in [NodeStatus::Active, NodeStatus::Fenced, NodeStatus::ShutDown] {
+            let count = image.nodes().filter(|node| node.status == status).count();
+            set(&metrics::CLUSTER_NODES, status_label(status), count);
+        }
+        let mut under_replicated = 0;
+        let mut under_min_isr = 0;
+        let mut offline = 0;
+        let mut possible_loss = 0;
+        let mut leaders = 0;
+        let mut replicas = 0;
+        for topic in image.topics() {
+            for (index, partition) in (0..).zip(&topic.partitions) {
+                under_replicated += usize::from(partition.is_under_replicated());
+                under_min_isr += usize::from(topic.is_under_min_isr(partition));
+                offline += usize::from(partition.state.leader.is_none());
+                possible_loss += usize::from(topic.unacknowledged_loss(index).is_some());
+                leaders += usize::from(partition.state.leader == Some(self.env.node_id()));
+                replicas += usize::from(partition.state.replicas.contains(&self.env.node_id()));
+            }
+        }
+        set(&metrics::CLUSTER_PARTITIONS, "under_replicated", under_replicated);
+        set(&metrics::CLUSTER_PARTITIONS, "under_min_isr", under_min_isr);
+        set(&metrics::CLUSTER_PARTITIONS, "offline", offline);
+        set(&metrics::CLUSTER_PARTITIONS, "possible_loss", possible_loss);
+        set(&metrics::CLUSTER_PARTITIONS, "reassigning", image.reassignment_count());
+        set(&metrics::CLUSTER_REPLICAS, "leader", leaders);
+        set(&metrics::CLUSTER_REPLICAS, "follower", replicas - leaders);
+        metrics::CLUSTER_METADATA_VERSION.set(&[&self.node_label], metrics::to_f64(image.version()));
+    }
+
+    /// Adds 1 to the counter if `has_occurred`, and 0 otherwise.
+    fn count(&self, metric: &Metric, label: &str, has_occurred: bool) {
+        metric.increment(&[&self.node_label, label], has_occurred.into());
+    }
+}
+
+const fn status_label(status: NodeStatus) -> &'static str {
+    match status {
+        NodeStatus::Active => "active",
+        NodeStatus::Fenced => "fenced",
+        NodeStatus::ShutDown => "shut_down",
+    }
+}
+
+fn ids(nodes: &[NodeId]) -> Vec<u32> {
+    nodes.iter().map(|node| node.0).collect()
+}

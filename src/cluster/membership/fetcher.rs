@@ -1,0 +1,137 @@
+//! Fetches the committed metadata log on every node other than the active controller.
+//!
+//! An *observer*, a node outside the metadata quorum, has no other source of metadata and stores none. Voters and
+//! learners (members of the quorum that do not vote yet) fetch too, so that they stay up to date while their own
+//! metadata log is catching up or has failed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable, single_result};
+use super::directory::check_log_id;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::metadata::feed::{MetadataFeed, Snapshot};
+use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
+use crate::log::metadata::quorum::{Entry, EntryId};
+use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::log::runtime::environment::Environment;
+use crate::log::state_machine::RaftStateMachine;
+use crate::protocol::{
+    FetchMetadataRequest, FetchSnapshotPartition, FetchSnapshotRequest, FetchSnapshotTopic, QuorumState, SnapshotId,
+};
+use crate::types::{NodeId, Offset};
+use crate::util::trace;
+
+/// Long-polls the controller and writes the results to the [`MetadataFeed`].
+pub(super) struct MetadataFetcher {
+    pub(super) env: Arc<Environment>,
+    pub(super) connection: Arc<ControllerConnection>,
+    pub(super) feed: Arc<MetadataFeed>,
+    /// Identifies the last metadata image that this node applied before it restarted. If the controller's log does not
+    /// include that image, the log was rolled back.
+    pub(super) applied: MetadataPosition,
+}
+
+impl MetadataFetcher {
+    /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back.
+    pub(super) async fn run(self) -> Error {
+        let executor = self.connection.executor();
+        let locator = self.connection.locator();
+        loop {
+            locator.until(|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
+            let controller = locator.controller();
+            let Err(error) = self.fetch(controller).await else { continue };
+            if matches!(error, Error::InvalidLogDir { .. }) {
+                return error;
+            }
+            if !is_unavailable(&error) {
+                trace::warn(self.env.directory(), || format!("failed to fetch metadata, will retry: {error}"));
+            }
+            let retry_at = executor.now().after(self.connection.config().retry_backoff);
+            executor.timeout_at(retry_at, locator.until_replaced(controller)).await;
+        }
+    }
+
+    async fn fetch(&self, controller: NodeId) -> Result<()> {
+        let connection = &self.connection;
+        let start = self.feed.end();
+        let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
+        let request = FetchMetadataRequest {
+            start: Some(start),
+            known_version: known.version,
+            known_incarnation_id: known.incarnation_id,
+            // Stay below the election timeout, because a controller that is silent for that long counts as failed.
+            max_wait: connection.config().max_fetch_wait.min(connection.config().election_timeout / 2),
+        };
+        let response = connection.call_controller(controller, &request, connection.request_deadline()).await?;
+        if let Some(quorum) = response.quorum {
+            self.observe_quorum(controller, quorum, response.is_rolled_back)?;
+        }
+        check_log_id(self.env.directory(), connection.locator().log_id(), Some(response.log_id))?;
+        if response.is_rolled_back {
+            let path = self.env.directory().to_owned();
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogRolledBack });
+        }
+        if let Some(id) = response.snapshot_id {
+            let (last_included, bytes) = download_snapshot(connection, controller, id).await?;
+            let image = connection.executor().run_blocking(move || MetadataImage::restore(&bytes)).await;
+            let image = image.map_err(invalid_response)?;
+            check_log_id(self.env.directory(), Some(response.log_id), image.log_id())?;
+            self.feed.restore(last_included, image);
+        } else {
+            // Copy the payloads, because the feed retains them and would otherwise keep the transport's buffers alive.
+            let entries = (0..).zip(response.entries).map(|(position, entry)| Entry {
+                index: start.plus(position),
+                epoch: entry.epoch,
+                payload: Bytes::copy_from_slice(&entry.payload),
+                voter_set: None,
+            });
+            self.feed.append(&entries.collect::<Vec<_>>()).map_err(|(_, reason)| invalid_response(reason))?;
+        }
+        Ok(())
+    }
+
+    /// Passes the description of the quorum in a response to the locator. Fails if the response must be ignored.
+    fn observe_quorum(&self, controller: NodeId, quorum: QuorumState, is_rolled_back: bool) -> Result<()> {
+        let locator = self.connection.locator();
+        // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
+        if locator.is_unrelated(&quorum) {
+            locator.mark_unavailable(controller);
+            return Err(Error::NotController { node: controller });
+        }
+        if is_rolled_back {
+            let has_restarted_search = locator.search_other_voters(&quorum);
+            if has_restarted_search {
+                // The controller is an old copy from when it was the only voter.
+                return Err(Error::NotController { node: controller });
+            }
+        } else {
+            locator.confirm(&quorum);
+        }
+        locator.observe(controller, quorum);
+        Ok(())
+    }
+}
+
+/// Downloads a snapshot from a voter in chunks (KIP-630).
+async fn download_snapshot(connection: &ControllerConnection, from: NodeId, id: SnapshotId) -> Result<Snapshot> {
+    let index = id.end_offset.0.checked_sub(1).ok_or_else(|| invalid_response("the snapshot includes no entries"))?;
+    let mut bytes = Vec::new();
+    loop {
+        let partition = FetchSnapshotPartition { snapshot_id: id.clone(), position: bytes.len(), ..Default::default() };
+        let topic = FetchSnapshotTopic { partitions: vec![partition], ..Default::default() };
+        let request = FetchSnapshotRequest { topics: vec![topic], ..Default::default() };
+        let response = connection.call_controller(from, &request, connection.request_deadline()).await?;
+        let topic_response = single_result(response.topics)?;
+        let chunk = single_result(topic_response.partitions)?;
+        check_error_field(chunk.error)?;
+        if chunk.unaligned_records.is_empty() || chunk.size as u64 > MAX_SNAPSHOT_BYTES {
+            return Err(invalid_response("the snapshot is truncated or too large"));
+        }
+        bytes.extend_from_slice(&chunk.unaligned_records);
+        if bytes.len() >= chunk.size {
+            return Ok((EntryId { index: Offset(index), epoch: id.epoch }, bytes.into()));
+        }
+    }
+}

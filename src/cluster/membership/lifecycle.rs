@@ -1,0 +1,199 @@
+//! Registers the node with the controller and keeps its session alive, like Kafka's `BrokerLifecycleManager`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable};
+use super::publisher::MetadataPublisher;
+use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::DiskMonitor;
+use crate::error::{Error, Result};
+use crate::log::manager::log_manager::LogManager;
+use crate::log::metadata::state_machine::{PreviousRun, Registration};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::race;
+use crate::protocol::{BrokerHeartbeatRequest, BrokerRegistrationRequest, FindControllerRequest, Listener};
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// Sends the node's registration and heartbeats. Heartbeats continue even if applying metadata is slow.
+pub(super) struct Lifecycle {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    publisher: Arc<MetadataPublisher>,
+    log_manager: Arc<LogManager>,
+    disk: Arc<DiskMonitor>,
+    registration: Registration,
+    node_epoch: Mutex<Option<u64>>,
+    is_shutting_down: AtomicBool,
+}
+
+impl Lifecycle {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        publisher: Arc<MetadataPublisher>,
+        log_manager: Arc<LogManager>,
+        disk: Arc<DiskMonitor>,
+        registration: Registration,
+    ) -> Self {
+        Self {
+            env,
+            connection,
+            publisher,
+            log_manager,
+            disk,
+            registration,
+            node_epoch: Mutex::new(None),
+            is_shutting_down: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn node_epoch(&self) -> Option<u64> {
+        *self.node_epoch.lock()
+    }
+
+    /// Registers the node and sends heartbeats. Returns only if the controller rejects a registration.
+    pub(super) async fn run(&self, metadata_log_id: Option<[u8; 16]>, mut previous_run: PreviousRun) -> Error {
+        loop {
+            let node_epoch = match self.register(metadata_log_id, previous_run).await {
+                Ok(node_epoch) => node_epoch,
+                Err(error) => return error,
+            };
+            trace::info(self.env.directory(), || format!("registered with node epoch {node_epoch}"));
+            *self.node_epoch.lock() = Some(node_epoch);
+            self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
+            self.send_heartbeats(node_epoch).await;
+            // The controller has replaced this registration, and the directory has been in use ever since.
+            previous_run = PreviousRun { metadata_version: node_epoch, ..PreviousRun::default() };
+            self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
+        }
+    }
+
+    /// Announces a controlled shutdown, which makes the controller elect other leaders for this node's partitions.
+    pub(super) async fn shut_down(&self, deadline: MonotonicTime) -> Result<()> {
+        self.is_shutting_down.store(true, Ordering::Release);
+        let Some(node_epoch) = self.node_epoch() else { return Ok(()) };
+        self.heartbeat(node_epoch, deadline).await?;
+        Ok(())
+    }
+
+    async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<u64> {
+        let config = self.connection.config();
+        let executor = self.connection.executor();
+        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
+            self.registration.clone();
+        let listeners = match client_address {
+            Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
+            None => Vec::new(),
+        };
+        let request = BrokerRegistrationRequest {
+            broker_id: id,
+            cluster_id: config.id.clone(),
+            incarnation_id,
+            listeners,
+            rack,
+            log_dirs: vec![directory_id],
+            session_timeout,
+            client_only,
+            previous_broker_epoch: previous_run.clean_node_epoch,
+            may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
+            metadata_version: previous_run.metadata_version,
+            log_id: metadata_log_id,
+            ..Default::default()
+        };
+        let mut duplicate_since = None;
+        loop {
+            self.connection.locator().until_safe_to_register().await;
+            match self.send_registration(&request).await {
+                Ok(Some(node_epoch)) => return Ok(node_epoch),
+                Ok(None) => return Err(invalid_response("the node epoch is missing")),
+                // If the directory is new or an old copy, the id may still be held by its previous run. Retry for two
+                // session timeouts, so that the old session can expire.
+                Err(error @ Error::DuplicateNodeId { .. }) => {
+                    let since = *duplicate_since.get_or_insert(executor.now());
+                    if executor.now().since(since) > session_timeout.saturating_mul(2) {
+                        return Err(error);
+                    }
+                }
+                // The controller may be restarting, which renews all sessions, so the wait for expiry starts over.
+                Err(error) if is_unavailable(&error) => duplicate_since = None,
+                Err(error) => return Err(error),
+            }
+            executor.sleep(config.retry_backoff).await;
+        }
+    }
+
+    /// Sends the registration once. Returns the node epoch in the response.
+    async fn send_registration(&self, request: &BrokerRegistrationRequest) -> Result<Option<u64>> {
+        let response = self.connection.call_once(request, self.connection.request_deadline()).await?;
+        check_error_field(response.error)?;
+        Ok(response.broker_epoch)
+    }
+
+    /// Sends heartbeats until the node must register again.
+    async fn send_heartbeats(&self, node_epoch: u64) {
+        let config = self.connection.config();
+        let executor = self.connection.executor();
+        let mut was_reachable = true;
+        loop {
+            if !was_reachable {
+                self.wait_for_round_trip().await;
+            }
+            let sent_at = executor.now();
+            let version = self.publisher.ready_version();
+            let next = sent_at.after(config.heartbeat_interval);
+            let wanted_fence = self.wants_fence();
+            let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
+            match &result {
+                Err(Error::StaleNodeEpoch { .. } | Error::InconsistentClusterId { .. }) => return,
+                Err(error) if was_reachable => {
+                    trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
+                }
+                _ => {}
+            }
+            was_reachable = result.is_ok();
+            // The controller must learn at once that the disk has failed or recovered.
+            let disk_changed = self.disk.changed().until(|| (self.wants_fence() != wanted_fence).then_some(()));
+            if matches!(result, Ok(true)) {
+                // The node is fenced. Send the next heartbeat as soon as it has applied more metadata, so that the
+                // controller can unfence it sooner.
+                let progress = || (self.publisher.ready_version() != version).then_some(());
+                executor.timeout_at(next, race(self.publisher.changed().until(progress), disk_changed)).await;
+            } else {
+                // Send the next heartbeat early if the controller changes, so that the new controller learns at once
+                // that this node is alive.
+                let locator = self.connection.locator();
+                executor.timeout_at(next, race(locator.until_replaced(locator.controller()), disk_changed)).await;
+            }
+        }
+    }
+
+    /// Returns `true` if the node must not lead or follow, because its disk has failed.
+    fn wants_fence(&self) -> bool {
+        !self.registration.client_only && self.disk.has_failed()
+    }
+
+    /// Waits for a response from the controller, without renewing the session. If a node that can send but not receive
+    /// kept sending heartbeats, it would keep its leaderships, although it cannot serve them.
+    async fn wait_for_round_trip(&self) {
+        let request = FindControllerRequest::default();
+        // The content of the response does not matter, and neither does a rejection.
+        let _ = self.connection.call(&request, MonotonicTime(u64::MAX)).await;
+    }
+
+    /// Sends one heartbeat. Returns `true` if the controller reports that the node is fenced.
+    async fn heartbeat(&self, node_epoch: u64, deadline: MonotonicTime) -> Result<bool> {
+        let request = BrokerHeartbeatRequest {
+            broker_id: self.registration.id,
+            broker_epoch: node_epoch,
+            current_metadata_offset: Some(self.publisher.ready_version()),
+            stored_version: self.publisher.stored_version(),
+            want_fence: self.wants_fence(),
+            want_shut_down: self.is_shutting_down.load(Ordering::Acquire),
+        };
+        let response = self.connection.call(&request, deadline).await?;
+        check_error_field(response.error)?;
+        Ok(response.is_fenced)
+    }
+}

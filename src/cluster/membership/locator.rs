@@ -1,0 +1,350 @@
+//! Tracks which voter is the active controller.
+//!
+//! Every response to a metadata fetch describes the quorum. If those responses stop for an election timeout, or the
+//! controller reports that it has stepped down, the node asks other nodes until it has found the new one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::node_state::NodeState;
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::config::ClusterConfig;
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::quorum::MAX_VOTERS;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{Executor, join_all, race};
+use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
+use crate::types::{LeaderEpoch, NodeId};
+use crate::util::sync::{Mutex, Notify};
+use crate::util::{metrics, trace};
+
+/// The number of nodes to ask in each round of the search for the controller, in addition to the known voters.
+const OTHER_NODES_PER_ROUND: usize = 3;
+
+/// This node's knowledge of the quorum.
+pub(super) struct ControllerLocator {
+    env: Arc<Environment>,
+    config: ClusterConfig,
+    feed: Arc<MetadataFeed>,
+    /// The id of the metadata log that this node followed when it last ran.
+    stored_log_id: Option<[u8; 16]>,
+    /// The nodes that were registered when this node last ran.
+    stored_nodes: Vec<NodeId>,
+    state: Mutex<LocatorState>,
+    changed: Notify,
+}
+
+struct LocatorState {
+    /// `is_active` is set while the controller is known to respond.
+    quorum: QuorumState,
+    last_contact: MonotonicTime,
+    /// The voters of the latest controller that was known to have all the metadata that this node has seen.
+    confirmed_voters: Vec<NodeId>,
+}
+
+/// The parts of a [`QuorumState`] whose changes wake the waiters.
+#[derive(PartialEq)]
+struct QuorumSummary {
+    controller: NodeId,
+    epoch: LeaderEpoch,
+    is_active: bool,
+    voters: Vec<MemberIdentity>,
+    learners: Vec<MemberIdentity>,
+}
+
+#[derive(PartialEq)]
+struct MemberIdentity {
+    node_id: NodeId,
+    directory_id: Option<[u8; 16]>,
+}
+
+impl QuorumSummary {
+    fn of(quorum: &QuorumState) -> Self {
+        let identity =
+            |member: &QuorumReplica| MemberIdentity { node_id: member.node_id, directory_id: member.directory_id };
+        Self {
+            controller: quorum.controller,
+            epoch: quorum.epoch,
+            is_active: quorum.is_active,
+            voters: quorum.voters.iter().map(identity).collect(),
+            learners: quorum.learners.iter().map(identity).collect(),
+        }
+    }
+}
+
+impl ControllerLocator {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        config: ClusterConfig,
+        feed: Arc<MetadataFeed>,
+        stored: &NodeState,
+    ) -> Self {
+        let voters = stored.known_voters(&config);
+        let state = Mutex::new(LocatorState {
+            quorum: quorum_of(voters),
+            last_contact: env.clock().monotonic(),
+            confirmed_voters: voters.to_vec(),
+        });
+        Self {
+            env,
+            config,
+            feed,
+            stored_log_id: stored.log_id,
+            stored_nodes: stored.nodes.clone(),
+            state,
+            changed: Notify::default(),
+        }
+    }
+
+    /// Returns the last known controller.
+    pub(super) fn controller(&self) -> NodeId {
+        self.state.lock().quorum.controller
+    }
+
+    pub(super) fn voters(&self) -> Vec<NodeId> {
+        self.state.lock().quorum.voters.iter().map(|voter| voter.node_id).collect()
+    }
+
+    pub(super) fn quorum(&self) -> QuorumState {
+        let log_id = self.log_id();
+        QuorumState { log_id, ..self.state.lock().quorum.clone() }
+    }
+
+    /// Returns the id of the metadata log that this node follows, once it is known.
+    pub(super) fn log_id(&self) -> Option<[u8; 16]> {
+        self.stored_log_id.or_else(|| self.feed.image().log_id())
+    }
+
+    /// Waits until `condition` holds. It is checked when the controller, its availability or the members change.
+    pub(super) async fn until(&self, condition: impl Fn(&QuorumState) -> bool) {
+        self.changed.until(|| condition(&self.state.lock().quorum).then_some(())).await;
+    }
+
+    /// Waits until a node other than `controller` is known to be the controller.
+    pub(super) async fn until_replaced(&self, controller: NodeId) {
+        self.until(|quorum| quorum.controller != controller).await;
+    }
+
+    /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
+    /// Returns at once if this node follows no metadata log yet, because no quorum is unrelated then. Also returns at
+    /// once if this node knows only one voter: there is no other voter to find, and a rejected registration reports the
+    /// reason. A quorum that lacks a voter that this node knows must be [confirmed](Self::confirm) first.
+    pub(super) async fn until_safe_to_register(&self) {
+        if self.log_id().is_none() {
+            return;
+        }
+        let is_safe = || {
+            let state = self.state.lock();
+            let has_controller = state.quorum.is_active || state.quorum.voters.len() == 1;
+            has_controller && includes_voters(&state.quorum, &state.confirmed_voters)
+        };
+        self.changed.until(|| is_safe().then_some(())).await;
+    }
+
+    /// Returns `true` if `quorum` has a different metadata log and lacks some of the voters that this node knows. This
+    /// happens if a voter is formatted as a new cluster by mistake. Such a quorum is ignored, because the other voters
+    /// may still have the right log.
+    pub(super) fn is_unrelated(&self, quorum: &QuorumState) -> bool {
+        let has_different_log = self.log_id().is_some_and(|id| Some(id) != quorum.log_id);
+        has_different_log && !includes_voters(quorum, &self.voters())
+    }
+
+    /// Adopts the description of the quorum that node `from` sent, unless it is outdated, invalid or
+    /// [unrelated](Self::is_unrelated).
+    pub(super) fn observe(&self, from: NodeId, mut quorum: QuorumState) {
+        let is_valid = (1..=MAX_VOTERS).contains(&quorum.voters.len()) && quorum.learners.len() <= MAX_VOTERS;
+        if !is_valid || self.is_unrelated(&quorum) {
+            return;
+        }
+        // Only the controller itself can show that it is active.
+        if from != quorum.controller {
+            quorum.is_active = false;
+        }
+        let now = self.env.clock().monotonic();
+        self.update(|state| {
+            let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
+            // After a session timeout without a controller, also accept a controller with a lower epoch. A lower epoch
+            // can mean that the metadata log was replaced, which this node can detect only by fetching from that
+            // controller.
+            let accepts_lower_epoch =
+                !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
+            if quorum.is_active && (order.is_ge() || accepts_lower_epoch) {
+                state.quorum = quorum;
+                state.last_contact = now;
+            } else if quorum.epoch > state.quorum.epoch || (order.is_gt() && !state.quorum.is_active) {
+                state.quorum = quorum;
+            }
+        });
+    }
+
+    /// Records that the controller of `quorum` has all the metadata that this node has seen.
+    pub(super) fn confirm(&self, quorum: &QuorumState) {
+        let voters: Vec<_> = quorum.voters.iter().map(|voter| voter.node_id).collect();
+        let mut state = self.state.lock();
+        if state.confirmed_voters != voters {
+            state.confirmed_voters = voters;
+            drop(state);
+            self.changed.notify();
+        }
+    }
+
+    /// Handles a controller that lacks metadata that this node has seen. Returns `true` if some confirmed voters are
+    /// not part of its `quorum`. They may still have that metadata, so the search starts over with them.
+    pub(super) fn search_other_voters(&self, quorum: &QuorumState) -> bool {
+        let confirmed_voters = self.state.lock().confirmed_voters.clone();
+        if includes_voters(quorum, &confirmed_voters) {
+            return false;
+        }
+        self.update(|state| state.quorum = quorum_of(&confirmed_voters));
+        true
+    }
+
+    /// Records the result of an election that this node has seen as a member of the quorum.
+    pub(super) fn observe_election(&self, epoch: LeaderEpoch, leader: NodeId) {
+        self.update(|LocatorState { quorum, .. }| {
+            if epoch > quorum.epoch {
+                quorum.epoch = epoch;
+                quorum.controller = leader;
+                quorum.is_active = false;
+            }
+        });
+    }
+
+    /// If `node` is the last known controller, marks it as inactive, which starts a search for the active one.
+    pub(super) fn mark_unavailable(&self, node: NodeId) {
+        self.update(|state| {
+            if state.quorum.controller == node {
+                state.quorum.is_active = false;
+            }
+        });
+    }
+
+    /// Applies `change`. If the controller, its epoch, its availability or the members changed, wakes the waiters and
+    /// reports the new state.
+    fn update(&self, change: impl FnOnce(&mut LocatorState)) {
+        let mut state = self.state.lock();
+        let before = QuorumSummary::of(&state.quorum);
+        change(&mut state);
+        let after = QuorumSummary::of(&state.quorum);
+        drop(state);
+        if before == after {
+            return;
+        }
+        self.changed.notify();
+        if after.is_active {
+            trace::info(self.env.directory(), || {
+                let controller = after.controller;
+                let epoch = after.epoch;
+                let voters: Vec<_> = after.voters.iter().map(|voter| voter.node_id.0).collect();
+                let learners: Vec<_> = after.learners.iter().map(|learner| learner.node_id.0).collect();
+                format!(
+                    "node {controller} is the active controller in epoch {epoch}, with voters {voters:?} and \
+                     learners {learners:?}"
+                )
+            });
+        }
+        self.report_metrics();
+    }
+
+    fn report_metrics(&self) {
+        if !metrics::ENABLED {
+            return;
+        }
+        let quorum = self.quorum();
+        let node = self.env.node_id().to_string();
+        let labels = [node.as_str()];
+        let lag = quorum
+            .voters
+            .iter()
+            .map(|voter| quorum.high_watermark.0.saturating_sub(voter.end_index.unwrap_or_default().0));
+        metrics::QUORUM_LEADER.set(&labels, if quorum.is_active { quorum.controller.0.into() } else { -1.0 });
+        metrics::QUORUM_EPOCH.set(&labels, quorum.epoch.0.into());
+        metrics::QUORUM_VOTERS.set(&labels, metrics::to_f64(quorum.voters.len() as u64));
+        metrics::QUORUM_MAX_LAG.set(&labels, metrics::to_f64(lag.max().unwrap_or(0)));
+    }
+
+    /// Searches for the controller whenever it is not known to be active.
+    pub(super) async fn run(&self, executor: &Executor, router: &Router) {
+        loop {
+            race(self.until(|quorum| quorum.is_active), self.search(executor, router)).await;
+            race(self.until(|quorum| !quorum.is_active), self.detect_silence(executor)).await;
+        }
+    }
+
+    /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
+    async fn detect_silence(&self, executor: &Executor) {
+        loop {
+            self.report_metrics();
+            let now = executor.now();
+            let controller = self.controller();
+            let last_contact = if controller == self.env.node_id() { now } else { self.state.lock().last_contact };
+            let deadline = last_contact.after(self.config.election_timeout);
+            if deadline <= now {
+                self.mark_unavailable(controller);
+                return;
+            }
+            executor.sleep_until(deadline).await;
+        }
+    }
+
+    /// Asks other nodes for the controller, in rounds of one election timeout, until the future is dropped.
+    async fn search(&self, executor: &Executor, router: &Router) {
+        let timeout = self.config.election_timeout;
+        for round in 0_usize.. {
+            let deadline = executor.now().after(timeout);
+            let voters = self.voters();
+            // Warn once, when the search has taken longer than a normal election.
+            if round == 3 {
+                trace::warn(self.env.directory(), || {
+                    let voters: Vec<_> = voters.iter().map(|id| id.0).collect();
+                    format!(
+                        "cannot find an active controller: a majority of the voters {voters:?} must be reachable, \
+                         and in a new cluster all of them must be formatted and running"
+                    )
+                });
+            }
+            let ask_repeatedly = |node: NodeId, interval: Duration| async move {
+                loop {
+                    if let Ok(response) = router.call(node, &FindControllerRequest::default(), deadline).await {
+                        self.observe(node, response.quorum);
+                    }
+                    executor.sleep(interval).await;
+                }
+            };
+            let mut requests = Vec::new();
+            for &voter in &voters {
+                requests.push(ask_repeatedly(voter, timeout / 5));
+            }
+            for node in self.other_nodes(&voters, round) {
+                requests.push(ask_repeatedly(node, timeout));
+            }
+            // The requests never finish, so this always waits until the deadline.
+            let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(requests)).await;
+        }
+    }
+
+    /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
+    fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
+        let mut nodes: BTreeSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
+        nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));
+        nodes.retain(|node| !voters.contains(node) && *node != self.env.node_id());
+        let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
+        let count = nodes.len().min(OTHER_NODES_PER_ROUND);
+        nodes.iter().cycle().skip(first).take(count).copied().collect()
+    }
+}
+
+/// Describes a quorum of which only the voters are known.
+fn quorum_of(voters: &[NodeId]) -> QuorumState {
+    QuorumState {
+        controller: voters.first().copied().unwrap_or_default(),
+        voters: voters.iter().map(|&node_id| QuorumReplica { node_id, ..Default::default() }).collect(),
+        ..Default::default()
+    }
+}
+
+fn includes_voters(quorum: &QuorumState, nodes: &[NodeId]) -> bool {
+    nodes.iter().all(|node| quorum.voters.iter().any(|voter| voter.node_id == *node))
+}

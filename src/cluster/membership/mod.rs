@@ -1,0 +1,516 @@
+//! The parts of a node that make it a member of a cluster.
+//!
+//! ```text
+//!  QuorumHost (voter) ─────────┐
+//!                              ├─► MetadataFeed ─► MetadataPublisher ─► ReplicaLoader ─► roles and routes
+//!  MetadataFetcher ────────────┘                          │ applied version
+//!                                                         ▼
+//!                                                     Lifecycle ─► registration and heartbeats
+//! ```
+//!
+//! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
+//! does not matter, and all nodes share one code path.
+
+mod connection;
+mod directory;
+mod elections;
+mod events;
+mod fetcher;
+mod lifecycle;
+mod locator;
+mod node_state;
+mod publisher;
+mod quorum_host;
+mod replica_loader;
+mod service;
+mod shutdown;
+mod topic_admin;
+mod voter_changes;
+mod voter_storage;
+
+use std::future::pending;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::connection::{ControllerConnection, check_error_field, invalid_response};
+use self::elections::Elections;
+use self::fetcher::MetadataFetcher;
+use self::lifecycle::Lifecycle;
+use self::locator::ControllerLocator;
+use self::publisher::MetadataPublisher;
+use self::quorum_host::QuorumHost;
+use self::replica_loader::ReplicaLoader;
+use self::topic_admin::TopicAdmin;
+use self::voter_storage::{LocalVoter, VoterStorage};
+use super::disk_monitor::DiskMonitor;
+use super::replica::Divergence;
+use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFactory};
+use super::rpc::router::Router;
+use crate::clock::MonotonicTime;
+use crate::config::ClusterConfig;
+use crate::error::{CloseReason, Error, Result};
+use crate::log::manager::log_manager::LogManager;
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::state_machine::{
+    Command, IsrChange, MetadataImage, Registration, ReplicaCondition, ReplicaReport, Reply,
+};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{BoxFuture, Task, race};
+use crate::log::runtime::scheduler::Scheduler;
+use crate::partition::Partition;
+use crate::protocol::{
+    AllocateProducerIdsRequest, AlterPartitionData, AlterPartitionRequest, AlterPartitionTopic, BrokerState,
+    ChangeVotersRequest, QuorumState, ReportDivergenceRequest, group_by_topic,
+};
+use crate::types::{LeaderEpoch, NodeId, TopicId};
+use crate::util::trace;
+
+pub(crate) use connection::is_unavailable;
+pub(crate) use directory::ClusterDirectory;
+pub(crate) use node_state::NodeState;
+pub(crate) use service::ControllerService;
+pub(crate) use topic_admin::TOPIC_RESOURCE;
+pub(crate) use voter_storage::QuorumProtocol;
+
+/// The time to wait for the controller's response if the caller can continue without it.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The settings with which this node joins a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberOptions {
+    pub(crate) node_id: NodeId,
+    pub(crate) config: ClusterConfig,
+    pub(crate) rack: Option<String>,
+    pub(crate) client_only: bool,
+    pub(crate) client_address: Option<(String, u16)>,
+    pub(crate) replication: ReplicationFactory,
+    pub(crate) quorum: QuorumProtocol,
+}
+
+/// The settings and the stored state from which a [`ClusterMember`] starts.
+pub(crate) struct LoadedMember {
+    pub(crate) options: MemberOptions,
+    pub(crate) directory: ClusterDirectory,
+    pub(crate) voter_storage: VoterStorage,
+    /// `None` if the node has no metadata log.
+    pub(crate) voter: Option<LocalVoter>,
+}
+
+impl LoadedMember {
+    pub(crate) fn metadata_partition(&self) -> Option<&Partition> {
+        self.voter.as_ref().map(|voter| voter.controller.partition())
+    }
+}
+
+/// The components on which a [`ClusterMember`] builds.
+pub(crate) struct MemberContext<'a> {
+    pub(crate) env: &'a Arc<Environment>,
+    pub(crate) scheduler: &'a Arc<Scheduler>,
+    pub(crate) router: &'a Arc<Router>,
+    pub(crate) metadata: &'a Arc<MetadataCache>,
+    pub(crate) log_manager: &'a Arc<LogManager>,
+    pub(crate) replicas: &'a Arc<ReplicaManager>,
+    pub(crate) disk: &'a Arc<DiskMonitor>,
+}
+
+/// This node's membership in a cluster, and its access to the controller.
+pub(crate) struct ClusterMember {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    connection: Arc<ControllerConnection>,
+    publisher: Arc<MetadataPublisher>,
+    elections: Arc<Elections>,
+    lifecycle: Lifecycle,
+    service: Arc<ControllerService>,
+    disk: Arc<DiskMonitor>,
+}
+
+impl ClusterMember {
+    /// Spawns the member's tasks, which run once the scheduler has started.
+    pub(crate) fn start(context: &MemberContext<'_>, loaded: LoadedMember) -> Arc<Self> {
+        let LoadedMember { options, directory, voter_storage, voter } = loaded;
+        let MemberContext { env, scheduler, router, metadata, log_manager, replicas, disk } = *context;
+        let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
+        let executor = scheduler.executor();
+        let state = directory.state.clone();
+        let incarnation_id = env.new_topic_id().0;
+        let registration = Registration {
+            id,
+            incarnation_id,
+            directory_id: state.directory_id,
+            rack,
+            client_only,
+            session_timeout: config.session_timeout,
+            client_address,
+        };
+
+        disk.start(executor, config.max_replica_lag);
+        let feed = Arc::clone(&voter_storage.feed);
+        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), &state);
+        let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
+        let host = QuorumHost::start(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            Arc::clone(log_manager),
+            Arc::clone(disk),
+            voter_storage,
+            voter,
+        );
+        let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
+        let fetcher = MetadataFetcher {
+            env: Arc::clone(env),
+            connection: Arc::clone(&connection),
+            feed: Arc::clone(&feed),
+            applied: state.applied,
+        };
+        let replica_loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
+        let publisher = Arc::new(MetadataPublisher::new(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            feed,
+            Arc::clone(metadata),
+            incarnation_id,
+            replica_loader,
+        ));
+        let lifecycle = Lifecycle::new(
+            Arc::clone(env),
+            Arc::clone(&connection),
+            Arc::clone(&publisher),
+            Arc::clone(log_manager),
+            Arc::clone(disk),
+            registration,
+        );
+        let elections = Elections {
+            node_id: id,
+            connection: Arc::clone(&connection),
+            publisher: Arc::clone(&publisher),
+            router: Arc::clone(router),
+            topics: Arc::clone(log_manager.topics()),
+        };
+        let member = Arc::new(Self {
+            elections: elections.start(),
+            env: Arc::clone(env),
+            scheduler: Arc::clone(scheduler),
+            connection,
+            publisher,
+            lifecycle,
+            service,
+            disk: Arc::clone(disk),
+        });
+        let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory));
+        executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
+        member
+    }
+
+    /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
+    async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory) {
+        let executor = self.scheduler.executor();
+        let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
+        let publish = async {
+            let image = self.publisher.first_image().await;
+            if let Err(error) = directory.check_metadata(self.env.directory(), &image) {
+                return error;
+            }
+            drop(image);
+            let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
+            if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
+                voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
+            }
+            pending().await
+        };
+        let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
+        let error = race(fetcher.run(), race(lifecycle, publish)).await;
+        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.env.fail(error);
+    }
+
+    /// Waits for the node to fail, then stops its heartbeats and makes its replicas resign. This is a separate task,
+    /// because the failure may be a panic in the `membership` task.
+    async fn resign_on_failure(self: Arc<Self>, membership: Task<()>) {
+        self.env.failed().await;
+        drop(membership);
+        self.scheduler.notify_listeners();
+        let executor = self.scheduler.executor();
+        let publisher = Arc::clone(&self.publisher);
+        executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;
+    }
+
+    pub(crate) const fn service(&self) -> &Arc<ControllerService> {
+        &self.service
+    }
+
+    /// Returns `true` while a thread has been waiting for the disk for most of `max_replica_lag`.
+    #[cfg(feature = "wire")]
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.disk.is_stalled()
+    }
+
+    /// Returns the voter that this node believes to be the active controller.
+    pub(crate) fn controller(&self) -> NodeId {
+        self.connection.locator().controller()
+    }
+
+    /// Returns the last known state of the quorum.
+    pub(crate) fn quorum(&self) -> QuorumState {
+        self.connection.locator().quorum()
+    }
+
+    /// Blocks until `node_id` is a voter.
+    pub(crate) fn add_voter(&self, node_id: NodeId) -> Result<()> {
+        self.change_voters(&ChangeVotersRequest { node_id, ..Default::default() })
+    }
+
+    /// Blocks until `node_id` is neither a voter nor a learner.
+    pub(crate) fn remove_voter(&self, node_id: NodeId) -> Result<()> {
+        self.change_voters(&ChangeVotersRequest { node_id, is_removal: true, ..Default::default() })
+    }
+
+    fn change_voters(&self, request: &ChangeVotersRequest) -> Result<()> {
+        self.block_on(|deadline| async move {
+            self.wait_until_active(deadline).await?;
+            if request.is_removal {
+                self.check_known_node(request.node_id, deadline).await?;
+            }
+            voter_changes::request(&self.connection, request, deadline).await
+        })
+    }
+
+    /// Fails if no node with this id has ever joined the cluster. An initial voter is known even if it has never
+    /// started.
+    async fn check_known_node(&self, node: NodeId, deadline: MonotonicTime) -> Result<()> {
+        let is_known = || {
+            self.publisher.image().has_ever_registered(node)
+                || self.connection.config().voters.contains(&node)
+                || voter_changes::identities(&self.quorum(), node).count() > 0
+        };
+        if is_known() {
+            return Ok(());
+        }
+        // The node may have joined in metadata that this node has not applied yet.
+        self.publisher.sync(deadline, deadline).await?;
+        if is_known() {
+            return Ok(());
+        }
+        Err(Error::InvalidVoterChange { node, reason: "no node with this id has joined the cluster".to_owned() })
+    }
+
+    async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
+        // A node with a failed disk stays fenced, but can still send requests for its application.
+        if self.disk.has_failed() && self.publisher.image().is_cluster() {
+            return Ok(());
+        }
+        self.wait_for_active_nodes(1, deadline).await.map_err(|error| self.connection.explain_timeout(error))
+    }
+
+    /// Blocks until this node is unfenced and knows of at least `count` unfenced nodes.
+    pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
+        let deadline = self.env.clock().monotonic().after(timeout);
+        let result = self.scheduler.block_on(self.wait_for_active_nodes(count, deadline))?;
+        result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
+    }
+
+    fn describe_missing_nodes(&self, count: usize) -> String {
+        let image = self.publisher.image();
+        let node_id = self.env.node_id();
+        let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();
+        if !self.quorum().is_active || image.log_id().is_none() {
+            "an active controller; check that a majority of the voters (all, in a new cluster) is reachable, and \
+             that each was formatted with the same list of voters"
+                .to_owned()
+        } else if active.contains(&node_id.0) {
+            format!(
+                "{count} nodes: the active nodes are {active:?}; check that the others are running and reachable, \
+                 and were not formatted as the voters of a separate cluster"
+            )
+        } else {
+            format!("the controller to unfence node {node_id}: the active nodes are {active:?}")
+        }
+    }
+
+    /// Blocks until no partition is being reassigned.
+    pub(crate) fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
+        let deadline = self.env.clock().monotonic().after(timeout);
+        self.scheduler.block_on(async {
+            match self.publisher.sync(deadline, deadline).await {
+                Ok(()) => {}
+                Err(error) if is_unavailable(&error) => return Err(Error::TimedOut),
+                Err(error) => return Err(error),
+            }
+            self.publisher.wait_for(deadline, |image| image.reassignment_count() == 0).await
+        })?
+    }
+
+    /// Blocks until this node has applied the committed metadata, and returns it.
+    pub(crate) fn latest_image(&self) -> Result<crate::util::sync::Arc<MetadataImage>> {
+        self.block_on(|deadline| self.publisher.sync(deadline, deadline))?;
+        Ok(self.publisher.image())
+    }
+
+    async fn wait_for_active_nodes(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
+        let is_ready = |image: &MetadataImage| {
+            image.active_node_epoch(self.env.node_id()).is_some()
+                && image.nodes().filter(|node| node.is_active()).count() >= count
+        };
+        self.publisher.wait_for(deadline, is_ready).await
+    }
+
+    /// Passes the default API deadline to `call`, and blocks until the returned future completes.
+    pub(crate) fn block_on<T, F: Future<Output = Result<T>>>(
+        &self,
+        call: impl FnOnce(MonotonicTime) -> F,
+    ) -> Result<T> {
+        self.env.check_open()?;
+        self.scheduler.block_on(call(self.env.api_deadline()))?
+    }
+
+    /// Executes an administrative command, and waits until this node has applied its effect.
+    pub(crate) fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            // Wait until this node is unfenced, so that a topic that is created right after startup can have replicas
+            // on it.
+            self.wait_until_active(deadline).await?;
+            let admin =
+                TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
+            admin.execute(command).await
+        })
+    }
+
+    /// Like [`Self::execute`], for an application thread.
+    pub(crate) fn execute_blocking(&self, command: Command) -> Result<Reply> {
+        self.block_on(|deadline| self.execute(command, deadline))
+    }
+
+    /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
+    /// partition already had a leader or got one in a clean election.
+    pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
+        self.block_on(|deadline| self.elections.elect(partition, deadline))
+    }
+
+    /// Like [`Self::elect_unclean_leader`], but does not block the thread.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn elect_unclean_leader_async(
+        &self,
+        partition: (TopicId, u32),
+        deadline: MonotonicTime,
+    ) -> Result<bool> {
+        self.elections.elect(partition, deadline).await
+    }
+
+    /// Clears the report of the records that a partition may have lost, if `epoch` is the leader epoch of the
+    /// partition's latest loss.
+    pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
+        self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))
+    }
+
+    /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
+    pub(crate) fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
+        let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));
+        Box::pin(self.publisher.sync(response_deadline, deadline))
+    }
+
+    pub(crate) async fn allocate_producer_ids(&self, deadline: MonotonicTime) -> Result<Range<i64>> {
+        // Wait for the first image, which is applied only after this node has registered. Until then, the node cannot
+        // be sure that it is talking to the right controller.
+        self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
+        let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
+        let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
+        let response = self.connection.call(&request, deadline).await?;
+        check_error_field(response.error)?;
+        let first = response.producer_id_start.0;
+        let end = first.saturating_add(response.producer_id_len.into());
+        Ok(first..end)
+    }
+
+    /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
+    /// for its session to expire.
+    pub(crate) fn leave(&self) {
+        // A background thread must not block here, because it may be the thread that has to send the request.
+        if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
+            return;
+        }
+        let leave = shutdown::hand_over(self.env.node_id(), &self.connection, &self.lifecycle, &self.service);
+        if let Err(error) | Ok(Err(error)) = self.scheduler.block_on(leave) {
+            trace::info(self.env.directory(), || format!("shutting down without a complete handover: {error}"));
+        }
+    }
+
+    /// Runs `operation` while no metadata is being applied.
+    pub(crate) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+        self.publisher.with_loader(|_| operation())
+    }
+
+    /// Closes the withheld replicas, which are open but not yet allowed to lead or follow. The [`LogManager`] closes
+    /// the others.
+    pub(crate) fn close(&self, reason: CloseReason) {
+        self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
+    }
+}
+
+fn encode_isr_change(change: &IsrChange) -> AlterPartitionData {
+    let members = change.isr.iter().map(|&(broker_id, broker_epoch)| BrokerState { broker_id, broker_epoch });
+    AlterPartitionData {
+        partition_index: change.partition,
+        leader_epoch: change.leader_epoch,
+        new_isr_with_epochs: members.collect(),
+        leader_recovery_state: 0,
+        partition_epoch: change.partition_epoch,
+    }
+}
+
+impl ControllerChannel for ClusterMember {
+    fn alter_partition(&self, node_epoch: u64, changes: Vec<IsrChange>) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
+        let topics = group_by_topic(changes.iter().map(|change| (change.topic_id, encode_isr_change(change))))
+            .map(|(topic_id, partitions)| AlterPartitionTopic { topic_id, partitions });
+        let request =
+            AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics: topics.collect() };
+        let connection = &self.connection;
+        Box::pin(async move {
+            let response = connection.call_once(&request, connection.request_deadline()).await?;
+            check_error_field(response.error)?;
+            let results = response.topics.into_iter().flat_map(|topic| topic.partitions);
+            let results: Vec<_> = results.map(|result| check_error_field(result.error)).collect();
+            if results.len() == changes.len() {
+                Ok(results)
+            } else {
+                Err(invalid_response("expected one result per partition"))
+            }
+        })
+    }
+
+    fn report_divergence(
+        &self,
+        (topic_id, partition): (TopicId, u32),
+        divergence: Divergence,
+    ) -> BoxFuture<'_, Result<()>> {
+        let request = ReportDivergenceRequest {
+            topic_id,
+            partition,
+            leader_epoch: divergence.leader_epoch,
+            first_offset: divergence.offsets.start,
+            end_offset: divergence.offsets.end,
+        };
+        Box::pin(async move {
+            self.connection.call(&request, self.connection.request_deadline()).await?;
+            Ok(())
+        })
+    }
+
+    fn report_replicas(
+        &self,
+        node_epoch: u64,
+        partitions: Vec<(TopicId, u32)>,
+        condition: ReplicaCondition,
+    ) -> BoxFuture<'_, Result<()>> {
+        let reports: Vec<_> = partitions
+            .into_iter()
+            .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, condition })
+            .collect();
+        let publisher = &self.publisher;
+        let deadline = self.connection.request_deadline();
+        Box::pin(async move {
+            let version = publisher.report(node_epoch, &reports).await?;
+            publisher.wait_for(deadline, |image| image.version() >= version).await
+        })
+    }
+}

@@ -1,0 +1,179 @@
+//! The state that a node of a cluster keeps across restarts.
+//!
+//! `node.taffrail` marks a log directory as part of a cluster. Version 0 has this content, with sizes in bytes:
+//!
+//! ```text
+//!  16  directory id
+//!  16  id of the metadata log that the directory follows, or zeros
+//!   8  version of the last applied metadata image
+//!  16  incarnation id of the latest registration in that image
+//!   8  number of starts
+//!   1  1 if unsynced writes may have been lost, and the controller may not know yet
+//!  ..  string with the boot id at the last start, empty if unknown
+//!   4  count of incomplete replicas; for each: 16 topic id, 4 partition index
+//!   4  count of voters; for each: 4 node id
+//!   4  count of registered nodes; for each: 4 node id
+//! ```
+//!
+//! Files from earlier releases end before the count of voters.
+
+use std::collections::BTreeSet;
+
+use crate::cluster::replica::PartitionId;
+use crate::config::ClusterConfig;
+use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
+use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::storage::checkpoint::framed::{read_correcting, write_framed};
+use crate::types::{NodeId, TopicId};
+use crate::util::field_reader::{FieldReader, put_string};
+
+const VERSION: u16 = 0;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_BOOT_ID_BYTES: usize = 1024;
+
+/// The content of `node.taffrail`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NodeState {
+    pub(super) directory_id: [u8; 16],
+    /// The id of the metadata log that this directory follows. A reformatted controller has a different id and none of
+    /// the topics, so applying its metadata would delete every local replica.
+    pub(super) log_id: Option<[u8; 16]>,
+    /// The position of the last image that the node applied. The node rejects a metadata log that does not include it.
+    pub(super) applied: MetadataPosition,
+    pub(super) start_count: u64,
+    /// Whether unsynced writes may have been lost, and the controller may not know yet.
+    pub(super) may_have_lost_data: bool,
+    /// The operating system's boot id at the last start, or empty if unknown. It changes with every reboot.
+    boot_id: String,
+    /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
+    pub(super) incomplete: BTreeSet<PartitionId>,
+    /// The last known voters. Empty until the node has joined the cluster.
+    pub(super) voters: Vec<NodeId>,
+    /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
+    pub(super) nodes: Vec<NodeId>,
+}
+
+impl NodeState {
+    /// Reads the file, or returns `None` if it does not exist.
+    pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
+        let path = log_dir.path(NODE_STATE_FILE);
+        let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes) {
+            Ok(state) => Ok(Some(state)),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+        }
+    }
+
+    /// Reads the file, or creates it if the directory is unused.
+    pub(super) fn read_or_create(log_dir: &LogDir, new_directory_id: [u8; 16]) -> Result<Self> {
+        if let Some(state) = Self::read(log_dir)? {
+            return Ok(state);
+        }
+        if log_dir.has_metadata_log || !log_dir.list_partitions()?.is_empty() {
+            return Err(log_dir.error(LogDirProblem::Standalone));
+        }
+        let state = Self { directory_id: new_directory_id, ..Self::default() };
+        state.write(log_dir)?;
+        Ok(state)
+    }
+
+    /// Creates the file for a standalone log whose metadata has been converted to `image`.
+    pub(crate) fn create_converted(log_dir: &LogDir, directory_id: [u8; 16], image: &MetadataImage) -> Result<()> {
+        let state = Self { directory_id, log_id: image.log_id(), applied: image.position(), ..Self::default() };
+        state.write(log_dir)
+    }
+
+    /// Returns the last known voters, or else the configured ones.
+    pub(super) fn known_voters<'a>(&'a self, config: &'a ClusterConfig) -> &'a [NodeId] {
+        if self.voters.is_empty() { &config.voters } else { &self.voters }
+    }
+
+    /// Records a start. Sets `may_have_lost_data` after an unclean shutdown, unless the boot id shows that the
+    /// operating system kept running. The flag only adds suspicion: the controller trusts no unclean shutdown.
+    pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
+        let boot_id = log_dir.storage.boot_id().map(|id| id.0);
+        let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();
+        let may_have_rebooted = boot_id.is_empty() || boot_id != self.boot_id;
+        if !was_clean && may_have_rebooted {
+            self.may_have_lost_data = true;
+        }
+        self.boot_id = boot_id;
+        self.start_count = self.start_count.wrapping_add(1);
+        match self.write(log_dir) {
+            // Ignore a full disk, because the node must start in order to free space. The file keeps the old boot id,
+            // so the next start still detects the reboot.
+            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::StorageFull => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Applies `change` durably. After an error, the state in memory is unchanged.
+    pub(super) fn update(&mut self, log_dir: &LogDir, change: impl FnOnce(&mut Self)) -> Result<()> {
+        let mut changed = self.clone();
+        change(&mut changed);
+        if changed != *self {
+            changed.write(log_dir)?;
+            *self = changed;
+        }
+        Ok(())
+    }
+
+    fn write(&self, log_dir: &LogDir) -> Result<()> {
+        let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
+        bytes.extend_from_slice(&self.applied.version.to_be_bytes());
+        bytes.extend_from_slice(&self.applied.incarnation_id);
+        bytes.extend_from_slice(&self.start_count.to_be_bytes());
+        bytes.push(self.may_have_lost_data.into());
+        put_string(&self.boot_id, &mut bytes);
+        bytes.extend_from_slice(&u32::try_from(self.incomplete.len()).unwrap_or(u32::MAX).to_be_bytes());
+        for (topic_id, index) in &self.incomplete {
+            bytes.extend_from_slice(&topic_id.0);
+            bytes.extend_from_slice(&index.to_be_bytes());
+        }
+        put_node_ids(&self.voters, &mut bytes);
+        put_node_ids(&self.nodes, &mut bytes);
+        write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
+    }
+
+    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let mut state = Self {
+            directory_id: reader.array("the directory id")?,
+            log_id: Some(reader.array("the metadata log id")?).filter(|id| *id != [0; 16]),
+            applied: MetadataPosition {
+                version: reader.u64("the metadata version")?,
+                incarnation_id: reader.array("the incarnation id")?,
+            },
+            start_count: reader.u64("the number of starts")?,
+            may_have_lost_data: reader.flag("the data loss flag")?,
+            boot_id: reader.string("the boot id")?.to_owned(),
+            ..Self::default()
+        };
+        for _ in 0..reader.u32("the replica count")? {
+            let topic_id = TopicId(reader.array("the topic id")?);
+            let index = reader.u32("the partition index")?;
+            state.incomplete.insert((topic_id, index));
+        }
+        if !reader.remaining().is_empty() {
+            state.voters = read_node_ids(&mut reader)?;
+            state.nodes = read_node_ids(&mut reader)?;
+        }
+        reader.finish()?;
+        Ok(state)
+    }
+}
+
+pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {
+    into.extend_from_slice(&u32::try_from(ids.len()).unwrap_or(u32::MAX).to_be_bytes());
+    into.extend(ids.iter().flat_map(|id| id.0.to_be_bytes()));
+}
+
+pub(super) fn read_node_ids(reader: &mut FieldReader<'_>) -> std::result::Result<Vec<NodeId>, String> {
+    let count = reader.u32("the node count")?;
+    let mut ids = Vec::new();
+    for _ in 0..count {
+        ids.push(NodeId(reader.u32("the node id")?));
+    }
+    Ok(ids)
+}

@@ -1,0 +1,209 @@
+//! Applies committed metadata to this node, like Kafka's `BrokerMetadataPublisher`.
+//!
+//! Each round takes the latest image and updates, in this order, the replicas on disk, their roles, and the routes that
+//! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier image
+//! could name the node as a leader although the node has lost data. Such an image could also lack newer topics, whose
+//! directories would then be removed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::connection::ControllerConnection;
+use super::replica_loader::ReplicaLoader;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::state_machine::{MetadataImage, ReplicaCondition, ReplicaReport};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{race, yield_now};
+use crate::protocol::{FetchMetadataRequest, QuorumState, ReportReplicasRequest, ReportedReplica};
+use crate::util::sync::{self, Mutex, Notify};
+
+/// The pause before a failed disk operation is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Applies the images of the [`MetadataFeed`], and tracks the applied version.
+pub(super) struct MetadataPublisher {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    feed: Arc<MetadataFeed>,
+    cache: Arc<MetadataCache>,
+    incarnation_id: [u8; 16],
+    /// Serializes changes to the log directory with maintenance and shutdown.
+    loader: Mutex<ReplicaLoader>,
+    applied_version: AtomicU64,
+    ready_version: AtomicU64,
+    stored_version: AtomicU64,
+    changed: Notify,
+}
+
+/// The work that remains after a round.
+#[derive(Default)]
+struct Remaining {
+    reports: Vec<ReplicaReport>,
+    needs_retry: bool,
+}
+
+impl MetadataPublisher {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        feed: Arc<MetadataFeed>,
+        cache: Arc<MetadataCache>,
+        incarnation_id: [u8; 16],
+        loader: ReplicaLoader,
+    ) -> Self {
+        Self {
+            env,
+            connection,
+            feed,
+            cache,
+            incarnation_id,
+            loader: Mutex::new(loader),
+            applied_version: AtomicU64::new(0),
+            ready_version: AtomicU64::new(0),
+            stored_version: AtomicU64::new(0),
+            changed: Notify::default(),
+        }
+    }
+
+    pub(super) fn image(&self) -> sync::Arc<MetadataImage> {
+        self.cache.image()
+    }
+
+    /// Returns the latest applied version at which the controller knew about all failed replicas. Heartbeats carry this
+    /// version, so that a starting node stays fenced until it has reported those replicas.
+    pub(super) fn ready_version(&self) -> u64 {
+        self.ready_version.load(Ordering::Acquire)
+    }
+
+    /// Returns the version in `node.taffrail`, or 0 until an image has been applied.
+    pub(super) fn stored_version(&self) -> u64 {
+        self.stored_version.load(Ordering::Acquire)
+    }
+
+    /// Fires after an image has been applied.
+    pub(super) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Waits until an image that satisfies `condition` has been applied.
+    pub(super) async fn wait_for(
+        &self,
+        deadline: MonotonicTime,
+        condition: impl Fn(&MetadataImage) -> bool,
+    ) -> Result<()> {
+        let matching_version = || {
+            let image = self.image();
+            if condition(&image) { Some(image.version()) } else { None }
+        };
+        let applied = async {
+            let version = self.changed.until(matching_version).await;
+            // The image is published before the partition routes are updated, so also wait for that update.
+            self.changed.until(|| (self.applied_version.load(Ordering::Acquire) >= version).then_some(())).await;
+        };
+        self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
+    }
+
+    /// Asks the controller for its metadata version, and waits until that version is applied. The controller must
+    /// respond by `response_deadline`, and the version must be applied by `deadline`.
+    pub(super) async fn sync(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> Result<()> {
+        let version = self.connection.call(&FetchMetadataRequest::default(), response_deadline).await?.metadata_version;
+        self.wait_for(deadline, |image| image.version() >= version).await
+    }
+
+    /// Runs `operation` while no image is being applied.
+    pub(super) fn with_loader<T>(&self, operation: impl FnOnce(&mut ReplicaLoader) -> T) -> T {
+        operation(&mut self.loader.lock())
+    }
+
+    /// Reports replicas that may have lost data. Returns a metadata version that reflects the reports.
+    pub(super) async fn report(&self, node_epoch: u64, reports: &[ReplicaReport]) -> Result<u64> {
+        let encode = |&ReplicaReport { topic_id, partition, condition }| ReportedReplica {
+            topic_id,
+            partition,
+            is_offline: condition == ReplicaCondition::Offline,
+            is_corrupt: condition == ReplicaCondition::Corrupt,
+            is_unwritable: condition == ReplicaCondition::Unwritable,
+        };
+        let request =
+            ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };
+        let response = self.connection.call(&request, self.connection.request_deadline()).await?;
+        Ok(response.metadata_version)
+    }
+
+    /// Waits for a committed image that has the registration of this process.
+    pub(super) async fn first_image(&self) -> sync::Arc<MetadataImage> {
+        let image_with_registration = || {
+            let image = self.feed.image();
+            let is_registered = self.node_epoch(&image).is_some();
+            if is_registered { Some(image) } else { None }
+        };
+        self.feed.changed().until(image_with_registration).await
+    }
+
+    /// Applies each new image. Call this once [`Self::first_image`] has returned.
+    pub(super) async fn run(self: Arc<Self>) {
+        let executor = self.connection.executor();
+        // The replica reports that the controller has recorded since the previous round.
+        let mut recorded = Vec::new();
+        loop {
+            let image = self.feed.image();
+            let voters = self.connection.locator().voters();
+            let version = image.version();
+            let node_epoch = self.node_epoch(&image);
+            let publisher = Arc::clone(&self);
+            let already_recorded = std::mem::take(&mut recorded);
+            let remaining = executor.run_blocking(move || publisher.apply(&image, &already_recorded)).await;
+            if !remaining.reports.is_empty()
+                && let Some(node_epoch) = node_epoch
+                && let Ok(version) = self.report(node_epoch, &remaining.reports).await
+            {
+                self.committed(version).await;
+                recorded = remaining.reports;
+            } else {
+                let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
+                let has_other_voters =
+                    |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
+                let voters_changed = self.connection.locator().until(has_other_voters);
+                let changed = race(self.committed(version.saturating_add(1)), voters_changed);
+                executor.timeout_at(executor.now().after(wait), changed).await;
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Waits until the feed has an image with at least this version.
+    async fn committed(&self, version: u64) {
+        self.feed.changed().until(|| (self.feed.image().version() >= version).then_some(())).await;
+    }
+
+    /// Returns the node epoch if `image` has the registration of this process.
+    pub(super) fn node_epoch(&self, image: &MetadataImage) -> Option<u64> {
+        let node = image.node(self.env.node_id())?;
+        if node.registration.incarnation_id == self.incarnation_id { Some(node.epoch) } else { None }
+    }
+
+    /// Applies `image`. `recorded` lists the replica reports that the controller has already recorded in that image.
+    fn apply(&self, image: &sync::Arc<MetadataImage>, recorded: &[ReplicaReport]) -> Remaining {
+        let mut loader = self.loader.lock();
+        if self.env.check_open().is_err() {
+            return Remaining::default();
+        }
+        if let Err(error) = loader.record_metadata_log(image, self.connection.locator().voters()) {
+            self.env.background_errors().report("apply metadata", &error);
+            return Remaining { reports: Vec::new(), needs_retry: true };
+        }
+        loader.apply(&self.cache, image, self.node_epoch(image), recorded);
+        let reports = loader.reports();
+        self.stored_version.store(loader.stored_version(), Ordering::Release);
+        self.applied_version.store(image.version(), Ordering::Release);
+        if reports.is_empty() {
+            self.ready_version.store(image.version(), Ordering::Release);
+        }
+        self.changed.notify();
+        Remaining { reports, needs_retry: loader.needs_retry() }
+    }
+}

@@ -1,0 +1,350 @@
+//! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the metadata quorum. A
+//! *learner* replicates the metadata log, but does not vote yet.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::connection::ControllerConnection;
+use super::voter_storage::{LocalVoter, MAX_QUORUM_MESSAGE_BYTES, VoterStorage};
+use crate::clock::MonotonicTime;
+use crate::cluster::disk_monitor::DiskMonitor;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::log_manager::LogManager;
+use crate::log::metadata::quorum::{ReplicaStatus, VoterChange};
+use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController, Responder};
+use crate::log::metadata::state_machine::{Command, Reply};
+use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{join_all, race, yield_now};
+use crate::protocol::{
+    FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
+};
+use crate::types::{LeaderEpoch, NodeId};
+use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
+
+const MAX_QUEUED_INPUTS: usize = 4096;
+/// The pause before the metadata log is reloaded after a storage error.
+const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
+
+/// Queues inputs for the controller, which processes them on the executor's blocking pool. Each *round* processes all
+/// queued inputs. Nothing runs until the node has a metadata log.
+pub(crate) struct QuorumHost {
+    env: Arc<Environment>,
+    connection: Arc<ControllerConnection>,
+    log_manager: Arc<LogManager>,
+    disk: Arc<DiskMonitor>,
+    /// Whether this node has resigned as the controller since its disk last worked.
+    has_resigned: AtomicBool,
+    /// Locked while the metadata log is created.
+    storage: Mutex<VoterStorage>,
+    inputs: Mutex<Vec<Input>>,
+    input_queued: Notify,
+    state: Mutex<HostState>,
+    round_finished: Notify,
+}
+
+/// The state of the quorum after the latest round.
+#[derive(Default)]
+struct HostState {
+    /// `None` if the node has no metadata log.
+    directory_id: Option<[u8; 16]>,
+    /// `None` if the quorum is not running.
+    epoch: Option<LeaderEpoch>,
+    /// Set while this node is the active controller.
+    leadership: Option<QuorumState>,
+}
+
+impl QuorumHost {
+    pub(super) fn start(
+        env: Arc<Environment>,
+        connection: Arc<ControllerConnection>,
+        log_manager: Arc<LogManager>,
+        disk: Arc<DiskMonitor>,
+        storage: VoterStorage,
+        voter: Option<LocalVoter>,
+    ) -> Arc<Self> {
+        let host = Arc::new(Self {
+            env,
+            connection,
+            log_manager,
+            disk,
+            has_resigned: AtomicBool::new(false),
+            storage: Mutex::new(storage),
+            inputs: Mutex::default(),
+            input_queued: Notify::default(),
+            state: Mutex::default(),
+            round_finished: Notify::default(),
+        });
+        if let Some(voter) = voter {
+            host.spawn(voter);
+        }
+        host
+    }
+
+    /// Creates the metadata log unless it exists, and returns the directory id that identifies this node in the quorum.
+    pub(crate) async fn join(self: &Arc<Self>) -> Result<[u8; 16]> {
+        let host = Arc::clone(self);
+        let join = move || {
+            let mut storage = host.storage.lock();
+            if let Some(directory_id) = host.directory_id() {
+                return Ok(directory_id);
+            }
+            host.env.check_open()?;
+            let voter = storage.create(host.log_manager.log_dir())?;
+            let directory_id = voter.directory_id;
+            host.log_manager.set_metadata_partition(voter.controller.partition().clone());
+            host.spawn(voter);
+            Ok(directory_id)
+        };
+        self.connection.executor().run_blocking(join).await
+    }
+
+    pub(super) fn directory_id(&self) -> Option<[u8; 16]> {
+        self.state.lock().directory_id
+    }
+
+    /// Returns the state of the quorum, or an error if this node is not the active controller.
+    pub(super) fn leadership(&self) -> Result<QuorumState> {
+        self.state.lock().leadership.clone().ok_or_else(|| self.not_controller())
+    }
+
+    /// Waits until `condition` holds. Fails if this node stops being the active controller.
+    pub(super) async fn leadership_until(&self, condition: impl Fn(&QuorumState) -> bool) -> Result<QuorumState> {
+        let outcome = || match self.leadership() {
+            Ok(quorum) if condition(&quorum) => Some(Ok(quorum)),
+            Ok(_) => None,
+            Err(error) => Some(Err(error)),
+        };
+        self.round_finished.until(outcome).await
+    }
+
+    /// Responds to a node that is looking for the controller, or to a leader that is confirming its epoch.
+    pub(crate) fn describe(&self) -> FindControllerResponse {
+        let quorum = self.connection.locator().quorum();
+        let state = self.state.lock();
+        FindControllerResponse { quorum, directory_id: state.directory_id, member_epoch: state.epoch }
+    }
+
+    /// Checks that no other node had been elected when this call started, like Raft's `ReadIndex`. A leader that was
+    /// paused or cut off would otherwise answer from outdated metadata.
+    pub(super) async fn confirm_leadership(&self) -> Result<()> {
+        let QuorumState { epoch, voters, .. } = self.leadership()?;
+        let confirmation_count = &AtomicUsize::new(0);
+        let confirmation_received = &Notify::default();
+        let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
+            let timeout = self.connection.config().request_timeout;
+            let result = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await;
+            let Ok(response) = result else { return };
+            let confirms_epoch = response.member_epoch.is_some_and(|member_epoch| member_epoch <= epoch);
+            let has_listed_directory = directory_id.is_none() || directory_id == response.directory_id;
+            if confirms_epoch && has_listed_directory {
+                confirmation_count.fetch_add(1, Ordering::Relaxed);
+                confirmation_received.notify();
+            }
+        };
+        let has_majority = || confirmation_count.load(Ordering::Relaxed) > voters.len() / 2;
+        let requests = join_all(voters.iter().map(ask).collect());
+        let all_responded = async {
+            requests.await;
+        };
+        let majority_confirmed = confirmation_received.until(|| has_majority().then_some(()));
+        let leadership_ended = async {
+            // Both a new epoch and an error mean that the leadership in `epoch` has ended.
+            let _ = self.leadership_until(|quorum| quorum.epoch != epoch).await;
+        };
+        race(all_responded, race(majority_confirmed, leadership_ended)).await;
+        if has_majority() { Ok(()) } else { Err(self.not_controller()) }
+    }
+
+    /// Submits a command, and returns its reply once the command is committed.
+    pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
+        self.submit(|responder| Input::Command(Box::new(command), responder)).await
+    }
+
+    /// Starts a change of the voters, unless another one is in progress.
+    pub(super) async fn change_voters(&self, change: VoterChange) -> Result<()> {
+        self.submit(|responder| Input::ChangeVoters(change, responder)).await?;
+        Ok(())
+    }
+
+    /// Asks the quorum to elect another leader.
+    pub(super) fn resign(&self) -> Result<()> {
+        self.enqueue(Input::Resign)
+    }
+
+    /// Passes another member's message to the quorum, which validates the sender and the content.
+    pub(crate) fn receive(&self, from: NodeId, message: &[u8]) -> Result<()> {
+        if message.len() > MAX_QUORUM_MESSAGE_BYTES {
+            return Err(Error::RequestTooLarge { size: message.len(), limit: MAX_QUORUM_MESSAGE_BYTES });
+        }
+        self.enqueue(Input::Message(from, Bytes::copy_from_slice(message)))
+    }
+
+    async fn submit(&self, input: impl FnOnce(Responder) -> Input) -> Result<Reply> {
+        let responder = Arc::new(Completion::new());
+        self.enqueue(input(Arc::clone(&responder)))?;
+        self.round_finished.until(|| responder.try_take()).await
+    }
+
+    fn not_controller(&self) -> Error {
+        Error::NotController { node: self.env.node_id() }
+    }
+
+    fn enqueue(&self, input: Input) -> Result<()> {
+        if self.directory_id().is_none() {
+            return Err(self.not_controller());
+        }
+        let mut inputs = self.inputs.lock();
+        if inputs.len() >= MAX_QUEUED_INPUTS {
+            return Err(Error::NodeUnavailable { node: self.env.node_id() });
+        }
+        inputs.push(input);
+        drop(inputs);
+        self.input_queued.notify();
+        Ok(())
+    }
+
+    fn spawn(self: &Arc<Self>, LocalVoter { mut controller, directory_id, .. }: LocalVoter) {
+        self.state.lock().directory_id = Some(directory_id);
+        // A sole voter is elected here, so that the first requests need no retry.
+        self.run_round(&mut controller);
+        self.connection.executor().spawn_control(Arc::clone(self).run(controller)).detach();
+    }
+
+    async fn run(self: Arc<Self>, mut controller: Box<QuorumController>) {
+        let executor = self.connection.executor();
+        loop {
+            if controller.has_failed() {
+                if let Some(Error::InvalidLogDir { reason, .. }) = controller.check_status().error {
+                    self.stop_node(reason);
+                    return;
+                }
+                executor.sleep(RECOVERY_BACKOFF).await;
+            } else {
+                let has_input = self.input_queued.until(|| (!self.inputs.lock().is_empty()).then_some(()));
+                executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
+            }
+            let host = Arc::clone(&self);
+            let round = move || {
+                host.run_round(&mut controller);
+                controller
+            };
+            let mut round = pin!(executor.run_blocking(round));
+            let deadline = executor.now().after(self.connection.config().election_timeout);
+            if let Some(finished) = executor.timeout_at(deadline, round.as_mut()).await {
+                controller = finished;
+            } else {
+                self.withdraw_leadership();
+                controller = round.await;
+                self.publish_state(&mut controller);
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Fails the node, whose metadata log must not take part in the quorum again.
+    fn stop_node(&self, reason: LogDirProblem) {
+        *self.state.lock() = HostState::default();
+        let error = self.log_manager.log_dir().error(reason);
+        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.env.fail(error);
+    }
+
+    /// Returns `true` if this node is the active controller, and another voter could take over.
+    fn is_replaceable_leader(&self) -> bool {
+        self.state.lock().leadership.as_ref().is_some_and(|quorum| quorum.voters.len() > 1)
+    }
+
+    /// Stops claiming to be the active controller while a round waits for the disk. The other voters elect a successor
+    /// meanwhile, which the nodes that are not voters would otherwise never look for.
+    fn withdraw_leadership(&self) {
+        if self.is_replaceable_leader() {
+            self.state.lock().leadership = None;
+            self.connection.locator().mark_unavailable(self.env.node_id());
+            self.round_finished.notify();
+        }
+    }
+
+    /// If the disk has failed, hands the controller's role to another voter. This must precede the next write to the
+    /// metadata log, whose failure would stop the quorum and leave the other voters waiting for an election timeout.
+    /// It happens once per failure, so that voters whose disks have all failed do not pass the role around.
+    fn resign_if_disk_failed(&self, inputs: &mut Vec<Input>) {
+        let is_leader = self.is_replaceable_leader();
+        if is_leader {
+            self.disk.check_errors();
+        }
+        if !self.disk.has_failed() {
+            self.has_resigned.store(false, Ordering::Relaxed);
+        } else if is_leader && !self.has_resigned.load(Ordering::Relaxed) {
+            self.has_resigned.store(true, Ordering::Relaxed);
+            inputs.insert(0, Input::Resign);
+        }
+    }
+
+    fn run_round(&self, controller: &mut QuorumController) {
+        controller.recover();
+        let mut inputs = std::mem::take(&mut *self.inputs.lock());
+        self.resign_if_disk_failed(&mut inputs);
+        let outbound = controller.process(self.env.now(), inputs);
+        controller.report_snapshot_error(self.env.background_errors());
+        // Publish a new epoch before sending a vote in it. Otherwise, this node could still report the old epoch to the
+        // old leader's `confirm_leadership` after helping to elect a new leader.
+        self.publish_state(controller);
+        for Outbound { to, message } in outbound {
+            let connection = Arc::clone(&self.connection);
+            let request = QuorumMessageRequest { message };
+            let send = async move {
+                // Errors are ignored, because the quorum resends lost messages.
+                let _ = connection.call_node(to, &request, connection.config().election_timeout).await;
+            };
+            self.connection.executor().spawn_control(send).detach();
+        }
+        self.round_finished.notify();
+    }
+
+    fn publish_state(&self, controller: &mut QuorumController) {
+        let status = controller.check_status();
+        let log_id = controller.image().log_id();
+        let node_id = self.env.node_id();
+        let describe = |&ReplicaStatus { node_id, directory_id, end_index, .. }| QuorumReplica {
+            node_id,
+            directory_id,
+            end_index,
+        };
+        // The first leader of a cluster is not active until it has committed the log id.
+        let is_active = controller.is_leader() && log_id.is_some();
+        let leadership = if is_active {
+            Some(QuorumState {
+                log_id,
+                controller: node_id,
+                is_active: true,
+                epoch: status.epoch,
+                high_watermark: status.high_watermark,
+                voters: status.voters.iter().map(describe).collect(),
+                learners: status.learners.iter().map(describe).collect(),
+            })
+        } else {
+            None
+        };
+        let mut state = self.state.lock();
+        state.epoch = if status.error.is_none() { Some(status.epoch) } else { None };
+        state.leadership.clone_from(&leadership);
+        drop(state);
+        let locator = self.connection.locator();
+        match leadership {
+            Some(quorum) => {
+                locator.confirm(&quorum);
+                locator.observe(node_id, quorum);
+            }
+            None => locator.mark_unavailable(node_id),
+        }
+        if let Some(leader) = status.leader {
+            locator.observe_election(status.epoch, leader);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Serves the requests for the active controller. On any other node, they fail with `Error::NotController`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::connection::{ControllerConnection, is_unavailable};
+use super::quorum_host::QuorumHost;
+use super::voter_changes;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::metadata::feed::{MetadataFeed, Snapshot};
+use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
+use crate::log::runtime::executor::race;
+use crate::protocol::{
+    ChangeVotersRequest, ChangeVotersResponse, FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, SnapshotId,
+};
+use crate::types::{NodeId, Offset};
+use crate::util::sync::{self, Mutex, Notify};
+
+/// The maximum size of the metadata in one response. A larger entry reaches other nodes as part of a snapshot.
+const MAX_RESPONSE_BYTES: usize = 256 << 10;
+
+/// Executes commands, and serves the committed metadata to other nodes.
+pub(crate) struct ControllerService {
+    node_id: NodeId,
+    connection: Arc<ControllerConnection>,
+    host: Arc<QuorumHost>,
+    feed: Arc<MetadataFeed>,
+    /// The snapshot that other nodes download.
+    snapshot: Mutex<Option<Snapshot>>,
+    /// The start offset of the latest fetch from each registered node.
+    observers: Mutex<BTreeMap<NodeId, Offset>>,
+    observer_fetched: Notify,
+}
+
+impl ControllerService {
+    pub(super) fn new(
+        node_id: NodeId,
+        connection: Arc<ControllerConnection>,
+        host: Arc<QuorumHost>,
+        feed: Arc<MetadataFeed>,
+    ) -> Self {
+        Self {
+            node_id,
+            connection,
+            host,
+            feed,
+            snapshot: Mutex::default(),
+            observers: Mutex::default(),
+            observer_fetched: Notify::default(),
+        }
+    }
+
+    pub(crate) const fn host(&self) -> &Arc<QuorumHost> {
+        &self.host
+    }
+
+    pub(super) fn metadata_changed(&self) -> &Notify {
+        self.feed.changed()
+    }
+
+    /// Submits a command, and returns its reply once the command is committed.
+    pub(crate) async fn execute(&self, command: Command) -> Result<Reply> {
+        if let Command::UnregisterNode { node } = command
+            && voter_changes::identities(&self.host.leadership()?, node).count() > 0
+        {
+            let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
+            return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
+        }
+        // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
+        let is_heartbeat = matches!(command, Command::Heartbeat(_));
+        let reply = self.host.execute(command).await;
+        if is_heartbeat { reply } else { self.confirmed(reply).await }
+    }
+
+    pub(crate) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {
+        self.host.leadership()?;
+        let result = voter_changes::handle(&self.connection, &self.host, &self.image(), request).await;
+        self.confirmed(result).await
+    }
+
+    /// Returns `result` after confirming that this node is still the controller, so that the result cannot be based on
+    /// outdated metadata. An error that reports the controller as unavailable is returned at once.
+    async fn confirmed<T>(&self, result: Result<T>) -> Result<T> {
+        if !result.as_ref().is_err_and(is_unavailable) {
+            self.host.confirm_leadership().await?;
+        }
+        result
+    }
+
+    /// Returns the committed entries from `start`, or the id of a snapshot that includes `start`. Waits up to
+    /// `max_wait` for new entries. Without `start`, only describes the metadata log. If the sender has applied metadata
+    /// that this log lacks, returns only `is_rolled_back` and the description.
+    pub(crate) async fn fetch(&self, from: NodeId, request: FetchMetadataRequest) -> Result<FetchMetadataResponse> {
+        let executor = self.connection.executor();
+        let FetchMetadataRequest { start, max_wait, known_version, known_incarnation_id } = request;
+        let locator = self.connection.locator();
+        let known = MetadataPosition { version: known_version, incarnation_id: known_incarnation_id };
+        let quorum = Some(self.host.leadership()?);
+        // Confirm the leadership before reporting the latest version or a rollback, because another controller may have
+        // been elected without this node's knowledge.
+        if start.is_none() || !self.image().includes(known) {
+            self.host.confirm_leadership().await?;
+        }
+        if !self.image().includes(known) {
+            let log_id = self.image().log_id().unwrap_or_default();
+            return Ok(FetchMetadataResponse { log_id, is_rolled_back: true, quorum, ..Default::default() });
+        }
+        if let Some(start) = start
+            && self.image().node(from).is_some()
+        {
+            self.observers.lock().insert(from, start);
+            self.observer_fetched.notify();
+        }
+        let available_start = || start.filter(|start| *start < self.feed.end());
+        let has_entries = self.feed.changed().until(|| available_start().is_some().then_some(()));
+        let deadline = executor.now().after(max_wait);
+        executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
+
+        let start = available_start();
+        let entries = match start {
+            Some(start) => self.feed.read(start, MAX_RESPONSE_BYTES),
+            None => Vec::new(),
+        };
+        let image = self.feed.image();
+        let quorum = locator.quorum();
+        let snapshot_id = match start {
+            Some(start) if entries.is_empty() => self.prepare_snapshot(start),
+            _ => None,
+        };
+        Ok(FetchMetadataResponse {
+            log_id: image.log_id().unwrap_or_default(),
+            metadata_version: image.version(),
+            is_rolled_back: false,
+            quorum: Some(quorum),
+            snapshot_id,
+            entries: entries
+                .into_iter()
+                .map(|entry| MetadataEntry { epoch: entry.epoch, payload: entry.payload })
+                .collect(),
+        })
+    }
+
+    /// Returns the latest committed image.
+    pub(crate) fn image(&self) -> sync::Arc<MetadataImage> {
+        self.feed.image()
+    }
+
+    /// Waits until the other unfenced nodes have fetched everything that is committed now, or until `deadline`.
+    pub(super) async fn wait_for_observers(&self, deadline: MonotonicTime) {
+        let end = self.feed.end();
+        let image = self.image();
+        let is_current = |id| id == self.node_id || self.observers.lock().get(&id).is_some_and(|start| *start >= end);
+        let all_current = || image.nodes().all(|node| !node.is_active() || is_current(node.registration.id));
+        let fetched = self.observer_fetched.until(|| all_current().then_some(()));
+        self.connection.executor().timeout_at(deadline, fetched).await;
+    }
+
+    /// Returns the size of a snapshot, and up to `max_bytes` of it from `position`.
+    pub(crate) fn read_snapshot(&self, id: &SnapshotId, position: usize, max_bytes: usize) -> Result<(usize, Bytes)> {
+        let snapshot = self.snapshot.lock().clone();
+        let bytes = match snapshot {
+            Some((last, bytes)) if last.index.plus(1) == id.end_offset && position < bytes.len() => bytes,
+            _ => return Err(Error::InvalidRequest { reason: "the snapshot or position does not exist".to_owned() }),
+        };
+        let end = bytes.len().min(position + max_bytes.min(MAX_RESPONSE_BYTES));
+        Ok((bytes.len(), bytes.slice(position..end)))
+    }
+
+    /// Returns the id of a snapshot that includes the entry at `index`. The previous snapshot is reused if it includes
+    /// that entry and the feed still has all entries after the snapshot. Downloads can therefore finish although the
+    /// metadata changes.
+    fn prepare_snapshot(&self, index: Offset) -> Option<SnapshotId> {
+        let mut snapshot = self.snapshot.lock();
+        let is_reusable = match &*snapshot {
+            Some((last, _)) => last.index >= index && last.index.plus(1) >= self.feed.start(),
+            None => false,
+        };
+        if !is_reusable {
+            *snapshot = self.feed.snapshot();
+        }
+        snapshot.as_ref().map(|(last, _)| SnapshotId { end_offset: last.index.plus(1), epoch: last.epoch })
+    }
+}

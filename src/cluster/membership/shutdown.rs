@@ -1,0 +1,61 @@
+//! Controlled shutdown: moves a node's partition leaderships, and then the controller, to other nodes.
+
+use std::time::Duration;
+
+use super::connection::ControllerConnection;
+use super::lifecycle::Lifecycle;
+use super::service::ControllerService;
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{MetadataImage, NodeStatus};
+use crate::log::runtime::executor::race;
+use crate::protocol::FetchMetadataRequest;
+use crate::types::NodeId;
+
+/// Transfers the partition leaderships of `node_id`, which is this node. If it is the active controller and the other
+/// voters can elect a successor, also resigns. Fails early if a majority of the voters has announced a shutdown,
+/// because nothing can be committed then.
+pub(super) async fn hand_over(
+    node_id: NodeId,
+    connection: &ControllerConnection,
+    lifecycle: &Lifecycle,
+    service: &ControllerService,
+) -> Result<()> {
+    let config = connection.config();
+    let executor = connection.executor();
+    let locator = connection.locator();
+    let voters = locator.voters();
+    // With several voters, allow time for a controller election, which may coincide with the shutdown.
+    let election_time = if voters.len() > 1 { config.election_timeout.saturating_mul(2) } else { Duration::ZERO };
+    let timeout = config.heartbeat_interval.max(election_time).min(config.shutdown_timeout);
+    let deadline = executor.now().after(timeout);
+
+    // This node is still running, so it counts towards the majority even after it has announced its shutdown.
+    let majority_lost = async {
+        let lacks_majority = || (!has_majority(&service.image(), &voters, Some(node_id))).then_some(());
+        service.metadata_changed().until(lacks_majority).await;
+        Err(Error::QuorumUnavailable)
+    };
+    race(lifecycle.shut_down(deadline), majority_lost).await?;
+    if service.host().leadership().is_err() {
+        return Ok(());
+    }
+    // If no successor can be elected, only give the other nodes time to fetch the new partition leaders.
+    if voters.len() == 1 || !has_majority(&service.image(), &voters, None) {
+        service.wait_for_observers(deadline).await;
+        return Ok(());
+    }
+    service.wait_for_observers(deadline.min(executor.now().after(timeout / 4))).await;
+    service.host().resign()?;
+    executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
+    // Stay until the successor is active. Until then, this node can tell other nodes which voter has succeeded it.
+    connection.call(&FetchMetadataRequest::default(), deadline).await?;
+    Ok(())
+}
+
+/// Returns `true` if a majority of `voters` has not announced a shutdown. The node `running` counts towards that
+/// majority even if it has announced one.
+fn has_majority(image: &MetadataImage, voters: &[NodeId], running: Option<NodeId>) -> bool {
+    let has_announced_shutdown = |id| image.node(id).is_some_and(|node| node.status == NodeStatus::ShutDown);
+    let remaining = voters.iter().filter(|&&id| Some(id) == running || !has_announced_shutdown(id));
+    remaining.count() > voters.len() / 2
+}

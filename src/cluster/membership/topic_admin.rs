@@ -1,0 +1,208 @@
+//! Sends administrative commands for topics, partitions and nodes to the controller of a cluster.
+//!
+//! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
+//! recognize that an earlier attempt succeeded.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
+use super::connection::{ControllerConnection, check_error_field, is_unavailable, single_result};
+use super::publisher::MetadataPublisher;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::TopicConfig;
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::state_machine::StateMachine;
+use crate::protocol::{
+    AlterConfigsRequest, AlterConfigsResource, AlterPartitionReassignmentsRequest, ConfigEntry, CordonNodeRequest,
+    CreatableTopic, CreatePartitionsRequest, CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState,
+    DeleteTopicsRequest, ElectLeadersRequest, ElectLeadersTopic, ReassignablePartition, ReassignableTopic,
+    UnregisterBrokerRequest, group_by_topic,
+};
+use crate::types::{NodeId, TopicId, TopicPartition};
+
+/// Kafka's resource type for topics.
+pub(crate) const TOPIC_RESOURCE: i8 = 2;
+
+/// One administrative call.
+pub(super) struct TopicAdmin<'a> {
+    pub(super) connection: &'a ControllerConnection,
+    pub(super) publisher: &'a MetadataPublisher,
+    pub(super) now: ClockReading,
+    pub(super) deadline: MonotonicTime,
+}
+
+impl TopicAdmin<'_> {
+    /// Executes a command, and waits until this node has applied the metadata that the reply reflects.
+    pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
+        let reply = self.send(command).await;
+        if !reply.as_ref().is_err_and(is_unavailable) {
+            self.sync().await?;
+        }
+        reply
+    }
+
+    async fn sync(&self) -> Result<()> {
+        self.publisher.sync(self.deadline, self.deadline).await
+    }
+
+    async fn send(&self, command: Command) -> Result<Reply> {
+        match command {
+            Command::CreateTopic { name, id, config } => self.create(name, id, &config, /* is internal */ false).await,
+            Command::EnsureInternalTopic { name, id, config } => {
+                self.create(name, id, &config, /* is internal */ true).await
+            }
+            Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
+            Command::DeleteTopic { name } => {
+                let (id, _) = self.look_up(&name).await?;
+                self.delete(id).await
+            }
+            Command::DeleteTopicById { id } => self.delete(id).await,
+            Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
+            Command::SetTopicConfig { name, config } => self.set_config(name, None, &config).await,
+            Command::UpdateTopicConfig { name, fingerprint, config } => {
+                self.set_config(name, Some(fingerprint), &config).await
+            }
+            Command::AlterReassignments { targets, throttle } => self.alter_reassignments(targets, throttle).await,
+            Command::CordonNode { node, is_cordoned } => {
+                let request = CordonNodeRequest { node_id: node, is_cordoned };
+                let response = self.connection.call(&request, self.deadline).await?;
+                check_error_field(response.error)?;
+                Ok(Reply::Done)
+            }
+            Command::UnregisterNode { node } => {
+                let request = UnregisterBrokerRequest { broker_id: node };
+                let response = self.connection.call(&request, self.deadline).await?;
+                check_error_field(response.error)?;
+                Ok(Reply::Done)
+            }
+            Command::ElectPreferredLeaders => self.elect_preferred_leaders(None).await,
+            Command::ElectPreferredLeadersOf { partitions } => {
+                let topics = partitions
+                    .into_iter()
+                    .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
+                self.elect_preferred_leaders(Some(topics.collect())).await
+            }
+            _ => Err(Error::Internal("not an administrative command")),
+        }
+    }
+
+    async fn elect_preferred_leaders(&self, topic_partitions: Option<Vec<ElectLeadersTopic>>) -> Result<Reply> {
+        let request = ElectLeadersRequest { topic_partitions, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        check_error_field(response.error)?;
+        Ok(Reply::LeadersElected { count: response.elected_count })
+    }
+
+    async fn create(&self, name: String, id: TopicId, config: &TopicConfig, is_internal: bool) -> Result<Reply> {
+        let replication_factor = match config.replication_factor {
+            Some(factor) => i16::try_from(factor).unwrap_or(i16::MAX),
+            None => -1,
+        };
+        let topic = CreatableTopic {
+            name,
+            num_partitions: Some(config.partitions),
+            replication_factor,
+            assignments: Vec::new(),
+            configs: encode_config(config)?,
+            topic_id: Some(id),
+            is_internal,
+        };
+        let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.topics)?;
+        check_error_field(result.error)?;
+        Ok(Reply::Created { id: result.topic_id.unwrap_or(id) })
+    }
+
+    async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
+        // This repeats only if the existing topic is deleted concurrently.
+        loop {
+            match self.create(name.clone(), id, &config, /* is internal */ false).await {
+                Err(Error::TopicExists { .. }) => self.sync().await?,
+                result => return result,
+            }
+            // Run the command on a copy of the image to compare `config` with that of the existing topic.
+            let mut image = MetadataImage::clone(&self.publisher.image());
+            if image.topic(&name).is_some() {
+                return image.decide(self.now, Command::EnsureTopic { name, id, config }).reply;
+            }
+        }
+    }
+
+    async fn delete(&self, id: TopicId) -> Result<Reply> {
+        let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
+        let request = DeleteTopicsRequest { topics, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.responses)?;
+        check_error_field(result.error)?;
+        Ok(Reply::Done)
+    }
+
+    async fn add_partitions(&self, name: String, total: u32) -> Result<Reply> {
+        let (_, previous_count) = self.look_up(&name).await?;
+        let topics = vec![CreatePartitionsTopic { name, count: total, assignments: None }];
+        let request = CreatePartitionsRequest { topics, ..Default::default() };
+        let response = self.connection.call(&request, self.deadline).await?;
+        match single_result(response.results)?.error {
+            // An earlier attempt may have added the partitions before its response was lost.
+            Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
+            error => check_error_field(error)?,
+        }
+        Ok(Reply::PartitionsAdded { previous_count })
+    }
+
+    async fn alter_reassignments(
+        &self,
+        targets: BTreeMap<TopicPartition, Option<Vec<NodeId>>>,
+        throttle: Option<NonZeroU64>,
+    ) -> Result<Reply> {
+        let partitions = targets
+            .into_iter()
+            .map(|(name, replicas)| (name.topic, ReassignablePartition { partition_index: name.partition, replicas }));
+        let request = AlterPartitionReassignmentsRequest {
+            topics: group_by_topic(partitions)
+                .map(|(name, partitions)| ReassignableTopic { name, partitions })
+                .collect(),
+            throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
+            ..Default::default()
+        };
+        let response = self.connection.call(&request, self.deadline).await?;
+        check_error_field(response.error)?;
+        Ok(Reply::Done)
+    }
+
+    async fn set_config(&self, name: String, fingerprint: Option<String>, config: &TopicConfig) -> Result<Reply> {
+        let resource = AlterConfigsResource {
+            resource_type: TOPIC_RESOURCE,
+            resource_name: name,
+            configs: encode_config(config)?,
+            num_partitions: config.partitions,
+            replication_factor: config.replication_factor,
+            fingerprint,
+        };
+        let request = AlterConfigsRequest { resources: vec![resource], validate_only: false };
+        let response = self.connection.call(&request, self.deadline).await?;
+        let result = single_result(response.responses)?;
+        check_error_field(result.error)?;
+        if result.has_conflict { Ok(Reply::Conflict) } else { Ok(Reply::Done) }
+    }
+
+    /// Returns a topic's current id and partition count.
+    async fn look_up(&self, name: &str) -> Result<(TopicId, u32)> {
+        self.sync().await?;
+        let image = self.publisher.image();
+        let topic = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+        Ok((topic.id, topic.config.partitions))
+    }
+}
+
+fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
+    // Validate before encoding, because an invalid value may have no exact representation as text.
+    config.validate()?;
+    Ok(config
+        .settings()
+        .into_iter()
+        .map(|(name, value)| ConfigEntry { name: name.to_owned(), value: Some(value) })
+        .collect())
+}

@@ -1,0 +1,155 @@
+//! Adds, removes and replaces voters (KIP-853).
+//!
+//! The caller repeats its request until the controller reports that the change is complete, so a change continues
+//! after a failover. To add a node, the controller first asks it to create a metadata log and return its identity.
+
+use super::connection::{ControllerConnection, is_unavailable};
+use super::quorum_host::QuorumHost;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::metadata::quorum::{ReplicaKey, VoterChange};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::join_all;
+use crate::protocol::{ChangeVotersRequest, ChangeVotersResponse, JoinQuorumRequest, QuorumReplica, QuorumState};
+use crate::types::NodeId;
+use crate::util::trace;
+
+/// Sends `request` to the controller until the change is committed.
+pub(super) async fn request(
+    connection: &ControllerConnection,
+    request: &ChangeVotersRequest,
+    deadline: MonotonicTime,
+) -> Result<()> {
+    loop {
+        let ChangeVotersResponse { is_complete, quorum } = connection.call(request, deadline).await?;
+        connection.locator().observe(quorum.controller, quorum);
+        if is_complete {
+            return Ok(());
+        }
+        // Stop if the next attempt might not finish before the deadline. A timeout of that attempt would be reported as
+        // an unavailable controller, although the change is only slow.
+        if connection.executor().now().after(connection.config().election_timeout) >= deadline {
+            let node = request.node_id;
+            let action = if request.is_removal { "leave" } else { "catch up and join" };
+            let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");
+            return Err(Error::WaitTimedOut { condition });
+        }
+    }
+}
+
+/// Rejoins the quorum whenever this node is a member but has lost its metadata log. The sign of such a loss is that the
+/// quorum lists the node only under the directory id of the lost log.
+pub(super) async fn replace_lost_identity(env: &Environment, connection: &ControllerConnection, host: &QuorumHost) {
+    let node_id = env.node_id();
+    let is_lost = |quorum: &QuorumState| {
+        let is_current = |member| host.directory_id().is_some_and(|id| has_directory(member, id));
+        quorum.is_active && identities(quorum, node_id).count() > 0 && !identities(quorum, node_id).any(is_current)
+    };
+    loop {
+        connection.locator().until(is_lost).await;
+        trace::info(env.directory(), || "this voter has lost its metadata log, and rejoins the quorum as a learner");
+        let change = ChangeVotersRequest { node_id, is_removal: false, only_if_member: true };
+        if let Err(error) = request(connection, &change, connection.request_deadline()).await {
+            trace::warn(env.directory(), || format!("failed to rejoin the quorum, will retry: {error}"));
+        }
+        connection.executor().sleep(connection.config().election_timeout).await;
+    }
+}
+
+/// Starts a change on the active controller, and waits briefly for it to complete.
+pub(super) async fn handle(
+    connection: &ControllerConnection,
+    host: &QuorumHost,
+    image: &MetadataImage,
+    ChangeVotersRequest { node_id, is_removal, only_if_member }: ChangeVotersRequest,
+) -> Result<ChangeVotersResponse> {
+    let quorum = host.leadership()?;
+    // A node that is down cannot be asked for its directory id. If it is already a voter, treat it as added.
+    if !is_removal
+        && image.active_node_epoch(node_id).is_none()
+        && quorum.voters.iter().any(|voter| voter.node_id == node_id)
+    {
+        return Ok(ChangeVotersResponse { is_complete: true, quorum });
+    }
+    let change = if is_removal {
+        check_remaining_voters(connection, &quorum, node_id).await?;
+        VoterChange::Remove(node_id)
+    } else {
+        VoterChange::Add(invite(connection, image, node_id).await?)
+    };
+    let is_complete = |quorum: &QuorumState| {
+        let is_member = identities(quorum, node_id).count() > 0;
+        if !is_member {
+            return is_removal || only_if_member;
+        }
+        match change {
+            VoterChange::Add(key) => {
+                quorum.voters.iter().any(|voter| voter.node_id == node_id && has_directory(voter, key.directory_id))
+            }
+            VoterChange::Remove(_) => false,
+        }
+    };
+    if !is_complete(&host.leadership()?) {
+        host.change_voters(change).await?;
+        let deadline = connection.executor().now().after(connection.config().election_timeout / 5);
+        connection.executor().timeout_at(deadline, host.leadership_until(is_complete)).await;
+    }
+    let quorum = host.leadership()?;
+    Ok(ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
+}
+
+/// Fails unless a majority of the voters other than `removed` responds now, from the directories that the quorum lists.
+/// The quorum's own check is not enough, because it counts a failed voter as reachable for one more election timeout.
+async fn check_remaining_voters(
+    connection: &ControllerConnection,
+    quorum: &QuorumState,
+    removed: NodeId,
+) -> Result<()> {
+    let remaining: Vec<_> = quorum.voters.iter().filter(|voter| voter.node_id != removed).collect();
+    if remaining.is_empty() || remaining.len() == quorum.voters.len() {
+        return Ok(());
+    }
+    let request = JoinQuorumRequest::default();
+    let timeout = connection.config().election_timeout;
+    let calls = remaining.iter().map(|voter| connection.call_node(voter.node_id, &request, timeout)).collect();
+    let responses = join_all(calls).await;
+    let mut silent = Vec::new();
+    for (voter, response) in remaining.iter().zip(responses) {
+        if !response.is_ok_and(|response| has_directory(voter, response.directory_id)) {
+            silent.push(voter.node_id.0);
+        }
+    }
+    if 2 * silent.len() < remaining.len() {
+        return Ok(());
+    }
+    let reason =
+        format!("the quorum would lose its majority: voters {silent:?} are unreachable; restart or remove them first");
+    Err(Error::InvalidVoterChange { node: removed, reason })
+}
+
+/// Asks a node to create a metadata log, and returns its identity in the quorum: its node id and directory id.
+async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_id: NodeId) -> Result<ReplicaKey> {
+    let reject = |reason| Error::InvalidVoterChange { node: node_id, reason };
+    if image.active_node_epoch(node_id).is_none() {
+        return Err(reject("it is not an active node of the cluster; start it first".to_owned()));
+    }
+    match connection.call_node(node_id, &JoinQuorumRequest::default(), connection.config().session_timeout).await {
+        Ok(response) => Ok(ReplicaKey { node_id, directory_id: response.directory_id }),
+        Err(error) if is_unavailable(&error) => Err(error),
+        Err(error) => Err(reject(error.to_string())),
+    }
+}
+
+/// Returns the voter and the learner with the id `node_id`, if they exist.
+pub(super) fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
+    quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)
+}
+
+/// Returns `true` if `member` has `directory_id`, or if the quorum records no directory id for it.
+fn has_directory(member: &QuorumReplica, directory_id: [u8; 16]) -> bool {
+    match member.directory_id {
+        Some(id) => id == directory_id,
+        None => true,
+    }
+}

@@ -1,0 +1,271 @@
+//! Opens, creates and discards the metadata log of a voter or learner.
+//!
+//! `voter.taffrail`, in the directory of the metadata log, holds the directory id that identifies the node in the
+//! quorum. It is separate from the id of the log directory, so that a node can replace its metadata log and keep its
+//! replicas. Version 0 has this content, with sizes in bytes:
+//!
+//! ```text
+//!  16  directory id
+//!   4  count of initial voters, or 0 if the node joined an existing quorum; for each: 4 node id
+//! ```
+//!
+//! A node that created a cluster on its own has no such file, and uses the id of the log directory.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::node_state::{put_node_ids, read_node_ids};
+use crate::clock::Clock;
+use crate::config::ClusterConfig;
+use crate::error::{Corruption, Error, Result};
+use crate::log::manager::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum, VoterSet};
+use crate::log::metadata::quorum_controller::QuorumController;
+use crate::log::metadata::state_machine::Command;
+use crate::partition::{OffsetCheckpoints, is_own_file};
+use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::directory::{list, list_or_create, restrict_access, sync_directory};
+use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
+use crate::util::field_reader::FieldReader;
+use crate::util::random::Random;
+use crate::util::trace;
+
+const VERSION: u16 = 0;
+const MAX_FILE_BYTES: u64 = 4096;
+/// The maximum size of a message between the members of a quorum.
+pub(super) const MAX_QUORUM_MESSAGE_BYTES: usize = 256 << 10;
+
+/// The consensus protocol of a cluster. `None` selects [`SingleNodeQuorum`].
+#[derive(Clone)]
+#[cfg_attr(not(feature = "raft"), derive(Default))]
+pub(crate) struct QuorumProtocol(pub(crate) Option<Arc<QuorumFactory>>);
+
+impl QuorumProtocol {
+    pub(super) fn check_supports_several_voters(&self) -> Result<()> {
+        if self.0.is_some() {
+            return Ok(());
+        }
+        let reason = "several voters need the `raft` feature, or a quorum set with `LogBuilder::quorum`";
+        Err(Error::InvalidConfig { setting: "voters", reason: reason.to_owned() })
+    }
+
+    /// Checks that `node_id` can take the role that `config` gives it.
+    pub(crate) fn validate(&self, node_id: NodeId, config: &ClusterConfig) -> Result<()> {
+        if config.voters.len() > 1 && config.voters.contains(&node_id) {
+            self.check_supports_several_voters()
+        } else {
+            Ok(())
+        }
+    }
+}
+
+#[cfg(feature = "raft")]
+impl Default for QuorumProtocol {
+    fn default() -> Self {
+        Self(Some(Arc::new(|context| Ok(Box::new(crate::log::metadata::quorum::RaftQuorum::restore(context)?)))))
+    }
+}
+
+impl fmt::Debug for QuorumProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QuorumProtocol").finish_non_exhaustive()
+    }
+}
+
+/// The content of `voter.taffrail`.
+pub(super) struct VoterIdentity {
+    pub(super) directory_id: [u8; 16],
+    pub(super) initial_voters: Vec<NodeId>,
+}
+
+impl VoterIdentity {
+    pub(super) fn read(log_dir: &LogDir) -> Result<Option<Self>> {
+        let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
+        let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes) {
+            Ok(identity) => Ok(Some(identity)),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+        }
+    }
+
+    pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
+        let mut bytes = self.directory_id.to_vec();
+        put_node_ids(&self.initial_voters, &mut bytes);
+        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &bytes)
+    }
+
+    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let directory_id = reader.array("the directory id")?;
+        let initial_voters = read_node_ids(&mut reader)?;
+        reader.finish()?;
+        Ok(Self { directory_id, initial_voters })
+    }
+}
+
+/// An open metadata log and its quorum.
+pub(crate) struct LocalVoter {
+    pub(crate) controller: Box<QuorumController>,
+    pub(super) directory_id: [u8; 16],
+    /// Whether the log names no other voter. All its entries are then committed.
+    pub(super) is_only_voter: bool,
+}
+
+/// Creates the [`LocalVoter`], at startup or when the node joins the quorum.
+pub(crate) struct VoterStorage {
+    pub(super) node_id: NodeId,
+    pub(super) cluster_id: String,
+    pub(super) election_timeout: Duration,
+    pub(super) protocol: QuorumProtocol,
+    pub(super) checkpoints: Arc<OffsetCheckpoints>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) feed: Arc<MetadataFeed>,
+    pub(super) random: Random,
+}
+
+impl VoterStorage {
+    /// Opens the existing metadata log. Returns `None` if the log is empty. The exception is a newly formatted voter
+    /// that has not joined its cluster yet, whose log is expected to be empty.
+    pub(super) fn open(
+        &mut self,
+        log_dir: &LogDir,
+        log_directory_id: [u8; 16],
+        has_joined_cluster: bool,
+    ) -> Result<Option<LocalVoter>> {
+        let identity = VoterIdentity::read(log_dir)?;
+        let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
+        // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
+        // vote twice in one epoch.
+        if log.is_empty() && (has_joined_cluster || identity.is_none()) {
+            return Ok(None);
+        }
+        if let Some(identity) = identity {
+            return self.start(log, identity).map(Some);
+        }
+        let identity = VoterIdentity { directory_id: log_directory_id, initial_voters: vec![self.node_id] };
+        let voter = self.start(log, identity)?;
+        let founder = ReplicaKey { node_id: self.node_id, directory_id: log_directory_id };
+        if has_other_identity(voter.controller.raft_log(), founder) {
+            let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
+            let reason = "the file is missing, although this node joined the quorum with it".to_owned();
+            return Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
+        }
+        Ok(Some(voter))
+    }
+
+    /// Creates an empty metadata log with a new identity. The node takes no part in the quorum until the leader adds
+    /// it.
+    pub(super) fn create(&mut self, log_dir: &LogDir) -> Result<LocalVoter> {
+        self.protocol.check_supports_several_voters()?;
+        self.remove_checkpoints()?;
+        let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
+        let identity = VoterIdentity { directory_id: self.random.uuid(), initial_voters: Vec::new() };
+        identity.write(log_dir)?;
+        self.start(log, identity)
+    }
+
+    fn start(&mut self, log: MetadataLog, identity: VoterIdentity) -> Result<LocalVoter> {
+        let VoterIdentity { directory_id, initial_voters } = identity;
+        let node_id = self.node_id;
+        let election_timeout = self.election_timeout;
+        let seed = self.random.below(u64::MAX);
+        let local = ReplicaKey { node_id, directory_id };
+        let is_only_founder = initial_voters == [node_id];
+        if !is_only_founder {
+            self.protocol.check_supports_several_voters()?;
+        }
+        let protocol = self.protocol.clone();
+        let factory = move |log: &RaftLog, snapshot| {
+            let context = QuorumContext {
+                local,
+                initial_voters: &initial_voters,
+                log,
+                snapshot,
+                election_timeout,
+                max_message_bytes: MAX_QUORUM_MESSAGE_BYTES,
+                seed,
+            };
+            let quorum = match &protocol.0 {
+                Some(factory) => factory(&context),
+                None => SingleNodeQuorum::restore(node_id, log).map(|quorum| Box::new(quorum) as _),
+            };
+            quorum.map_err(|reason| Error::InvalidConfig { setting: "quorum", reason })
+        };
+        let mut controller = QuorumController::with_quorum(log, node_id, Arc::clone(&self.feed), Box::new(factory))?;
+        controller.set_bootstrap_commands(bootstrap_commands(&self.cluster_id, node_id, &mut self.random));
+        let is_only_voter = is_only_voter(controller.raft_log(), local, is_only_founder);
+        if is_only_voter {
+            controller.publish_stored_entries()?;
+        }
+        Ok(LocalVoter { controller: Box::new(controller), directory_id, is_only_voter })
+    }
+
+    /// Moves the files of a corrupt metadata log to a directory that the node ignores.
+    pub(super) fn set_aside(&mut self, log_dir: &LogDir, cause: &Error) -> Result<()> {
+        let storage = &*log_dir.storage;
+        let source = log_dir.path(METADATA_DIR);
+        let target = log_dir.path(&format!("{METADATA_DIR}.{}-stray", TopicId(self.random.uuid())));
+        trace::warn(&source, || {
+            format!(
+                "moving the metadata log to {}, and copying it from the other voters again: {cause}",
+                target.display()
+            )
+        });
+        list_or_create(storage, &target)?;
+        restrict_access(storage, &target, &source)?;
+        // Ignore errors, because the identity file is saved only for diagnosis, and may be missing.
+        let identity = source.join(VOTER_FILE);
+        let _ = storage.link(&identity, &target.join(VOTER_FILE));
+        // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
+        // instead of using a log that lacks some of its files.
+        write_framed(storage, &identity, VERSION, &[])?;
+        for entry in list(storage, &source)?.iter().filter(|entry| is_own_file(entry) && entry.name != VOTER_FILE) {
+            let path = source.join(&entry.name);
+            storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
+        }
+        sync_directory(storage, &target)?;
+        sync_directory(storage, &source)?;
+        self.remove_checkpoints()?;
+        storage.remove(&identity).map_err(|error| Error::io("remove", identity, error))?;
+        self.feed = Arc::new(MetadataFeed::new(self.feed.snapshot_interval()));
+        sync_directory(storage, &source)
+    }
+
+    fn remove_checkpoints(&self) -> Result<()> {
+        if let Ok(name) = TopicPartition::from_directory_name(METADATA_DIR) {
+            self.checkpoints.remove(&name);
+        }
+        self.checkpoints.save()
+    }
+}
+
+/// Returns the commands that turn an empty metadata log into that of a cluster. On a log that already belongs to a
+/// cluster, they have no effect.
+pub(super) fn bootstrap_commands(cluster_id: &str, node: NodeId, random: &mut Random) -> Vec<Command> {
+    vec![
+        Command::Format { cluster_id: cluster_id.to_owned() },
+        Command::EnableCluster { log_id: random.uuid(), node, leader_epoch: LeaderEpoch(0) },
+    ]
+}
+
+/// Returns `true` if `local` is the only voter for every entry of `log`.
+fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> bool {
+    let mut changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
+    let is_only_voter_at_start = match log.voter_set_before(log.start_index()) {
+        Some(set) => set.voters == [local],
+        None => is_only_founder,
+    };
+    is_only_voter_at_start && changes.all(|set| set.voters == [local])
+}
+
+/// Returns `true` if `log` knows the node of `key`, but never with that directory id.
+fn has_other_identity(log: &RaftLog, key: ReplicaKey) -> bool {
+    let changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
+    let voter_sets = log.voter_set_before(log.start_index()).into_iter().chain(changes);
+    let mut identities: Vec<_> = voter_sets.flat_map(VoterSet::members).collect();
+    identities.retain(|member| member.node_id == key.node_id);
+    !identities.is_empty() && !identities.contains(&key)
+}

@@ -1,0 +1,13 @@
+//! Several logs as one replicated [cluster](crate::guide::clusters).
+
+pub(crate) mod admin;
+pub(crate) mod conversion;
+pub(crate) mod disk_monitor;
+pub(crate) mod membership;
+pub mod quorum;
+pub(crate) mod rejoin_backoff;
+pub(crate) mod replica;
+pub(crate) mod replica_manager;
+pub mod replication;
+pub(crate) mod rpc;
+pub mod transport;

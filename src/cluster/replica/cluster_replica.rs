@@ -1,0 +1,705 @@
+//! Switches a replica between leading and following, and passes fetches, responses and timer events to its [`Leader`]
+//! or [`Follower`] state.
+//!
+//! # Locking
+//!
+//! One lock guards the role and the replication protocol, and is acquired before the partition's locks. A follower
+//! holds it while it changes its log, so no response is applied after a role change. A leader does not hold it during
+//! appends or reads.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::follower::Follower;
+use super::leader::{Leader, SessionLink};
+use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use super::write_health::WriteHealth;
+use crate::clock::MonotonicTime;
+use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::Reassignment;
+use crate::log::runtime::executor::{Executor, current_waker};
+use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::util::sync::{Mutex, Notify};
+use crate::util::trace;
+
+/// The delay before the next poll if the replication protocol returns a deadline that has already passed. It prevents a
+/// busy loop.
+const OVERDUE_POLL_DELAY: Duration = Duration::from_millis(10);
+
+/// A replica in a cluster, like Kafka's `Partition`.
+#[derive(Debug)]
+pub(crate) struct ClusterReplica {
+    id: PartitionId,
+    partition: Partition,
+    executor: Arc<Executor>,
+    controller: Arc<ControllerQueues>,
+    state: Mutex<State>,
+    changed: Notify,
+    /// Wakes [`Self::run`].
+    waker: OnceLock<Waker>,
+}
+
+/// The replicas that need a request to the controller, a repair or a probe.
+#[derive(Debug, Default)]
+pub(crate) struct ControllerQueues {
+    pub(crate) isr_changes: WorkQueue,
+    pub(crate) failures: WorkQueue,
+    pub(crate) corrupt_leaders: WorkQueue,
+    pub(crate) divergences: WorkQueue,
+    pub(crate) repairs: WorkQueue,
+    pub(crate) unwritable: WorkQueue,
+    pub(crate) write_probes: WorkQueue,
+}
+
+/// The metadata that determines a replica's role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Assignment {
+    /// The id of this node.
+    pub(crate) node_id: NodeId,
+    pub(crate) state: PartitionState,
+    pub(crate) min_isr: u32,
+    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
+    /// may truncate committed records.
+    pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
+    pub(crate) reassignment: Option<Arc<Reassignment>>,
+    /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
+    pub(crate) is_offline: bool,
+    /// The node epochs of the nodes that are neither fenced nor shutting down.
+    pub(crate) active_nodes: Arc<BTreeMap<NodeId, u64>>,
+}
+
+#[derive(Debug)]
+struct State {
+    log: ReplicatedLog,
+    role: Role,
+    assignment: Option<Assignment>,
+    /// The offsets at the latest notification.
+    notified: WatchedOffsets,
+    /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
+    /// replicas were corrupt, they would pass the leadership around forever.
+    has_given_up_leadership: bool,
+    /// Set while `replay_after_repair` holds the partition's writer lock. A follower does not fetch meanwhile, because
+    /// its append would block the fetcher that it shares with other partitions.
+    is_replaying: bool,
+    /// Whether the next recovery should discard the log.
+    should_discard: bool,
+    /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
+    reported_unwritable_in: Option<u32>,
+}
+
+/// The offsets whose changes wake the tasks that wait for a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct WatchedOffsets {
+    log_start: Offset,
+    high_watermark: Offset,
+    last_stable: Offset,
+}
+
+#[derive(Debug)]
+enum Role {
+    Inactive,
+    Leader(Box<Leader>),
+    Follower(Follower),
+    /// The replica may have lost records. It takes no role until the controller knows this and it has recovered.
+    Failed,
+}
+
+impl ClusterReplica {
+    pub(crate) fn new(
+        id: PartitionId,
+        partition: Partition,
+        replication: Box<dyn Replication>,
+        executor: Arc<Executor>,
+        controller: Arc<ControllerQueues>,
+    ) -> Self {
+        let log = ReplicatedLog {
+            id,
+            partition: partition.clone(),
+            replication,
+            last_truncation: None,
+            accepted_loss_epoch: None,
+            writes: WriteHealth::default(),
+        };
+        let state = Mutex::new(State {
+            log,
+            role: Role::Inactive,
+            assignment: None,
+            notified: WatchedOffsets::default(),
+            has_given_up_leadership: false,
+            is_replaying: false,
+            should_discard: false,
+            reported_unwritable_in: None,
+        });
+        Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
+    }
+
+    pub(crate) const fn id(&self) -> PartitionId {
+        self.id
+    }
+
+    pub(crate) const fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    pub(super) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Polls the current role whenever the partition changes or a deadline passes. Must be spawned as its own task.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let waker = current_waker().await;
+        self.waker.get_or_init(|| waker.clone());
+        self.partition.set_observer(Box::new(move || waker.wake_by_ref()));
+        let mut timer = None;
+        poll_fn(|context| {
+            timer = self.poll().map(|deadline| self.executor.sleep_until(deadline));
+            if let Some(timer) = &mut timer
+                && Pin::new(timer).poll(context).is_ready()
+            {
+                self.wake();
+            }
+            Poll::<()>::Pending
+        })
+        .await;
+    }
+
+    fn wake(&self) {
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
+    }
+
+    fn poll(&self) -> Option<MonotonicTime> {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        let now = self.executor.now();
+        if !self.partition.is_writable()
+            && let Some(cause) = self.partition.poison_cause()
+        {
+            if !matches!(state.role, Role::Failed) {
+                state.log.writes.on_failure(self.partition.path(), 0, &cause, now);
+            }
+            self.fail(state, &cause);
+        }
+        self.request_repair(state);
+        self.handle_failed_writes(state, now);
+        let role_deadline = self.poll_role(state, now);
+        let waiters_must_fail = match &state.role {
+            Role::Leader(leader) => leader.has_violation(),
+            Role::Follower(_) => false,
+            Role::Inactive | Role::Failed => true,
+        };
+        let next_probe = state.log.writes.next_probe();
+
+        let log = self.partition.log_state();
+        let offsets = WatchedOffsets {
+            log_start: log.log_start,
+            high_watermark: log.high_watermark,
+            last_stable: log.last_stable,
+        };
+        let has_changed = state.notified != offsets;
+        state.notified = offsets;
+        drop(guard);
+        if has_changed || waiters_must_fail {
+            self.changed.notify();
+        }
+
+        let deadline = [role_deadline, next_probe].into_iter().flatten().min()?;
+        if deadline > now { Some(deadline) } else { Some(now.after(OVERDUE_POLL_DELAY)) }
+    }
+
+    /// Polls the leader or the follower. Returns the next time to poll it.
+    fn poll_role(&self, state: &mut State, now: MonotonicTime) -> Option<MonotonicTime> {
+        match &mut state.role {
+            Role::Leader(leader) => leader.poll(&mut state.log, &self.controller.isr_changes, now),
+            Role::Follower(follower) => {
+                if follower.has_unreported_divergence() {
+                    self.controller.divergences.push(self.id);
+                }
+                follower.poll(&state.log, now)
+            }
+            Role::Inactive | Role::Failed => None,
+        }
+    }
+
+    // Role changes. Only the thread that applies metadata calls these.
+
+    pub(crate) fn has_assignment(&self, assignment: &Assignment) -> bool {
+        self.state.lock().assignment.as_ref() == Some(assignment)
+    }
+
+    /// Becomes or remains the leader. A new leader epoch is synced to disk.
+    pub(crate) fn lead(&self, assignment: &Assignment) {
+        let epoch = assignment.state.leader_epoch;
+        let mut state = self.state.lock();
+        let is_new_epoch = match &state.role {
+            Role::Leader(leader) => leader.epoch() != epoch,
+            Role::Failed => false,
+            Role::Inactive | Role::Follower(_) => {
+                state.set_role(Role::Inactive);
+                true
+            }
+        };
+        if is_new_epoch {
+            drop(state);
+            let is_only_replica = assignment.state.replicas.len() == 1;
+            let result = Leader::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
+            state = self.state.lock();
+            match result {
+                Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
+                Err(error) => self.fail(&mut state, &error),
+            }
+        }
+        state.assign(assignment, self.executor.now());
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Becomes or remains a follower. `fetcher` is the work queue of the task that fetches from the leader. It is
+    /// `None` if the partition has no leader, which makes the replica inactive.
+    pub(crate) fn follow(&self, assignment: &Assignment, fetcher: Option<Arc<WorkQueue>>) {
+        let epoch = assignment.state.leader_epoch;
+        let mut state = self.state.lock();
+        let is_following_in_epoch = matches!(&state.role, Role::Follower(follower) if follower.epoch() == epoch);
+        if !is_following_in_epoch {
+            let role = match fetcher {
+                Some(fetcher) => Role::Follower(Follower::new(epoch, fetcher)),
+                None => Role::Inactive,
+            };
+            state.set_role(role);
+        }
+        // The controller lists a working replica as offline if a report about an earlier copy or failure arrived late.
+        // Only another report clears that.
+        if assignment.is_offline && !matches!(state.role, Role::Failed) {
+            self.controller.failures.push(self.id);
+        }
+        state.assign(assignment, self.executor.now());
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Stops leading or following.
+    pub(crate) fn resign(&self) {
+        let mut state = self.state.lock();
+        state.set_role(Role::Inactive);
+        state.assignment = None;
+        drop(state);
+        self.publish_role();
+    }
+
+    /// Notifies the waiters of a role change. Polls first, so that the high watermark is up to date before clients see
+    /// the new metadata.
+    fn publish_role(&self) {
+        self.poll();
+        self.wake();
+        self.changed.notify();
+    }
+
+    // Failures
+
+    fn fail(&self, state: &mut State, cause: &Error) {
+        if !matches!(state.role, Role::Failed) {
+            trace::warn(self.partition.path(), || format!("taking the replica offline to recover it: {cause}"));
+            state.set_role(Role::Failed);
+            self.controller.failures.push(self.id);
+            self.wake();
+        }
+    }
+
+    /// Returns `true` if the replica has failed, or if the controller lists it as offline.
+    pub(crate) fn is_offline(&self) -> bool {
+        let state = self.state.lock();
+        matches!(state.role, Role::Failed) || state.assignment.as_ref().is_some_and(|assignment| assignment.is_offline)
+    }
+
+    /// Returns `true` if the replica's files were removed while in use. It cannot recover, so the node must replace it.
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.state.lock().log.writes.lost_files().is_some()
+    }
+
+    /// Reopens a failed replica, which takes a role again with the next metadata. This node must already have applied
+    /// metadata that reflects the failure.
+    pub(crate) fn recover(&self) -> Result<()> {
+        let state = self.state.lock();
+        if !matches!(state.role, Role::Failed) {
+            return Ok(());
+        }
+        if let Some(cause) = state.log.writes.lost_files() {
+            return Err(cause.clone());
+        }
+        let has_leader = state.assignment.as_ref().is_some_and(|assignment| assignment.state.leader.is_some());
+        let should_discard = state.should_discard;
+        drop(state);
+        if let Err(error) = self.partition.recover() {
+            if error.is_not_found() {
+                self.state.lock().log.writes.on_failure(self.partition.path(), 0, &error, self.executor.now());
+                // Another report causes new metadata, with which the node replaces this replica.
+                self.controller.failures.push(self.id);
+            }
+            return Err(error);
+        }
+        let should_discard = should_discard || self.partition.has_lost_compacted_tail();
+        let corrupt_offset = self.partition.recovery().first_corrupt_offset();
+        // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
+        // only copy of the records after the corrupt batch.
+        if (should_discard && has_leader) || self.partition.is_discarding_log() {
+            self.partition.discard_log()?;
+        } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
+            let offset = corrupt_offset.max(self.partition.log_start_offset());
+            self.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+        }
+        self.partition.repair_remaining_ranges();
+        let mut state = self.state.lock();
+        state.role = Role::Inactive;
+        state.assignment = None;
+        state.should_discard = false;
+        self.wake();
+        Ok(())
+    }
+
+    // Failed writes. See `write_health.rs`.
+
+    /// Queues a probe if one is due, and a report if other replicas are waiting for this one in vain.
+    fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
+        if let Some(failed) = self.partition.take_failed_write() {
+            state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
+        }
+        if let Some(cause) = state.log.writes.lost_files().cloned() {
+            self.fail(state, &cause);
+        }
+        if state.log.writes.start_probe(now) {
+            self.controller.write_probes.push(self.id);
+        }
+        if !state.log.writes.stands_aside() {
+            state.reported_unwritable_in = None;
+            return;
+        }
+        let Some(Assignment { node_id, state: metadata, .. }) = &state.assignment else { return };
+        let is_awaited = match &state.role {
+            Role::Leader(_) => true,
+            Role::Follower(follower) => metadata.isr.contains(node_id) || follower.may_be_awaited(),
+            Role::Inactive | Role::Failed => false,
+        };
+        if is_awaited && state.reported_unwritable_in != Some(metadata.partition_epoch) {
+            state.reported_unwritable_in = Some(metadata.partition_epoch);
+            self.controller.unwritable.push(self.id);
+        }
+    }
+
+    /// Tests whether the write that failed would succeed now. Blocks on the disk.
+    pub(crate) fn probe_writes(&self) {
+        let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
+        let has_succeeded = self.partition.probe_write(bytes).is_ok();
+        self.state.lock().log.writes.finish_probe(self.partition.path(), has_succeeded, self.executor.now());
+        self.wake();
+    }
+
+    // Repairs
+
+    fn request_repair(&self, state: &mut State) {
+        if !self.partition.needs_repair() {
+            state.has_given_up_leadership = false;
+            return;
+        }
+        let Some(Assignment { state: metadata, active_nodes, .. }) = &state.assignment else { return };
+        self.controller.repairs.push(self.id);
+        let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
+        let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains_key(node));
+        if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_given_up_leadership {
+            trace::warn(self.partition.path(), || "giving up the leadership because the replica is corrupt");
+            state.has_given_up_leadership = true;
+            self.controller.corrupt_leaders.push(self.id);
+        }
+    }
+
+    /// Returns the partition's replicas, in-sync ones first, and whether their nodes are active. Returns `None` if this
+    /// replica has failed or has no assignment, in which case a repair has to wait.
+    pub(crate) fn repair_sources(&self) -> Option<Vec<(NodeId, bool)>> {
+        let state = self.state.lock();
+        if matches!(state.role, Role::Failed) {
+            return None;
+        }
+        let assignment = state.assignment.as_ref()?;
+        let mut nodes = assignment.state.replicas.clone();
+        nodes.sort_by_key(|node| !assignment.state.isr.contains(node));
+        Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
+    }
+
+    /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.
+    pub(crate) fn is_electable(&self, node: NodeId) -> bool {
+        let state = self.state.lock();
+        let Some(assignment) = &state.assignment else { return false };
+        assignment.state.isr.contains(&node) || assignment.state.eligible_leaders.contains(&node)
+    }
+
+    /// Returns `true` if the partition has a leader, on any node.
+    pub(crate) fn has_leader(&self) -> bool {
+        let state = self.state.lock();
+        let Some(assignment) = &state.assignment else { return false };
+        assignment.state.leader.is_some()
+    }
+
+    /// Marks the replica as failed, so that it leaves the ISR. [`Self::recover`] then discards the log, which is
+    /// fetched from the leader again.
+    pub(crate) fn copy_log_again(&self) {
+        let mut state = self.state.lock();
+        state.should_discard = true;
+        self.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.partition.name().clone() });
+    }
+
+    /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
+    /// log.
+    pub(crate) fn replay_after_repair(&self) {
+        self.state.lock().is_replaying = true;
+        // A failure poisons the partition, which the next poll handles.
+        let _ = self.partition.replay_after_repair();
+        let mut state = self.state.lock();
+        state.is_replaying = false;
+        // During the replay, a leader's high watermark updates and a follower's fetch responses were ignored. Repeat
+        // the update or the fetch.
+        match &mut state.role {
+            Role::Leader(leader) => self.partition.update_high_watermark(leader.high_watermark()),
+            Role::Follower(follower) => follower.back_off(self.id, self.executor.now()),
+            Role::Inactive | Role::Failed => {}
+        }
+        self.wake();
+    }
+
+    /// Wakes the fetches that wait for a repair.
+    pub(crate) fn notify_readers(&self) {
+        self.changed.notify();
+    }
+
+    // The leader
+
+    fn with_leader<T>(
+        &self,
+        expected: Option<LeaderEpoch>,
+        operation: impl FnOnce(&mut Leader, &mut ReplicatedLog) -> Result<T>,
+    ) -> Result<T> {
+        let state = &mut *self.state.lock();
+        state.check_epoch(expected)?;
+        match &mut state.role {
+            Role::Leader(leader) if self.partition.is_writable() => operation(leader, &mut state.log),
+            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
+        }
+    }
+
+    pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        self.with_leader(expected, |_, _| Ok(()))
+    }
+
+    pub(super) fn check_min_isr(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_min_isr(&log.partition))
+    }
+
+    pub(super) fn check_offsets_available(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_offsets_available(&log.partition))
+    }
+
+    pub(super) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
+    }
+
+    pub(super) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        if let Some(result) = self.partition.poll_committed(ticket) {
+            return Some(result);
+        }
+        match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {
+            Ok(Some(error)) => Some(Err(error)),
+            Ok(None) | Err(_) => None,
+        }
+    }
+
+    /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
+    /// throttled. The throttle ends once that replica must have a record before the high watermark can pass it.
+    pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
+        let state = self.state.lock();
+        let assignment = state.assignment.as_ref()?;
+        let reassignment = assignment.reassignment.as_ref()?;
+        let rate = reassignment.throttle?;
+        let is_throttled = reassignment.added.contains_key(&follower)
+            && !assignment.state.isr.contains(&follower)
+            && !state.log.replication.waits_for(follower, self.executor.now());
+        if is_throttled { Some(rate) } else { None }
+    }
+
+    /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
+    pub(crate) fn copied_offset(&self) -> Option<Offset> {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return None };
+        let assignment = state.assignment.as_ref()?;
+        let reassignment = assignment.reassignment.as_ref()?;
+        let fetch_offsets = reassignment.target.iter().filter_map(|node| leader.fetch_offset(*node));
+        let slowest = fetch_offsets.fold(self.partition.log_end_offset(), Offset::min);
+        Some(slowest.max(self.partition.log_start_offset()))
+    }
+
+    pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
+        self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok().flatten()
+    }
+
+    pub(crate) fn on_isr_outcome(&self, change: &IsrChange, outcome: IsrOutcome) {
+        let mut state = self.state.lock();
+        if matches!(state.role, Role::Leader(_)) {
+            state.log.replication.on_isr_outcome(change, outcome, self.executor.now());
+            self.wake();
+        }
+    }
+
+    /// Records a follower's position. After an error, the partition is not in the follower's fetch session.
+    pub(crate) fn on_fetch(&self, session: &Arc<SessionLink>, fetch: PartitionFetch) -> Result<()> {
+        self.forget(session.follower);
+        self.with_leader(Some(fetch.leader_epoch), |leader, log| {
+            self.wake();
+            leader.on_fetch(log, session, fetch, self.executor.now())
+        })
+    }
+
+    /// Removes the partition from a follower's fetch session.
+    pub(crate) fn forget(&self, follower: NodeId) {
+        if let Role::Leader(leader) = &mut self.state.lock().role {
+            leader.forget(follower);
+        }
+    }
+
+    /// Returns the records and offset updates that have not been sent to `follower` yet, if any. The first batch may
+    /// exceed `max_bytes`.
+    pub(crate) fn read_for(&self, follower: NodeId, max_bytes: usize) -> Result<Option<PartitionResponse>> {
+        let prepared = self.with_leader(None, |leader, log| Ok(leader.prepare_response(&log.partition, follower)))?;
+        let Some((fetch, mut response)) = prepared else { return Ok(None) };
+        let offset = fetch.position.offset;
+        if response.summary.decision == FetchDecision::Serve && offset != response.summary.log_end_offset {
+            let options = ReadOptions::new()
+                .up_to(ReadLimit::LogEnd)
+                .isolation_level(IsolationLevel::ReadUncommitted)
+                .max_bytes(max_bytes.min(fetch.max_bytes as usize));
+            response.records = self.partition.read_raw(offset, None, options)?.records;
+        }
+        // Read the horizon after the records, so that it covers every tombstone that is missing from them.
+        response.tombstone_horizon = self.partition.tombstone_horizon();
+        if response.changes_position() {
+            // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the
+            // read.
+            self.with_leader(Some(fetch.leader_epoch), |leader, _| {
+                leader.complete_fetch(follower);
+                Ok(())
+            })?;
+        }
+        Ok(Some(response))
+    }
+
+    // The follower
+
+    pub(super) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        let state = self.state.lock();
+        state.check_epoch(expected)?;
+        if let Role::Follower(follower) = &state.role
+            && self.partition.is_writable()
+            && !self.partition.needs_repair()
+            && !follower.is_stalled(self.executor.now())
+        {
+            return Ok(());
+        }
+        Err(Error::NotLeader { partition: self.partition.name().clone() })
+    }
+
+    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
+    pub(crate) fn next_fetch(&self, fetcher: &Arc<WorkQueue>) -> Option<PartitionFetch> {
+        self.with_follower(|follower, log| follower.next_fetch(log, fetcher, self.executor.now()))?
+    }
+
+    pub(crate) fn on_fetch_response(&self, fetch: &PartitionFetch, response: Result<PartitionResponse>) {
+        self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
+    }
+
+    /// Returns the committed records that this follower refuses to truncate, unless they were returned before.
+    pub(crate) fn take_divergence(&self) -> Option<Divergence> {
+        self.with_follower(|follower, _| follower.take_divergence())?
+    }
+
+    /// Returns the offsets that this replica stored before the election that began `epoch`, and later truncated to
+    /// match the new leader.
+    pub(crate) fn offsets_lost_to(&self, epoch: LeaderEpoch) -> Option<Range<Offset>> {
+        let state = self.state.lock();
+        let truncation = state.log.last_truncation.as_ref()?;
+        let was_stored_before_election = truncation.last_record_epoch < Some(epoch);
+        let was_truncated_after_election = epoch <= truncation.leader_epoch;
+        if was_stored_before_election && was_truncated_after_election { Some(truncation.offsets.clone()) } else { None }
+    }
+
+    fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
+        let state = &mut *self.state.lock();
+        if !self.partition.is_writable() || state.is_replaying {
+            return None;
+        }
+        let Role::Follower(follower) = &mut state.role else { return None };
+        // Wake the replica's task, because the operation may set a new deadline.
+        self.wake();
+        Some(operation(follower, &mut state.log))
+    }
+}
+
+impl State {
+    /// Replaces the role, unless the replica has failed.
+    fn set_role(&mut self, role: Role) {
+        if !matches!(self.role, Role::Failed) {
+            let previous = std::mem::replace(&mut self.role, role);
+            match previous {
+                Role::Leader(leader) => leader.resign(self.log.id),
+                Role::Follower(follower) => follower.resign(self.log.id),
+                Role::Inactive | Role::Failed => {}
+            }
+        }
+        if !matches!(self.role, Role::Leader(_)) {
+            self.log.partition.become_follower();
+        }
+    }
+
+    fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
+        self.assignment = Some(assignment.clone());
+        self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
+        let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
+        let other_members = state.isr.iter().filter(|member| *member != node_id).count();
+        self.log.writes.set_dispensable(other_members >= *min_isr as usize);
+        let partition = &self.log.partition;
+        match &mut self.role {
+            Role::Leader(leader) => leader.set_state(state, *min_isr),
+            Role::Inactive | Role::Follower(_) => {}
+            Role::Failed => return,
+        }
+        // With `Durability::Auto`, a leader syncs its records if it is the only in-sync replica. Use the committed ISR
+        // for this, not a proposed one: an expansion may be rejected, and during a shrink the high watermark still
+        // waits for the old members.
+        let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
+        // A replica that is about to be the only one must have synced its records before the others are deleted.
+        let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
+        partition.set_sole_replica(is_sole || will_be_sole);
+        let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
+        self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
+    }
+
+    fn check_epoch(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        let Some(epoch) = expected else { return Ok(()) };
+        let Some(assignment) = &self.assignment else { return Ok(()) };
+        let current = assignment.state.leader_epoch;
+        if epoch == current {
+            return Ok(());
+        }
+        let partition = self.log.partition.name().clone();
+        Err(if epoch < current {
+            Error::FencedLeaderEpoch { partition, epoch, current }
+        } else {
+            Error::UnknownLeaderEpoch { partition, epoch, current }
+        })
+    }
+}

@@ -1,0 +1,425 @@
+//! A replica's state as a follower: reports its position, and applies the leader's responses to its log.
+//!
+//! A follower defends its data. A leader that lacks committed records has lost them, so the follower does not truncate
+//! below its high watermark. It stops instead, and reports the divergence. Only an unclean election or an operator's
+//! acknowledgement lets it continue, and it then keeps the segments that it truncates.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use crate::clock::MonotonicTime;
+use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
+use crate::error::{Error, ErrorKind, Result};
+use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::{mutants, trace};
+
+/// The maximum number of bytes to fetch per partition and request. Kafka: `replica.fetch.max.bytes`.
+const MAX_FETCH_BYTES: u32 = 1 << 20;
+/// The first retry delay. It is short, because the usual error is that the leader has yet to apply the latest metadata.
+const MIN_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.
+const MAX_HIGH_WATERMARK_DELAY: Duration = Duration::from_secs(1);
+
+/// A follower's state within one leader epoch.
+#[derive(Debug)]
+pub(super) struct Follower {
+    epoch: LeaderEpoch,
+    /// The queue of the task that fetches from the leader.
+    fetcher: Arc<WorkQueue>,
+    /// The position sent in the latest fetch. `None` forces another fetch even if the position is unchanged.
+    reported: Option<FetchPosition>,
+    reported_synced_offset: Offset,
+    /// Whether the latest fetch asked the leader to keep this replica out of the ISR.
+    reported_standing_aside: bool,
+    /// Whether the leader may wait for this replica, because it has sent a fetch without that request.
+    may_be_awaited: bool,
+    /// The log start offset to adopt as soon as the local high watermark allows it.
+    target_log_start: Offset,
+    /// The time of the next attempt to advance the log start offset. Set only if the previous attempt was blocked by a
+    /// *retention pin*, which a reader holds to protect records from deletion.
+    recheck_pins_at: Option<MonotonicTime>,
+    refusal: Refusal,
+    retry_at: Option<MonotonicTime>,
+    backoff: Duration,
+    has_logged_error: bool,
+    /// Set while the high watermark is below the log end offset.
+    awaiting_commit: Option<AwaitingCommit>,
+}
+
+/// A high watermark below the log end offset, and the time since which it has not changed.
+#[derive(Clone, Copy, Debug)]
+struct AwaitingCommit {
+    high_watermark: Offset,
+    since: MonotonicTime,
+}
+
+/// Whether a follower has refused to truncate committed records in its epoch.
+#[derive(Debug)]
+enum Refusal {
+    None,
+    Unreported(Divergence),
+    Reported,
+}
+
+impl Follower {
+    pub(super) const fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
+        Self {
+            epoch,
+            fetcher,
+            reported: None,
+            reported_synced_offset: Offset::ZERO,
+            reported_standing_aside: false,
+            may_be_awaited: false,
+            target_log_start: Offset::ZERO,
+            recheck_pins_at: None,
+            refusal: Refusal::None,
+            retry_at: None,
+            backoff: MIN_BACKOFF,
+            has_logged_error: false,
+            awaiting_commit: None,
+        }
+    }
+
+    pub(super) const fn epoch(&self) -> LeaderEpoch {
+        self.epoch
+    }
+
+    pub(super) const fn may_be_awaited(&self) -> bool {
+        self.may_be_awaited
+    }
+
+    /// Returns `true` if the high watermark has been stuck below the log end offset for too long, which suggests that
+    /// the leader's updates are not arriving. The ISR does not reveal this, because such a follower may have every
+    /// record and so stay in sync.
+    pub(super) fn is_stalled(&self, now: MonotonicTime) -> bool {
+        self.awaiting_commit.is_some_and(|awaiting| now.since(awaiting.since) > MAX_HIGH_WATERMARK_DELAY)
+    }
+
+    pub(super) const fn has_unreported_divergence(&self) -> bool {
+        matches!(self.refusal, Refusal::Unreported(_))
+    }
+
+    pub(super) fn take_divergence(&mut self) -> Option<Divergence> {
+        let Refusal::Unreported(divergence) = &self.refusal else { return None };
+        let divergence = divergence.clone();
+        self.refusal = Refusal::Reported;
+        Some(divergence)
+    }
+
+    /// Wakes the fetcher if the leader needs a new position. Returns the next time to poll.
+    pub(super) fn poll(&mut self, log: &ReplicatedLog, now: MonotonicTime) -> Option<MonotonicTime> {
+        if self.retry_at.is_some_and(|time| time <= now) {
+            self.retry_at = None;
+        }
+        if self.recheck_pins_at.is_some_and(|time| time <= now) {
+            self.recheck_pins_at = None;
+        }
+        let offsets = log.partition.log_state();
+        self.track_high_watermark(&offsets, now);
+        let has_changed = self.reported != Some(view(&offsets).fetch_position())
+            || self.reported_synced_offset != log.partition.synced_offset()
+            || self.reported_standing_aside != log.writes.stands_aside()
+            || self.can_advance_log_start(&offsets);
+        if has_changed && self.retry_at.is_none() {
+            self.fetcher.push(log.id);
+        }
+        self.retry_at.or(self.recheck_pins_at)
+    }
+
+    /// Updates the state on which [`Self::is_stalled`] is based.
+    fn track_high_watermark(&mut self, offsets: &LogState, now: MonotonicTime) {
+        let high_watermark = offsets.high_watermark;
+        if high_watermark >= offsets.log_end {
+            self.awaiting_commit = None;
+            return;
+        }
+        let is_unchanged = self.awaiting_commit.is_some_and(|awaiting| awaiting.high_watermark == high_watermark);
+        if !is_unchanged {
+            self.awaiting_commit = Some(AwaitingCommit { high_watermark, since: now });
+        }
+    }
+
+    /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
+    pub(super) fn next_fetch(
+        &mut self,
+        log: &mut ReplicatedLog,
+        fetcher: &Arc<WorkQueue>,
+        now: MonotonicTime,
+    ) -> Option<PartitionFetch> {
+        if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
+            return None;
+        }
+        let position = match self.position(log, now) {
+            Ok(position) => position,
+            Err(error) => {
+                self.on_local_error(log, 0, &error, now);
+                return None;
+            }
+        };
+        let synced_offset = log.partition.synced_offset();
+        self.reported_synced_offset = synced_offset;
+        let caught_up_epoch = log.partition.caught_up_epoch(&log.partition.log_state(), position.durable_offset);
+        let stays_out_of_isr = log.writes.stands_aside();
+        self.reported_standing_aside = stays_out_of_isr;
+        self.may_be_awaited |= !stays_out_of_isr;
+        Some(PartitionFetch {
+            leader_epoch: self.epoch,
+            position,
+            synced_offset,
+            caught_up_epoch,
+            max_bytes: MAX_FETCH_BYTES,
+            stays_out_of_isr,
+        })
+    }
+
+    fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
+        if self.can_advance_log_start(&log.partition.log_state()) {
+            log.partition.follow_log_start_offset(self.target_log_start)?;
+            let is_blocked_by_pin = self.can_advance_log_start(&log.partition.log_state());
+            self.recheck_pins_at = if is_blocked_by_pin { Some(now.after(MAX_BACKOFF)) } else { None };
+        }
+        let mut offsets = log.partition.log_state();
+        let mut position = log.replication.fetch_position(&view(&offsets));
+        if position.offset < offsets.log_end {
+            self.truncate(log, position.offset)?;
+            offsets = log.partition.log_state();
+            position = log.replication.fetch_position(&view(&offsets));
+        }
+        if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
+            return Err(Error::PolicyViolation(
+                "the `Replication` implementation returned a fetch position that does not match the log",
+            ));
+        }
+        log.partition.request_flush();
+        self.reported = Some(view(&offsets).fetch_position());
+        Ok(position)
+    }
+
+    /// Writes the records of a response, and what it says about the history of the leader's log.
+    fn store(&mut self, log: &ReplicatedLog, response: &PartitionResponse) -> Result<()> {
+        let partition = &log.partition;
+        if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
+            return Ok(());
+        }
+        if !response.records.is_empty() {
+            let _appended = partition.append_from_leader(&response.records, self.epoch)?;
+        }
+        // The leader repeats the point in its response to each fetch, until the follower has reached it.
+        let Some(point) = response.required else { return Ok(()) };
+        let offsets = partition.log_state();
+        if offsets.durable < point.offset || log.writes.stands_aside() {
+            return Ok(());
+        }
+        if partition.caught_up_epoch(&offsets, offsets.durable) < Some(point.epoch) {
+            partition.record_catch_up(point)?;
+            self.reported = None;
+        }
+        Ok(())
+    }
+
+    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if it must keep them.
+    fn truncate(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        if !self.give_up_records(log, offset)? {
+            return Ok(false);
+        }
+        let offsets = log.partition.log_state();
+        let rank = log.partition.caught_up_epoch(&offsets, offsets.log_end);
+        let removes_all_epochs = offset <= offsets.log_start;
+        if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
+            keep_rank(&log.partition, offset)?;
+        }
+        log.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+        Ok(true)
+    }
+
+    /// Continues with an empty log at `offset`. Returns `false` if the follower must keep records from there on.
+    fn restart(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        if !self.give_up_records(log, offset)? {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, offset)?;
+        log.partition.truncate_fully_and_start_at(offset)?;
+        Ok(true)
+    }
+
+    /// Returns `true` if the records at and after `offset` may be removed. Saves them first if they may be committed.
+    fn give_up_records(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+        let partition = &log.partition;
+        let offsets = partition.log_state();
+        if offset >= offsets.log_end {
+            return Ok(true);
+        }
+        let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
+        if caught_up_epoch < log.accepted_loss_epoch {
+            // Records above the high watermark are kept too, because they may have been committed elsewhere.
+            partition.keep_segments_from(offset, self.epoch)?;
+            trace::warn(partition.path(), || {
+                format!(
+                    "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; \
+                     their segments are kept as *.epoch-{}.kept",
+                    offsets.log_end, self.epoch
+                )
+            });
+        } else if offset < offsets.high_watermark && !mutants::is_enabled(mutants::CLUSTER_TRUNCATES_COMMITTED) {
+            self.refuse_truncation(partition, offset..offsets.high_watermark);
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    fn refuse_truncation(&mut self, partition: &Partition, offsets: Range<Offset>) {
+        if !matches!(self.refusal, Refusal::None) {
+            return;
+        }
+        trace::warn(partition.path(), || {
+            format!(
+                "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
+                 may be their last copy, so elect this replica or call `Log::acknowledge_data_loss`",
+                self.epoch
+            )
+        });
+        self.refusal = Refusal::Unreported(Divergence { leader_epoch: self.epoch, offsets });
+    }
+
+    fn can_advance_log_start(&self, offsets: &LogState) -> bool {
+        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.log_start
+    }
+
+    /// Applies the response to `fetch`, unless the epoch or the log has changed since.
+    pub(super) fn on_response(
+        &mut self,
+        log: &mut ReplicatedLog,
+        fetch: &PartitionFetch,
+        response: Result<PartitionResponse>,
+        now: MonotonicTime,
+    ) {
+        if fetch.leader_epoch != self.epoch || fetch.position.offset != log.partition.log_end_offset() {
+            return;
+        }
+        match response {
+            Ok(response) => match self.apply(log, &response) {
+                Ok(true) => {
+                    self.backoff = MIN_BACKOFF;
+                    self.has_logged_error = false;
+                    log.writes.on_append(response.records.len() as u64);
+                }
+                Ok(false) => self.back_off(log.id, now),
+                Err(error) => self.on_local_error(log, response.records.len() as u64, &error, now),
+            },
+            Err(error) => self.on_error(log, &error, now),
+        }
+        // Queue the new position now, so that it is part of the very next request.
+        self.poll(log, now);
+    }
+
+    /// Applies a response to the log. Returns `false` if fetching again immediately would only repeat the response.
+    fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<bool> {
+        let partition = &log.partition;
+        let summary = &response.summary;
+        let before = partition.log_state();
+        match log.replication.on_fetch_response(summary, &view(&before)) {
+            FollowerAction::Append { high_watermark, log_start_offset }
+                if summary.decision == FetchDecision::Serve
+                    && high_watermark <= summary.high_watermark
+                    && log_start_offset <= summary.log_start_offset =>
+            {
+                let stored = self.store(log, response);
+                // Update the offsets even if a write failed. A follower with a full disk frees space by advancing
+                // its log start offset.
+                partition.update_high_watermark(high_watermark);
+                partition.set_fully_replicated_offset(response.fully_replicated_offset);
+                self.target_log_start = log_start_offset;
+                stored?;
+            }
+            FollowerAction::Truncate(offset) => {
+                if !self.truncate(log, offset)? {
+                    return Ok(false);
+                }
+                log.record_truncation(&before, self.epoch);
+            }
+            FollowerAction::Restart(offset) if offset <= summary.log_end_offset => {
+                if !self.restart(log, offset)? {
+                    return Ok(false);
+                }
+                partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                log.record_truncation(&before, self.epoch);
+            }
+            FollowerAction::Retry => return Ok(false),
+            FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
+                return Err(Error::PolicyViolation(
+                    "the `Replication` implementation returned an action that contradicts the leader's response",
+                ));
+            }
+        }
+        if !response.changes_position() {
+            return Ok(true);
+        }
+        let after = log.partition.log_state();
+        Ok(view(&after).fetch_position() != view(&before).fetch_position())
+    }
+
+    /// Handles an error of this replica, rather than of the leader. `bytes` is the size of the records to append.
+    fn on_local_error(&mut self, log: &mut ReplicatedLog, bytes: u64, error: &Error, now: MonotonicTime) {
+        if matches!(error, Error::Io { .. }) {
+            log.writes.on_failure(log.partition.path(), bytes, error, now);
+            self.back_off(log.id, now);
+        } else {
+            self.on_error(log, error, now);
+        }
+    }
+
+    fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
+        let is_routine = error.kind() == ErrorKind::Retriable && !matches!(error, Error::Io { .. });
+        if !is_routine && !self.has_logged_error {
+            self.has_logged_error = true;
+            trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));
+        }
+        self.back_off(log.id, now);
+    }
+
+    /// Takes the partition out of the fetch session for a while.
+    pub(super) fn back_off(&mut self, id: PartitionId, now: MonotonicTime) {
+        self.retry_at = Some(now.after(self.backoff));
+        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        self.reported = None;
+        self.fetcher.push(id);
+    }
+
+    /// Queues the partition for the fetcher, which then removes it from the fetch session. Otherwise, the old leader
+    /// would treat the next fetch as proof that it still leads the partition.
+    pub(super) fn resign(self, id: PartitionId) {
+        self.fetcher.push(id);
+    }
+}
+
+/// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
+/// makes a follower remove records that it needs, so the shorter log deserves the same rank in an election.
+fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
+    let offsets = partition.log_state();
+    let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
+    partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
+}
+
+/// Adopts the leader's tombstone horizon. Every replica had synced the log up to there, so a log that ends earlier has
+/// lost data, such as a directory from an old copy. It may have records whose tombstones or transaction markers the
+/// leader no longer has, so it is discarded and copied again. Returns `true` in that case.
+fn discard_if_tombstones_are_missed(partition: &Partition, horizon: Offset) -> Result<bool> {
+    if horizon <= partition.tombstone_horizon() {
+        return Ok(false);
+    }
+    let end = partition.log_end_offset();
+    let must_discard = Offset::ZERO < end && end < horizon;
+    if must_discard {
+        trace::warn(partition.path(), || {
+            format!("copying the log again, because the leader may have removed tombstones at offsets {end}..{horizon}")
+        });
+        partition.discard_log()?;
+    }
+    partition.raise_tombstone_horizon(horizon)?;
+    Ok(must_discard)
+}

@@ -1,0 +1,421 @@
+//! A replica's state as the leader. It applies the high watermarks and ISR changes that the `Replication` protocol
+//! computes, and tracks what has been sent in each follower's fetch session (KIP-227).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::work_queue::{PartitionId, WorkQueue};
+use crate::clock::MonotonicTime;
+use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
+use crate::error::{Error, Result};
+use crate::partition::{CatchUpPoint, LogState, Partition};
+use crate::storage::checkpoint::skip_if_disk_full;
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// The pause between attempts to store the leader's epoch on a full disk.
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The leader's state within one leader epoch.
+#[derive(Debug)]
+pub(super) struct Leader {
+    state: PartitionState,
+    min_isr: u32,
+    epoch_start_offset: Offset,
+    /// The latest epoch in which this replica had caught up when it began to lead.
+    caught_up_epoch: Option<LeaderEpoch>,
+    /// Set while the disk is too full to store `caught_up_epoch`: the time of the next attempt. Nothing is committed
+    /// until an attempt succeeds.
+    retry_catch_up_at: Option<MonotonicTime>,
+    /// The latest high watermark passed to the partition, which publishes it once the records below it are durable.
+    high_watermark: Offset,
+    /// Every assigned replica has synced the records below this offset.
+    fully_replicated_offset: Offset,
+    followers: BTreeMap<NodeId, RemoteReplica>,
+    /// The members of all ISRs proposed in this partition epoch.
+    proposed_members: BTreeSet<NodeId>,
+    unsent_change: Option<IsrChange>,
+    /// The reason why the latest output of the replication protocol was rejected, if it was.
+    violation: Option<&'static str>,
+}
+
+impl Leader {
+    /// Starts `epoch` in the partition. Blocks on the disk. `is_only_replica` means that no other log exists with which
+    /// this one could be compared.
+    pub(super) fn begin_epoch(
+        partition: &Partition,
+        epoch: LeaderEpoch,
+        accepted_loss_epoch: Option<LeaderEpoch>,
+        is_only_replica: bool,
+    ) -> Result<Self> {
+        let start = partition.become_leader(epoch)?;
+        let log = partition.log_state();
+        let caught_up_epoch = partition.caught_up_epoch(&log, start);
+        let changes_what_is_committed = log.high_watermark < start || caught_up_epoch < accepted_loss_epoch;
+        if is_only_replica || !changes_what_is_committed {
+            return Ok(Self::new(start, caught_up_epoch));
+        }
+        // No record will show that this epoch committed the existing ones. Store the epoch, so that this log outranks
+        // an old copy of another replica.
+        if log.durable < start {
+            partition.sync_to(start)?;
+        }
+        let mut leader = Self::new(start, Some(epoch));
+        let is_stored = skip_if_disk_full(partition.record_catch_up(CatchUpPoint { epoch, offset: start }))?;
+        if !is_stored {
+            leader.retry_catch_up_at = Some(MonotonicTime::default());
+        }
+        Ok(leader)
+    }
+
+    fn retry_catch_up(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) {
+        let Some(retry_at) = self.retry_catch_up_at else { return };
+        if now < retry_at {
+            return;
+        }
+        let point = CatchUpPoint { epoch: self.epoch(), offset: self.epoch_start_offset };
+        match log.partition.record_catch_up(point) {
+            Ok(()) => self.retry_catch_up_at = None,
+            Err(error) => {
+                log.writes.on_failure(log.partition.path(), 0, &error, now);
+                self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
+            }
+        }
+    }
+
+    fn new(epoch_start_offset: Offset, caught_up_epoch: Option<LeaderEpoch>) -> Self {
+        Self {
+            state: PartitionState::default(),
+            min_isr: 1,
+            epoch_start_offset,
+            caught_up_epoch,
+            retry_catch_up_at: None,
+            high_watermark: Offset::ZERO,
+            fully_replicated_offset: Offset::ZERO,
+            followers: BTreeMap::new(),
+            proposed_members: BTreeSet::new(),
+            unsent_change: None,
+            violation: None,
+        }
+    }
+
+    pub(super) const fn epoch(&self) -> LeaderEpoch {
+        self.state.leader_epoch
+    }
+
+    pub(super) fn set_state(&mut self, state: &PartitionState, min_isr: u32) {
+        if state.partition_epoch != self.state.partition_epoch {
+            self.proposed_members.clear();
+        }
+        self.followers.retain(|node, _| state.replicas.contains(node));
+        for &node in state.replicas.iter().filter(|node| Some(**node) != state.leader) {
+            self.followers.entry(node).or_default();
+        }
+        self.state = state.clone();
+        self.min_isr = min_isr;
+    }
+
+    /// Returns the offset of a follower's latest valid fetch, or `None` if `node` is not a follower.
+    pub(super) fn fetch_offset(&self, node: NodeId) -> Option<Offset> {
+        self.followers.get(&node).map(|follower| follower.fetch_offset)
+    }
+
+    pub(super) const fn high_watermark(&self) -> Offset {
+        self.high_watermark
+    }
+
+    /// Returns the point that a follower must have reached before it counts towards a commit or joins the ISR. Every
+    /// replica that can be elected then ranks above each log that lacks committed records.
+    fn required_catch_up(&self) -> Option<CatchUpPoint> {
+        let has_committed_own_records = self.high_watermark > self.epoch_start_offset;
+        let epoch = if has_committed_own_records { self.epoch() } else { self.caught_up_epoch? };
+        Some(CatchUpPoint { epoch, offset: self.epoch_start_offset })
+    }
+
+    fn isr_size(&self) -> u32 {
+        u32::try_from(self.state.isr.len()).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn check_min_isr(&self, partition: &Partition) -> Result<()> {
+        let in_sync = self.isr_size();
+        let required = self.min_isr;
+        if in_sync < required {
+            return Err(Error::NotEnoughReplicas { partition: partition.name().clone(), in_sync, required });
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_offsets_available(&self, partition: &Partition) -> Result<()> {
+        if partition.high_watermark() < self.epoch_start_offset {
+            return Err(Error::OffsetNotAvailable { partition: partition.name().clone() });
+        }
+        Ok(())
+    }
+
+    /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
+    pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
+        if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
+            return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        }
+        self.violation.map(Error::PolicyViolation)
+    }
+
+    pub(super) const fn has_violation(&self) -> bool {
+        self.violation.is_some()
+    }
+
+    /// Returns the latest time at which every replica that can be elected was still following this leader.
+    pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
+        let mut earliest = now;
+        for follower in electable.filter_map(|node| self.followers.get(node)) {
+            earliest = earliest.min(follower.confirmed_at()?);
+        }
+        Some(earliest)
+    }
+
+    /// Polls the protocol and wakes the sessions that have something to send. Returns the next time to poll.
+    pub(super) fn poll(
+        &mut self,
+        log: &mut ReplicatedLog,
+        isr_changes: &WorkQueue,
+        now: MonotonicTime,
+    ) -> Option<MonotonicTime> {
+        self.retry_catch_up(log, now);
+        let mut offsets = log.partition.log_state();
+        if self.retry_catch_up_at.is_some() {
+            offsets.durable = offsets.high_watermark;
+        }
+        let output = log.replication.poll(&view(&offsets), now);
+        let violation = self.find_violation(&output, &offsets);
+        if self.violation.is_none()
+            && let Some(violation) = violation
+        {
+            trace::warn(log.partition.path(), || violation);
+        }
+        self.violation = violation;
+        if violation.is_none() && output.high_watermark > self.high_watermark {
+            self.high_watermark = output.high_watermark;
+            log.partition.update_high_watermark(output.high_watermark);
+            offsets.high_watermark = log.partition.high_watermark();
+        }
+        let rejected = match output.isr_change {
+            Some(change) if violation.is_none() => {
+                self.proposed_members.extend(change.isr.iter().map(|(node, _)| *node));
+                isr_changes.push(log.id);
+                // An earlier change that was never sent counts as rejected.
+                let superseded = self.unsent_change.take();
+                self.unsent_change = Some(change);
+                superseded
+            }
+            Some(invalid) => Some(invalid),
+            None => None,
+        };
+        self.update_followers(log, &offsets);
+        if let Some(rejected) = rejected {
+            log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
+            return Some(now);
+        }
+        [output.deadline, self.retry_catch_up_at].into_iter().flatten().min()
+    }
+
+    fn find_violation(&self, output: &LeaderOutput, offsets: &LogState) -> Option<&'static str> {
+        if output.high_watermark > offsets.log_end {
+            return Some("the `Replication` implementation returned a high watermark beyond the log end offset");
+        }
+        let isr = &output.isr_change.as_ref()?.isr;
+        let is_member = |node: &NodeId| isr.iter().any(|(member, _)| member == node);
+        let omits_leader = self.state.leader.is_some_and(|leader| !is_member(&leader));
+        let distinct_replicas = self.state.replicas.iter().filter(|node| is_member(node)).count();
+        if omits_leader || distinct_replicas != isr.len() {
+            return Some("the `Replication` implementation must propose the leader and distinct replicas as the ISR");
+        }
+        None
+    }
+
+    fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
+        // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
+        // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
+        let replicated = self.followers.values().map(|follower| follower.replicated_offset);
+        let local = offsets.high_watermark.min(log.partition.synced_offset());
+        self.fully_replicated_offset = replicated.fold(local, Offset::min);
+        log.partition.set_fully_replicated_offset(self.fully_replicated_offset);
+        let announcement = self.announcement(offsets);
+        for entry in self.session_entries().filter(|entry| entry.needs_response(offsets.log_end, announcement)) {
+            entry.session.changed.push(log.id);
+        }
+    }
+
+    pub(super) const fn take_isr_change(&mut self) -> Option<IsrChange> {
+        self.unsent_change.take()
+    }
+
+    /// Adds the partition to a follower's session, or updates its position there.
+    pub(super) fn on_fetch(
+        &mut self,
+        log: &mut ReplicatedLog,
+        session: &Arc<SessionLink>,
+        fetch: PartitionFetch,
+        now: MonotonicTime,
+    ) -> Result<()> {
+        let node = session.follower;
+        let mut position = fetch.position;
+        if fetch.caught_up_epoch < self.required_catch_up().map(|point| point.epoch) {
+            position.durable_offset = Offset::ZERO;
+        }
+        let follower = self.followers.get_mut(&node).ok_or_else(|| Error::InvalidRequest {
+            reason: format!("node {node} is not a follower of {}", log.partition.name()),
+        })?;
+        let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
+        let decision = if fetch.stays_out_of_isr {
+            view(&log.partition.log_state()).check_fetch(&position)
+        } else {
+            log.replication.on_fetch(&input, &view(&log.partition.log_state()), now)
+        };
+        if decision == FetchDecision::Serve {
+            follower.replicated_offset = fetch.synced_offset;
+            follower.fetch_offset = position.offset;
+        } else {
+            follower.replicated_offset = Offset::ZERO;
+            follower.fetch_offset = Offset::ZERO;
+        }
+        follower.entry =
+            Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
+        session.changed.push(log.id);
+        Ok(())
+    }
+
+    /// Removes the partition from a follower's session.
+    pub(super) fn forget(&mut self, follower: NodeId) {
+        if let Some(follower) = self.followers.get_mut(&follower) {
+            follower.last_confirmed_at = follower.confirmed_at();
+            follower.entry = None;
+        }
+    }
+
+    /// Returns the follower's fetch and a response without records, if there is anything new to send.
+    pub(super) fn prepare_response(
+        &mut self,
+        partition: &Partition,
+        follower: NodeId,
+    ) -> Option<(PartitionFetch, PartitionResponse)> {
+        let offsets = partition.log_state();
+        let announcement = self.announcement(&offsets);
+        let required = self.required_catch_up();
+        let entry = self.followers.get_mut(&follower)?.entry.as_mut()?;
+        if !entry.needs_response(offsets.log_end, announcement) {
+            return None;
+        }
+        let summary = FetchResponse {
+            decision: entry.decision?,
+            log_start_offset: offsets.log_start,
+            log_end_offset: offsets.log_end,
+            high_watermark: offsets.high_watermark,
+        };
+        entry.announced = Some(announcement);
+        let response = PartitionResponse {
+            summary,
+            fully_replicated_offset: self.fully_replicated_offset,
+            required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
+            tombstone_horizon: Offset::ZERO,
+            records: Bytes::new(),
+        };
+        Some((entry.fetch, response))
+    }
+
+    /// Marks the follower's fetch as served. The follower receives nothing more until it reports a new position.
+    pub(super) fn complete_fetch(&mut self, follower: NodeId) {
+        if let Some(entry) = self.followers.get_mut(&follower).and_then(|follower| follower.entry.as_mut()) {
+            entry.decision = None;
+        }
+    }
+
+    /// Wakes the fetch sessions, so that they return an error to the followers if this replica no longer leads.
+    pub(super) fn resign(self, id: PartitionId) {
+        for entry in self.session_entries() {
+            entry.session.changed.push(id);
+        }
+    }
+
+    fn session_entries(&self) -> impl Iterator<Item = &SessionEntry> {
+        self.followers.values().filter_map(|follower| follower.entry.as_ref())
+    }
+
+    const fn announcement(&self, offsets: &LogState) -> Announcement {
+        Announcement {
+            log_start: offsets.log_start,
+            high_watermark: offsets.high_watermark,
+            fully_replicated: self.fully_replicated_offset,
+        }
+    }
+}
+
+/// The part of a fetch session that its partitions share.
+#[derive(Debug)]
+pub(crate) struct SessionLink {
+    pub(crate) follower: NodeId,
+    pub(crate) node_epoch: u64,
+    /// The partitions that may have something to send.
+    pub(crate) changed: WorkQueue,
+    confirmed_at: Mutex<Option<MonotonicTime>>,
+}
+
+impl SessionLink {
+    pub(crate) fn new(follower: NodeId, node_epoch: u64) -> Arc<Self> {
+        Arc::new(Self { follower, node_epoch, changed: WorkQueue::default(), confirmed_at: Mutex::new(None) })
+    }
+
+    /// Records that the node still followed all partitions in the session at `time`.
+    pub(crate) fn confirm(&self, time: MonotonicTime) {
+        *self.confirmed_at.lock() = Some(time);
+    }
+}
+
+/// The leader's knowledge of one follower.
+#[derive(Debug, Default)]
+struct RemoteReplica {
+    fetch_offset: Offset,
+    /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
+    replicated_offset: Offset,
+    /// The value of [`Self::confirmed_at`] when the partition last left a session.
+    last_confirmed_at: Option<MonotonicTime>,
+    entry: Option<SessionEntry>,
+}
+
+impl RemoteReplica {
+    fn confirmed_at(&self) -> Option<MonotonicTime> {
+        let Some(entry) = &self.entry else { return self.last_confirmed_at };
+        let in_session = *entry.session.confirmed_at.lock();
+        in_session.max(self.last_confirmed_at)
+    }
+}
+
+/// The offsets whose changes must reach a follower even if there are no new records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Announcement {
+    log_start: Offset,
+    high_watermark: Offset,
+    fully_replicated: Offset,
+}
+
+/// The partition's state in one fetch session.
+#[derive(Debug)]
+struct SessionEntry {
+    session: Arc<SessionLink>,
+    fetch: PartitionFetch,
+    /// `None` while waiting for the follower's next position.
+    decision: Option<FetchDecision>,
+    /// The offsets in the latest response to `fetch`, if there was one.
+    announced: Option<Announcement>,
+}
+
+impl SessionEntry {
+    fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
+        self.decision.is_some() && (self.fetch.position.offset < log_end || self.announced != Some(announcement))
+    }
+}

@@ -1,0 +1,103 @@
+//! The state that a replica has as both leader and follower, and the per-partition contents of follower fetches.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::work_queue::PartitionId;
+use super::write_health::WriteHealth;
+use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
+use crate::partition::{CatchUpPoint, LogState, Partition};
+use crate::types::{LeaderEpoch, Offset};
+
+/// A partition and the protocol that replicates it.
+#[derive(Debug)]
+pub(super) struct ReplicatedLog {
+    pub(super) id: PartitionId,
+    pub(super) partition: Partition,
+    pub(super) replication: Box<dyn Replication>,
+    pub(super) last_truncation: Option<Truncation>,
+    /// See [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
+    pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
+    pub(super) writes: WriteHealth,
+}
+
+impl ReplicatedLog {
+    /// Records that the log was truncated from the state `before`, to match the leader of `leader_epoch`.
+    pub(super) fn record_truncation(&mut self, before: &LogState, leader_epoch: LeaderEpoch) {
+        let offsets = self.partition.log_end_offset()..before.log_end;
+        if offsets.is_empty() {
+            return;
+        }
+        if let Some(last) = &mut self.last_truncation
+            && last.leader_epoch == leader_epoch
+        {
+            // Merge truncations for the same leader epoch, because finding the point of divergence can take several
+            // fetches.
+            last.offsets.start = offsets.start;
+        } else {
+            let last_record_epoch = before.last_record_epoch();
+            self.last_truncation = Some(Truncation { leader_epoch, last_record_epoch, offsets });
+        }
+    }
+}
+
+/// The records that a follower removed because the leader of `leader_epoch` did not have them.
+#[derive(Debug)]
+pub(super) struct Truncation {
+    pub(super) leader_epoch: LeaderEpoch,
+    pub(super) last_record_epoch: Option<LeaderEpoch>,
+    pub(super) offsets: Range<Offset>,
+}
+
+/// Committed records that a follower has, and that the leader of `leader_epoch` lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Divergence {
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) offsets: Range<Offset>,
+}
+
+/// One partition of a follower's fetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionFetch {
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) position: FetchPosition,
+    pub(crate) synced_offset: Offset,
+    /// The latest leader epoch in which the durable part of the follower's log has caught up.
+    pub(crate) caught_up_epoch: Option<LeaderEpoch>,
+    pub(crate) max_bytes: u32,
+    /// Whether the leader must neither wait for this follower nor add it to the ISR, because its writes fail.
+    pub(crate) stays_out_of_isr: bool,
+}
+
+/// One partition of the leader's response.
+#[derive(Debug)]
+pub(crate) struct PartitionResponse {
+    pub(crate) summary: FetchResponse,
+    /// Every assigned replica has synced the records below this offset.
+    pub(crate) fully_replicated_offset: Offset,
+    /// The follower counts towards a commit only once it has caught up in this epoch.
+    pub(crate) required: Option<CatchUpPoint>,
+    /// Tombstones and transaction markers below this offset may be missing from the records.
+    pub(crate) tombstone_horizon: Offset,
+    pub(crate) records: Bytes,
+}
+
+impl PartitionResponse {
+    /// Returns `true` if the follower must change its log. The leader then sends nothing more until it has the
+    /// follower's new position.
+    pub(crate) fn changes_position(&self) -> bool {
+        self.summary.decision != FetchDecision::Serve || !self.records.is_empty()
+    }
+}
+
+/// Converts the offsets of a partition to the form that the [`Replication`] protocol takes.
+pub(super) fn view(log: &LogState) -> LogView<'_> {
+    LogView {
+        log_start_offset: log.log_start,
+        log_end_offset: log.log_end,
+        durable_offset: log.durable,
+        high_watermark: log.high_watermark,
+        leader_epochs: log.epochs(),
+    }
+}

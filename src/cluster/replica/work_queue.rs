@@ -1,0 +1,53 @@
+//! Tells a task which partitions have changed, so that it does no work for idle ones.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::types::TopicId;
+use crate::util::sync::{Mutex, Notify};
+
+/// A topic id and a partition index.
+pub(crate) type PartitionId = (TopicId, u32);
+
+/// A FIFO queue that holds each partition at most once.
+#[derive(Debug, Default)]
+pub(crate) struct WorkQueue {
+    entries: Mutex<Entries>,
+    pushed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    order: VecDeque<PartitionId>,
+    members: BTreeSet<PartitionId>,
+}
+
+impl WorkQueue {
+    /// Adds a partition. If it is already queued, it keeps its place.
+    pub(crate) fn push(&self, id: PartitionId) {
+        let mut entries = self.entries.lock();
+        let is_new = entries.members.insert(id);
+        if is_new {
+            entries.order.push_back(id);
+            drop(entries);
+            self.pushed.notify();
+        }
+    }
+
+    /// Removes partitions as the iterator advances. Those added after this call stay in the queue.
+    pub(crate) fn drain(&self) -> impl Iterator<Item = PartitionId> + Send {
+        let count = self.entries.lock().order.len();
+        std::iter::from_fn(|| self.pop()).take(count)
+    }
+
+    /// Waits until the queue is not empty.
+    pub(crate) async fn ready(&self) {
+        self.pushed.until(|| self.entries.lock().order.front().copied()).await;
+    }
+
+    fn pop(&self) -> Option<PartitionId> {
+        let mut entries = self.entries.lock();
+        let id = entries.order.pop_front()?;
+        entries.members.remove(&id);
+        Some(id)
+    }
+}

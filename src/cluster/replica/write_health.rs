@@ -1,0 +1,96 @@
+//! Tracks whether a replica can store records.
+//!
+//! After a failed write, the replica *stands aside* if the ISR has its minimum size without it. It asks the controller
+//! to remove it from the ISR, which also moves the leadership. It keeps fetching, because a follower frees space by
+//! adopting the leader's log start offset, but tells the leader not to count those fetches.
+//!
+//! The failure ends when a *probe*, a test write of the size that failed, succeeds. Catching up is not proof enough: if
+//! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.
+
+use std::path::Path;
+
+use crate::clock::MonotonicTime;
+use crate::cluster::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
+use crate::error::Error;
+use crate::util::trace;
+
+#[derive(Debug, Default)]
+pub(super) struct WriteHealth {
+    failure: Option<Failure>,
+    /// Whether the other members of the ISR are enough to commit records.
+    is_dispensable: bool,
+    backoff: RejoinBackoff,
+    /// The error that showed that the replica's files were removed. No probe can end such a failure.
+    lost_files: Option<Error>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    /// The size of the failed write, minus the bytes that the replica has copied from the leader since.
+    missing_bytes: u64,
+    /// `None` while a probe is queued or running.
+    next_probe: Option<MonotonicTime>,
+}
+
+impl WriteHealth {
+    pub(super) const fn stands_aside(&self) -> bool {
+        self.failure.is_some() && self.is_dispensable
+    }
+
+    pub(super) const fn set_dispensable(&mut self, is_dispensable: bool) {
+        self.is_dispensable = is_dispensable;
+    }
+
+    /// Records that the replica in the directory `path` failed to write `bytes` of records.
+    pub(super) fn on_failure(&mut self, path: &Path, bytes: u64, cause: &Error, now: MonotonicTime) {
+        if cause.is_not_found() {
+            self.lost_files = Some(cause.clone());
+        }
+        if let Some(failure) = &mut self.failure {
+            failure.missing_bytes = bytes;
+            return;
+        }
+        trace::warn(path, || format!("the replica leaves the ISR if it can, until its writes succeed again: {cause}"));
+        self.failure = Some(Failure { missing_bytes: bytes, next_probe: Some(self.backoff.on_failure(now)) });
+    }
+
+    pub(super) const fn lost_files(&self) -> Option<&Error> {
+        self.lost_files.as_ref()
+    }
+
+    /// Records an append as a follower. Without this, one oversized batch could keep a working replica out for good.
+    pub(super) const fn on_append(&mut self, bytes: u64) {
+        if let Some(failure) = &mut self.failure {
+            failure.missing_bytes = failure.missing_bytes.saturating_sub(bytes);
+        }
+    }
+
+    pub(super) fn next_probe(&self) -> Option<MonotonicTime> {
+        self.failure.as_ref()?.next_probe
+    }
+
+    /// Returns `true` if a probe is due. The caller must then report its result to [`Self::finish_probe`].
+    pub(super) fn start_probe(&mut self, now: MonotonicTime) -> bool {
+        let Some(failure) = &mut self.failure else { return false };
+        let is_due = failure.next_probe.is_some_and(|time| time <= now);
+        if is_due {
+            failure.next_probe = None;
+        }
+        is_due
+    }
+
+    /// Returns the size of the probe, or `None` if none is needed.
+    pub(super) fn probe_bytes(&self) -> Option<u64> {
+        self.failure.as_ref().map(|failure| failure.missing_bytes)
+    }
+
+    pub(super) fn finish_probe(&mut self, path: &Path, has_succeeded: bool, now: MonotonicTime) {
+        if has_succeeded {
+            trace::info(path, || "the replica accepts writes again");
+            self.failure = None;
+            self.backoff.on_recovery(now);
+        } else if let Some(failure) = &mut self.failure {
+            failure.next_probe = Some(now.after(PROBE_INTERVAL));
+        }
+    }
+}

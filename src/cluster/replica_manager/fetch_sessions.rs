@@ -1,0 +1,315 @@
+//! The leader's side of the followers' fetch sessions (KIP-227). A session remembers the follower's partitions, so that
+//! requests and responses contain only those that changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::messages::{decode_fetch, encode_response, next_session_epoch, require};
+use super::registry::Registry;
+use super::throttle::Throttle;
+use super::time_slice::TimeSlice;
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::{Executor, race, yield_now};
+use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
+use crate::types::NodeId;
+use crate::util::sync::{Mutex, Notify};
+
+/// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
+pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
+/// The time to wait for records before sending a response that has only offset updates, such as a new high watermark.
+/// If that response were sent at once, the next append of a synchronous producer would find no fetch waiting, and take
+/// two round trips.
+const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
+
+type Responses = BTreeMap<PartitionId, Result<PartitionResponse>>;
+
+/// Serves the followers' fetches. Each registered node has at most one session.
+pub(crate) struct FetchSessions {
+    executor: Arc<Executor>,
+    registry: Arc<Registry>,
+    state: Mutex<State>,
+    throttle: Mutex<Throttle>,
+}
+
+#[derive(Default)]
+struct State {
+    node_epochs: BTreeMap<NodeId, u64>,
+    sessions: BTreeMap<NodeId, Arc<Session>>,
+}
+
+impl FetchSessions {
+    pub(super) fn new(executor: Arc<Executor>, registry: Arc<Registry>) -> Self {
+        Self { executor, registry, state: Mutex::default(), throttle: Mutex::default() }
+    }
+
+    /// Sets the nodes that may fetch, and their latest known epochs.
+    pub(super) fn set_node_epochs(&self, node_epochs: BTreeMap<NodeId, u64>) {
+        let mut state = self.state.lock();
+        state.sessions.retain(|node, _| node_epochs.contains_key(node));
+        state.node_epochs = node_epochs;
+    }
+
+    /// Records the follower's positions, and responds when there is something to send or the wait is over.
+    pub(crate) async fn fetch(&self, from: NodeId, request: FetchRequest) -> Result<FetchResponse> {
+        let sender_state = request.replica_state.as_ref().filter(|state| state.replica_id == from);
+        let replica = require(sender_state, "replica id")?;
+        let node_epoch = require(replica.replica_epoch, "node epoch")?;
+        let mut fetches = Vec::new();
+        for topic in &request.topics {
+            for fetch in &topic.partitions {
+                let id = (topic.topic_id, fetch.partition);
+                fetches.push((id, decode_fetch(fetch)?));
+            }
+        }
+        let session = self.find_or_create(from, node_epoch, &request)?;
+        let previous_response = session.begin_fetch(request.session_epoch)?;
+        let mut responses = self.update_partitions(&session.link, &request, fetches);
+        // The follower built this request after it received the previous response, and removed any partition that it
+        // had stopped following. It therefore still followed the remaining partitions when that response was sent.
+        if let Some(time) = previous_response {
+            session.link.confirm(time);
+        }
+        // Let the replicas' tasks advance their high watermarks from the new positions before the response is built.
+        yield_now().await;
+        self.wait_for_responses(&session, &request, &mut responses).await?;
+        session.end_fetch(request.session_epoch, self.executor.now());
+
+        let partitions =
+            responses.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
+        let topics = group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse {
+            topic_id,
+            partitions,
+            ..Default::default()
+        });
+        Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })
+    }
+
+    /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt
+    /// arrives before the fetch.
+    pub(crate) fn interrupt(&self, from: NodeId, session_id: i32, session_epoch: i32) {
+        let state = self.state.lock();
+        if let Some(session) = state.sessions.get(&from)
+            && session.id == session_id
+        {
+            session.interrupt(session_epoch);
+        }
+    }
+
+    fn find_or_create(&self, from: NodeId, node_epoch: u64, request: &FetchRequest) -> Result<Arc<Session>> {
+        let mut state = self.state.lock();
+        let current = state.sessions.get(&from);
+        let has_current_epoch = state.node_epochs.get(&from).is_some_and(|registered| node_epoch >= *registered);
+        if !has_current_epoch {
+            return Err(Error::StaleNodeEpoch { node: from });
+        }
+        if request.session_epoch != 0 {
+            let Some(session) = current else { return Err(Error::InvalidFetchSession) };
+            if session.id != request.session_id || session.link.node_epoch != node_epoch {
+                return Err(Error::InvalidFetchSession);
+            }
+            return Ok(Arc::clone(session));
+        }
+        let session = Arc::new(Session {
+            id: current.and_then(|session| session.id.checked_add(1)).unwrap_or(1),
+            link: SessionLink::new(from, node_epoch),
+            progress: Mutex::new(Progress { next_epoch: Some(0), ..Progress::default() }),
+            interrupted: Notify::default(),
+            throttled: WorkQueue::default(),
+        });
+        let replaced = state.sessions.insert(from, Arc::clone(&session));
+        if let Some(replaced) = replaced {
+            replaced.close();
+        }
+        Ok(session)
+    }
+
+    /// Applies the request's changes to the session, and returns the errors.
+    fn update_partitions(
+        &self,
+        link: &Arc<SessionLink>,
+        request: &FetchRequest,
+        fetches: Vec<(PartitionId, PartitionFetch)>,
+    ) -> Responses {
+        for topic in &request.forgotten_topics_data {
+            for replica in topic.partitions.iter().filter_map(|index| self.registry.get((topic.topic_id, *index))) {
+                replica.forget(link.follower);
+            }
+        }
+        let mut errors = Responses::new();
+        for (id, fetch) in fetches {
+            let result = self.replica(id).and_then(|replica| replica.on_fetch(link, fetch));
+            if let Err(error) = result {
+                errors.insert(id, Err(error));
+            }
+        }
+        errors
+    }
+
+    async fn wait_for_responses(
+        &self,
+        session: &Session,
+        request: &FetchRequest,
+        responses: &mut Responses,
+    ) -> Result<()> {
+        let mut deadline = self.executor.now().after(request.max_wait);
+        let max_bytes = request.max_bytes.clamp(1, MAX_RESPONSE_BYTES) as usize;
+        let is_interrupted = || session.is_interrupted(request.session_epoch);
+        let has_errors = !responses.is_empty();
+        loop {
+            session.resume_throttled(self.executor.now());
+            let is_urgent = self.read_changed(session, max_bytes, responses).await?;
+            let now = self.executor.now();
+            if is_urgent || has_errors || is_interrupted() || now >= deadline {
+                return session.check_open();
+            }
+            if !responses.is_empty() {
+                deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
+            }
+            let interrupted = session.interrupted.until(|| is_interrupted().then_some(()));
+            let resume_at = session.progress.lock().resume_at;
+            let wake_at = match resume_at {
+                Some(resume_at) => resume_at.min(deadline),
+                None => deadline,
+            };
+            self.executor.timeout_at(wake_at, race(session.link.changed.ready(), interrupted)).await;
+        }
+    }
+
+    /// Reads the partitions that changed. Returns `true` if the response must be sent at once, because it has more than
+    /// offset updates. Partitions that do not fit in `max_bytes` stay at the front of the queue, so none can starve.
+    async fn read_changed(&self, session: &Session, mut max_bytes: usize, responses: &mut Responses) -> Result<bool> {
+        let mut is_urgent = false;
+        let mut slice = TimeSlice::start(&self.executor);
+        for id in session.link.changed.drain() {
+            slice.pause_if_expired().await;
+            session.check_open()?;
+            if responses.get(&id).is_some_and(Result::is_err) {
+                continue;
+            }
+            let response = self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes));
+            match response {
+                Ok(None) => continue,
+                Ok(Some(response)) => {
+                    is_urgent |= response.changes_position();
+                    max_bytes = max_bytes.saturating_sub(response.records.len());
+                    responses.insert(id, Ok(response));
+                }
+                Err(error) => {
+                    is_urgent = true;
+                    responses.insert(id, Err(error));
+                }
+            }
+            if max_bytes == 0 {
+                break;
+            }
+        }
+        Ok(is_urgent)
+    }
+
+    /// Reads one partition, or postpones that if the follower is throttled.
+    fn read(&self, session: &Session, replica: &ClusterReplica, max_bytes: usize) -> Result<Option<PartitionResponse>> {
+        let follower = session.link.follower;
+        let Some(rate) = replica.throttle_for(follower) else { return replica.read_for(follower, max_bytes) };
+        let now = self.executor.now();
+        let allowance = self.throttle.lock().allowance(rate, now);
+        if allowance == 0 {
+            let resume_at = self.throttle.lock().empty_at(rate);
+            session.postpone(replica.id(), resume_at);
+            return Ok(None);
+        }
+        let response = replica.read_for(follower, max_bytes.min(allowance))?;
+        if let Some(response) = &response {
+            self.throttle.lock().record(response.records.len(), rate, now);
+        }
+        Ok(response)
+    }
+
+    fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
+        self.registry.get(id).ok_or(Error::UnknownTopicId { id: id.0 })
+    }
+}
+
+/// Orders one follower's fetches. The replicas store the state of the individual partitions.
+struct Session {
+    id: i32,
+    link: Arc<SessionLink>,
+    progress: Mutex<Progress>,
+    interrupted: Notify,
+    /// The partitions that wait for the throttle.
+    throttled: WorkQueue,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The session epoch that the next fetch must have, or `None` while a fetch is being served.
+    next_epoch: Option<i32>,
+    /// The session epoch of the fetch that must return without waiting. It starts at 0, so the first fetch never waits:
+    /// the follower could not interrupt that fetch, because it does not know the session id yet.
+    interrupted_epoch: i32,
+    responded_at: Option<MonotonicTime>,
+    is_closed: bool,
+    /// The time at which the throttled partitions are read again.
+    resume_at: Option<MonotonicTime>,
+}
+
+impl Session {
+    /// Checks the session epoch, and returns the time of the previous response.
+    fn begin_fetch(&self, epoch: i32) -> Result<Option<MonotonicTime>> {
+        let mut progress = self.progress.lock();
+        if progress.next_epoch != Some(epoch) {
+            return Err(Error::InvalidFetchSession);
+        }
+        progress.next_epoch = None;
+        Ok(progress.responded_at)
+    }
+
+    fn end_fetch(&self, epoch: i32, now: MonotonicTime) {
+        let mut progress = self.progress.lock();
+        progress.next_epoch = Some(next_session_epoch(epoch));
+        progress.responded_at = Some(now);
+    }
+
+    fn postpone(&self, id: PartitionId, until: MonotonicTime) {
+        self.throttled.push(id);
+        let mut progress = self.progress.lock();
+        progress.resume_at = match progress.resume_at {
+            Some(resume_at) => Some(resume_at.min(until)),
+            None => Some(until),
+        };
+    }
+
+    fn resume_throttled(&self, now: MonotonicTime) {
+        let mut progress = self.progress.lock();
+        let is_due = progress.resume_at.is_some_and(|time| time <= now);
+        if !is_due {
+            return;
+        }
+        progress.resume_at = None;
+        drop(progress);
+        for id in self.throttled.drain() {
+            self.link.changed.push(id);
+        }
+    }
+
+    fn interrupt(&self, epoch: i32) {
+        self.progress.lock().interrupted_epoch = epoch;
+        self.interrupted.notify();
+    }
+
+    fn is_interrupted(&self, epoch: i32) -> bool {
+        let progress = self.progress.lock();
+        progress.interrupted_epoch == epoch || progress.is_closed
+    }
+
+    fn close(&self) {
+        self.progress.lock().is_closed = true;
+        self.interrupted.notify();
+    }
+
+    fn check_open(&self) -> Result<()> {
+        if self.progress.lock().is_closed { Err(Error::InvalidFetchSession) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,134 @@
+//! The follower's side of a fetch session (KIP-227), in which each request lists only the partitions that changed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::fetch_sessions::MAX_RESPONSE_BYTES;
+use super::messages::{decode_response, encode_fetch, next_session_epoch};
+use super::registry::Registry;
+use super::time_slice::TimeSlice;
+use crate::cluster::replica::{PartitionFetch, PartitionId, WorkQueue};
+use crate::cluster::rpc::router::Router;
+use crate::config::ClusterConfig;
+use crate::error::Result;
+use crate::log::runtime::executor::{Executor, race};
+use crate::protocol::{
+    FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, InterruptFetchRequest, ReplicaFetchRequest, ReplicaState,
+    group_by_topic,
+};
+use crate::types::NodeId;
+
+/// Fetches all partitions that one other node leads, with one request in flight, like Kafka's `ReplicaFetcherThread`.
+pub(super) struct Fetcher {
+    pub(super) node_id: NodeId,
+    pub(super) leader: NodeId,
+    pub(super) config: ClusterConfig,
+    pub(super) executor: Arc<Executor>,
+    pub(super) router: Arc<Router>,
+    pub(super) registry: Arc<Registry>,
+    /// The partitions to add, update or remove in the next request.
+    pub(super) changed: Arc<WorkQueue>,
+}
+
+#[derive(Default)]
+struct Session {
+    id: i32,
+    epoch: i32,
+    node_epoch: Option<u64>,
+    /// The latest fetch that was sent for each partition.
+    partitions: BTreeMap<PartitionId, PartitionFetch>,
+}
+
+impl Fetcher {
+    pub(super) async fn run(self) {
+        loop {
+            self.changed.ready().await;
+            let mut session = Session { node_epoch: self.registry.node_epoch(), ..Session::default() };
+            let result = self.run_session(&mut session).await;
+            for id in session.partitions.into_keys() {
+                self.changed.push(id);
+            }
+            if result.is_err() {
+                self.executor.sleep(self.config.retry_backoff).await;
+            }
+        }
+    }
+
+    /// Fetches until a request fails, no partitions are left, or this node registers again.
+    async fn run_session(&self, session: &mut Session) -> Result<()> {
+        loop {
+            let request = self.next_request(session).await;
+            if session.partitions.is_empty() || session.node_epoch != self.registry.node_epoch() {
+                return Ok(());
+            }
+            let response = self.send(request).await?;
+            session.id = response.session_id;
+            session.epoch = next_session_epoch(session.epoch);
+            let mut slice = TimeSlice::start(&self.executor);
+            for topic in response.responses {
+                for data in topic.partitions {
+                    slice.pause_if_expired().await;
+                    let id = (topic.topic_id, data.partition_index);
+                    if let Some(replica) = self.registry.get(id)
+                        && let Some(fetch) = session.partitions.get(&id)
+                    {
+                        replica.on_fetch_response(fetch, decode_response(data));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn next_request(&self, session: &mut Session) -> FetchRequest {
+        let mut updated = Vec::new();
+        let mut forgotten = Vec::new();
+        let mut slice = TimeSlice::start(&self.executor);
+        for id in self.changed.drain() {
+            slice.pause_if_expired().await;
+            if let Some(fetch) = self.registry.get(id).and_then(|replica| replica.next_fetch(&self.changed)) {
+                session.partitions.insert(id, fetch);
+                let (topic_id, index) = id;
+                updated.push((topic_id, encode_fetch(index, &fetch)));
+            } else {
+                let was_in_session = session.partitions.remove(&id).is_some();
+                if was_in_session {
+                    forgotten.push(id);
+                }
+            }
+        }
+        FetchRequest {
+            max_wait: self.config.max_fetch_wait,
+            min_bytes: 1,
+            max_bytes: MAX_RESPONSE_BYTES,
+            session_id: session.id,
+            session_epoch: session.epoch,
+            topics: group_by_topic(updated)
+                .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
+                .collect(),
+            forgotten_topics_data: group_by_topic(forgotten)
+                .map(|(topic_id, partitions)| ForgottenTopic { topic_id, partitions, ..Default::default() })
+                .collect(),
+            replica_state: Some(ReplicaState { replica_id: self.node_id, replica_epoch: session.node_epoch }),
+            ..FetchRequest::default()
+        }
+    }
+
+    /// Sends a fetch, and asks the leader to end the long poll as soon as this node has a change to send, such as a new
+    /// position. Abandoning the fetch instead would discard records that are already on their way.
+    async fn send(&self, fetch: FetchRequest) -> Result<FetchResponse> {
+        let deadline = self.executor.now().after(self.config.request_timeout);
+        let interrupt = InterruptFetchRequest { session_id: fetch.session_id, session_epoch: fetch.session_epoch };
+        let interrupt_on_change = async {
+            self.changed.ready().await;
+            // If this fails, the fetch still returns after its maximum wait.
+            let _ = self.router.call(self.leader, &interrupt, deadline).await;
+            std::future::pending().await
+        };
+        let request = ReplicaFetchRequest { fetch };
+        let mut response = race(self.router.call(self.leader, &request, deadline), interrupt_on_change).await?.fetch;
+        match response.error.take() {
+            Some(error) => Err(error),
+            None => Ok(response),
+        }
+    }
+}

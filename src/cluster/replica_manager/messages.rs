@@ -1,0 +1,103 @@
+//! Converts the partitions of follower fetches to and from Kafka's Fetch messages.
+
+use crate::cluster::replica::{PartitionFetch, PartitionResponse};
+use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
+use crate::error::{Error, Result};
+use crate::partition::CatchUpPoint;
+use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
+use crate::types::Offset;
+
+/// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
+pub(super) fn next_session_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(1)
+}
+
+pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchPartition {
+    FetchPartition {
+        partition,
+        current_leader_epoch: Some(fetch.leader_epoch),
+        fetch_offset: fetch.position.offset.to_i64(),
+        last_fetched_epoch: fetch.position.last_fetched_epoch,
+        log_start_offset: Some(fetch.position.log_start_offset),
+        partition_max_bytes: fetch.max_bytes,
+        durable_offset: Some(fetch.position.durable_offset),
+        synced_offset: Some(fetch.synced_offset),
+        caught_up_epoch: fetch.caught_up_epoch,
+        stays_out_of_isr: fetch.stays_out_of_isr,
+        ..FetchPartition::default()
+    }
+}
+
+pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
+    let offset = require(Offset::from_i64(fetch.fetch_offset), "fetch offset")?;
+    let position = FetchPosition {
+        offset,
+        last_fetched_epoch: fetch.last_fetched_epoch,
+        durable_offset: require(fetch.durable_offset.filter(|durable| *durable <= offset), "durable offset")?,
+        log_start_offset: require(fetch.log_start_offset, "log start offset")?,
+    };
+    let leader_epoch = require(fetch.current_leader_epoch, "leader epoch")?;
+    let synced_offset = fetch.synced_offset.unwrap_or_default().min(position.durable_offset);
+    Ok(PartitionFetch {
+        leader_epoch,
+        position,
+        synced_offset,
+        caught_up_epoch: fetch.caught_up_epoch,
+        max_bytes: fetch.partition_max_bytes,
+        stays_out_of_isr: fetch.stays_out_of_isr,
+    })
+}
+
+pub(super) fn encode_response(partition_index: u32, response: Result<PartitionResponse>) -> FetchPartitionData {
+    let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
+    let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records } = match response {
+        Ok(response) => response,
+        Err(error) => return FetchPartitionData { error: Some(error), ..empty },
+    };
+    let diverging_epoch = match summary.decision {
+        FetchDecision::Diverging { epoch, end_offset } => Some(EpochEndOffset { epoch: Some(epoch), end_offset }),
+        FetchDecision::Serve | FetchDecision::OutOfRange => None,
+    };
+    FetchPartitionData {
+        high_watermark: Some(summary.high_watermark),
+        log_start_offset: Some(summary.log_start_offset),
+        log_end_offset: Some(summary.log_end_offset),
+        fully_replicated_offset: Some(fully_replicated_offset),
+        required_epoch: required.map(|point| EpochEndOffset { epoch: Some(point.epoch), end_offset: point.offset }),
+        tombstone_horizon: (tombstone_horizon > Offset::ZERO).then_some(tombstone_horizon),
+        is_out_of_range: summary.decision == FetchDecision::OutOfRange,
+        diverging_epoch,
+        records,
+        ..empty
+    }
+}
+
+pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionResponse> {
+    if let Some(error) = data.error {
+        return Err(error);
+    }
+    let decision = match data.diverging_epoch {
+        Some(EpochEndOffset { epoch, end_offset }) => {
+            FetchDecision::Diverging { epoch: require(epoch, "diverging epoch")?, end_offset }
+        }
+        None if data.is_out_of_range => FetchDecision::OutOfRange,
+        None => FetchDecision::Serve,
+    };
+    let summary = FetchResponse {
+        decision,
+        log_start_offset: require(data.log_start_offset, "log start offset")?,
+        log_end_offset: require(data.log_end_offset, "log end offset")?,
+        high_watermark: require(data.high_watermark, "high watermark")?,
+    };
+    let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
+    let required = match data.required_epoch {
+        Some(EpochEndOffset { epoch: Some(epoch), end_offset }) => Some(CatchUpPoint { epoch, offset: end_offset }),
+        _ => None,
+    };
+    let tombstone_horizon = data.tombstone_horizon.unwrap_or_default();
+    Ok(PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records: data.records })
+}
+
+pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {
+    field.ok_or_else(|| Error::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
+}

@@ -1,0 +1,230 @@
+//! Gives the local replicas their roles and connects them to the other nodes.
+//!
+//! ```text
+//!  follower node                             leader node                          controller
+//!  ClusterReplica ◀─▶ Fetcher ─── Fetch ───▶ FetchSessions ◀─▶ ClusterReplica
+//!                                                              Reporter ────────▶ ISR changes, failed replicas
+//! ```
+//!
+//! A node has one fetch session (KIP-227) with each node that it follows. Requests and responses contain only the
+//! partitions that changed. Replicas announce changes through work queues, so idle partitions cost nothing.
+
+mod fetch_sessions;
+mod fetcher;
+mod messages;
+mod registry;
+mod repairer;
+mod reporter;
+#[cfg(all(test, not(loom)))]
+mod tests;
+mod throttle;
+mod time_slice;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, Replica, WorkQueue};
+use super::rpc::router::Router;
+use crate::cluster::replication::{IsrReplication, Replication, ReplicationContext};
+use crate::config::ClusterConfig;
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::partition::Partition;
+use crate::types::{NodeId, TopicId};
+use crate::util::sync::Mutex;
+
+pub(crate) use fetch_sessions::FetchSessions;
+use fetcher::Fetcher;
+use registry::Registry;
+use repairer::Repairer;
+pub(crate) use reporter::ControllerChannel;
+use reporter::Reporter;
+
+/// Creates the replication protocol of one replica.
+#[derive(Clone)]
+pub(crate) struct ReplicationFactory(pub(crate) Arc<CreateReplication>);
+
+type CreateReplication = dyn Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync;
+
+impl Default for ReplicationFactory {
+    fn default() -> Self {
+        Self(Arc::new(|context| Box::new(IsrReplication::new(context))))
+    }
+}
+
+impl fmt::Debug for ReplicationFactory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicationFactory").finish_non_exhaustive()
+    }
+}
+
+/// Owns the replicas of a node in a cluster, like Kafka's `ReplicaManager`.
+pub(crate) struct ReplicaManager {
+    env: Arc<Environment>,
+    config: ClusterConfig,
+    scheduler: Arc<Scheduler>,
+    router: Arc<Router>,
+    factory: ReplicationFactory,
+    registry: Arc<Registry>,
+    controller_queues: Arc<ControllerQueues>,
+    sessions: Arc<FetchSessions>,
+    /// The work queue of the fetcher for each leader.
+    fetchers: Mutex<BTreeMap<NodeId, Arc<WorkQueue>>>,
+}
+
+impl ReplicaManager {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        config: ClusterConfig,
+        scheduler: Arc<Scheduler>,
+        router: Arc<Router>,
+        factory: ReplicationFactory,
+    ) -> Arc<Self> {
+        let registry = Arc::new(Registry::default());
+        let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
+        Arc::new(Self {
+            env,
+            config,
+            scheduler,
+            router,
+            factory,
+            registry,
+            controller_queues: Arc::default(),
+            sessions,
+            fetchers: Mutex::default(),
+        })
+    }
+
+    pub(crate) const fn sessions(&self) -> &Arc<FetchSessions> {
+        &self.sessions
+    }
+
+    /// Starts sending ISR changes and failures to the controller, and repairing corrupt replicas.
+    pub(crate) fn start(&self, controller: Arc<dyn ControllerChannel>) {
+        let reporter = Reporter {
+            executor: Arc::clone(self.scheduler.executor()),
+            registry: Arc::clone(&self.registry),
+            queues: Arc::clone(&self.controller_queues),
+            controller,
+            retry_backoff: self.config.retry_backoff,
+        };
+        reporter.start();
+        let repairer = Repairer {
+            node_id: self.env.node_id(),
+            executor: Arc::clone(self.scheduler.executor()),
+            router: Arc::clone(&self.router),
+            registry: Arc::clone(&self.registry),
+            queues: Arc::clone(&self.controller_queues),
+            request_timeout: self.config.request_timeout.min(self.config.session_timeout),
+            unreachable: BTreeSet::new(),
+        };
+        self.scheduler.executor().spawn(repairer.run()).detach();
+    }
+
+    pub(crate) fn register_repair_handler(&self, router: &Router) {
+        repairer::register_handler(router, self.scheduler.executor(), &self.registry);
+    }
+
+    /// Adds a replica, which has no role until the next [`Self::apply_image`].
+    pub(crate) fn create_replica(&self, topic_id: TopicId, partition: Partition) -> Arc<Replica> {
+        let name = partition.name().clone();
+        let executor = self.scheduler.executor();
+        let id = (topic_id, name.partition);
+        let context = ReplicationContext::new(self.env.node_id(), name, self.config.max_replica_lag);
+        let replication = (self.factory.0)(&context);
+        let queues = Arc::clone(&self.controller_queues);
+        let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), queues));
+        let task = executor.spawn(Arc::clone(&replica).run());
+        self.registry.insert(Arc::clone(&replica), task);
+        Replica::in_cluster(replica)
+    }
+
+    /// Stops replicating a partition that is about to be closed.
+    pub(crate) fn remove_replica(&self, replica: &Replica) {
+        if let Some(replica) = replica.cluster() {
+            self.registry.remove(replica.id());
+            replica.resign();
+        }
+    }
+
+    /// Makes each replica a leader or a follower, as `image` specifies. Blocks until each new leader has synced its
+    /// leader epoch to disk.
+    ///
+    /// `node_epoch` is `None` if the image lacks this node's current registration. All replicas then resign.
+    pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
+        self.registry.set_node_epoch(node_epoch);
+        self.sessions.set_node_epochs(image.nodes().map(|node| (node.registration.id, node.epoch)).collect());
+        let active_nodes = image.nodes().filter(|node| node.is_active()).map(|node| (node.registration.id, node.epoch));
+        let active_nodes = Arc::new(active_nodes.collect());
+        let mut leaders = Vec::new();
+        for replica in self.registry.replicas() {
+            if node_epoch.is_none() {
+                replica.resign();
+                continue;
+            }
+            let Some(assignment) = self.assignment(image, replica.id(), &active_nodes) else {
+                replica.resign();
+                continue;
+            };
+            if replica.has_assignment(&assignment) {
+                continue;
+            }
+            match assignment.state.leader {
+                Some(leader) if leader == self.env.node_id() => leaders.push((replica, assignment)),
+                Some(leader) => replica.follow(&assignment, Some(self.fetcher(leader))),
+                None => replica.follow(&assignment, None),
+            }
+        }
+        self.scheduler.parallel_map(&leaders, |(replica, assignment)| replica.lead(assignment));
+    }
+
+    /// Returns the assignment of the local replica, or `None` if `image` has no replica of the partition on this node.
+    fn assignment(
+        &self,
+        image: &MetadataImage,
+        (topic_id, index): PartitionId,
+        active_nodes: &Arc<BTreeMap<NodeId, u64>>,
+    ) -> Option<Assignment> {
+        let node_id = self.env.node_id();
+        let topic = image.topic_by_id(topic_id)?;
+        let partition = image.partition(topic_id, index)?;
+        if !partition.state.replicas.contains(&node_id) {
+            return None;
+        }
+        Some(Assignment {
+            node_id,
+            state: partition.state.clone(),
+            min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
+            accepted_loss_epoch: topic.accepted_loss_epoch(index),
+            reassignment: partition.reassignment.clone(),
+            is_offline: partition.offline_replicas.contains(&node_id),
+            active_nodes: Arc::clone(active_nodes),
+        })
+    }
+
+    /// Returns the work queue of the fetcher for `leader`, starting the fetcher if needed.
+    fn fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
+        let mut fetchers = self.fetchers.lock();
+        let queue = fetchers.entry(leader).or_insert_with(|| self.start_fetcher(leader));
+        Arc::clone(queue)
+    }
+
+    /// Spawns a fetcher for `leader`, and returns its work queue.
+    fn start_fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
+        let executor = self.scheduler.executor();
+        let changed = Arc::new(WorkQueue::default());
+        let fetcher = Fetcher {
+            node_id: self.env.node_id(),
+            leader,
+            config: self.config.clone(),
+            executor: Arc::clone(executor),
+            router: Arc::clone(&self.router),
+            registry: Arc::clone(&self.registry),
+            changed: Arc::clone(&changed),
+        };
+        executor.spawn(fetcher.run()).detach();
+        changed
+    }
+}

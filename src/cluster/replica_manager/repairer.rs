@@ -1,0 +1,256 @@
+//! Restores the corrupt and missing ranges of the local replicas from other replicas.
+//!
+//! A corrupt replica keeps all of its valid batches, stays in the ISR and continues to replicate. Any replica can be
+//! the source, even one that is out of sync or corrupt elsewhere. A partition therefore recovers completely as long as
+//! each batch is valid on some replica.
+//!
+//! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
+//! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::registry::Registry;
+use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::Executor;
+use crate::partition::{Patch, RepairStep, SegmentRepair, WantedRange};
+use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
+use crate::types::{NodeId, Offset};
+use crate::util::{metrics, trace};
+
+/// The pause between rounds, which limits the cost of a repair that cannot succeed yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Repairs one segment at a time.
+pub(super) struct Repairer {
+    pub(super) node_id: NodeId,
+    pub(super) executor: Arc<Executor>,
+    pub(super) router: Arc<Router>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) queues: Arc<ControllerQueues>,
+    pub(super) request_timeout: Duration,
+    /// The nodes that have failed to respond in the current round.
+    pub(super) unreachable: BTreeSet<NodeId>,
+}
+
+/// The range at which the repair of each segment has stopped, by base offset.
+type Stalled = BTreeMap<Offset, WantedRange>;
+
+/// The result of asking the other replicas for a range.
+enum Search {
+    Found(Patch),
+    /// The range is lost on all replicas up to this offset, and the operator has acknowledged the loss.
+    Discard(Offset),
+    /// The range cannot be restored in this round.
+    NotFound,
+}
+
+impl Repairer {
+    pub(super) async fn run(mut self) {
+        let mut pending: BTreeMap<PartitionId, Stalled> = BTreeMap::new();
+        loop {
+            if pending.is_empty() {
+                self.queues.repairs.ready().await;
+            }
+            for id in self.queues.repairs.drain() {
+                pending.entry(id).or_default();
+            }
+            self.unreachable.clear();
+            for (id, stalled) in std::mem::take(&mut pending) {
+                let Some(replica) = self.registry.get(id) else { continue };
+                let stalled = self.repair_replica(&replica, stalled).await;
+                if replica.partition().needs_repair() {
+                    pending.insert(id, stalled);
+                }
+            }
+            self.executor.sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
+        let partition = replica.partition();
+        let mut stalled = Stalled::new();
+        if replica.repair_sources().is_none() {
+            return previous;
+        }
+        let segments = partition.corrupt_segments();
+        let mut should_replay = segments.is_empty();
+        for base in segments {
+            let stalled_at = previous.remove(&base);
+            match self.repair_segment(replica, base, stalled_at).await {
+                Ok(None) => should_replay = true,
+                Ok(Some(wanted)) => {
+                    stalled.insert(base, wanted);
+                }
+                Err(error) => {
+                    trace::warn(partition.path(), || {
+                        format!("failed to repair the segment at offset {base}, retrying: {error}")
+                    });
+                }
+            }
+        }
+        if should_replay {
+            let replica = Arc::clone(replica);
+            self.executor.run_blocking(move || replica.replay_after_repair()).await;
+        }
+        replica.notify_readers();
+        stalled
+    }
+
+    /// Returns the range at which the repair stopped, or `None` if the segment no longer needs a repair.
+    async fn repair_segment(
+        &mut self,
+        replica: &ClusterReplica,
+        base: Offset,
+        stalled_at: Option<WantedRange>,
+    ) -> Result<Option<WantedRange>> {
+        let partition = replica.partition().clone();
+        let topic = &replica.partition().name().topic;
+        // If the previous round stalled, first check that the missing range is available now. Otherwise, the segment
+        // would be copied again only to stop at the same place.
+        if let Some(wanted) = stalled_at
+            && wanted.is_still_wanted(&partition)
+            && matches!(self.search(replica, base, &wanted).await, Search::NotFound)
+        {
+            return Ok(Some(wanted));
+        }
+        let started = self.executor.run_blocking(move || SegmentRepair::start(&partition, base)).await?;
+        let Some(mut repair) = started else { return Ok(None) };
+        let mut next_patch: Option<Patch> = None;
+        let mut restored_bytes = 0;
+        loop {
+            let patch = next_patch.take();
+            // The repair moves to the blocking pool for each step, and comes back with the result.
+            let advance = move || -> Result<(SegmentRepair, RepairStep)> {
+                if let Some(patch) = patch {
+                    repair.fill(&patch)?;
+                }
+                let step = repair.advance()?;
+                Ok((repair, step))
+            };
+            let (advanced, step) = self.executor.run_blocking(advance).await?;
+            repair = advanced;
+            match step {
+                RepairStep::Copied => {}
+                RepairStep::Unreadable(wanted) => match self.search(replica, base, &wanted).await {
+                    Search::Found(found) => {
+                        restored_bytes += found.size_bytes();
+                        next_patch = Some(found);
+                    }
+                    Search::Discard(end) => repair.skip_to(end),
+                    Search::NotFound => return Ok(Some(wanted)),
+                },
+                RepairStep::Complete => break,
+            }
+        }
+        self.executor.run_blocking(move || repair.install()).await?;
+        trace::info(replica.partition().path(), || {
+            format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
+        });
+        metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
+        metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);
+        Ok(None)
+    }
+
+    /// Asks each other replica in turn. The range counts as lost only if all of them respond that they do not have it.
+    ///
+    /// A compacted log is treated differently. If a source is intact and has all committed records, this starts to copy
+    /// the whole log again and returns `NotFound`. A range from any other source is a last resort. It is used only
+    /// after every replica that has all committed records has responded, and not while an intact source awaits an
+    /// election.
+    async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
+        let Some(sources) = replica.repair_sources() else { return Search::NotFound };
+        let (topic_id, partition) = replica.id();
+        let start_offset = wanted.offsets.start;
+        let end_offset = wanted.offsets.end;
+        let request =
+            RepairFetchRequest { topic_id, partition, leader_epoch: wanted.leader_epoch, start_offset, end_offset };
+        let log = replica.partition().clone();
+        let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
+
+        let mut is_lost = true;
+        let mut lost_end = end_offset;
+        let mut last_resort = None;
+        // Whether a replica that has all committed records has failed to respond.
+        let mut awaits_electable = false;
+        for (node, is_active) in sources {
+            if node == self.node_id {
+                continue;
+            }
+            if !is_active || self.unreachable.contains(&node) {
+                is_lost = false;
+                awaits_electable |= replica.is_electable(node);
+                continue;
+            }
+            let deadline = self.executor.now().after(self.request_timeout);
+            match self.router.call(node, &request, deadline).await {
+                Ok(RepairFetchResponse { records, next_offset, is_intact }) => {
+                    match Patch::new(wanted, records, next_offset) {
+                        Some(patch) if !is_compacted => return Search::Found(patch),
+                        Some(_) if is_intact && replica.is_electable(node) => {
+                            replica.copy_log_again();
+                            return Search::NotFound;
+                        }
+                        // The election may show that this source has all committed records.
+                        Some(_) if is_intact && !replica.has_leader() => return Search::NotFound,
+                        Some(patch) => {
+                            last_resort.get_or_insert(patch);
+                        }
+                        None => is_lost = false,
+                    }
+                }
+                Err(Error::Corrupt { offsets, .. }) => lost_end = lost_end.min(offsets.end).max(start_offset.plus(1)),
+                Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
+                    lost_end = lost_end.min(log_start_offset);
+                }
+                Err(Error::OffsetOutOfRange { .. }) => {}
+                Err(error) => {
+                    is_lost = false;
+                    awaits_electable |= replica.is_electable(node);
+                    if matches!(error, Error::RequestTimedOut { .. } | Error::NodeUnavailable { .. }) {
+                        self.unreachable.insert(node);
+                    }
+                }
+            }
+        }
+        if let Some(patch) = last_resort {
+            return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
+        }
+        if !is_lost {
+            return Search::NotFound;
+        }
+        let partition = replica.partition();
+        let is_newly_marked = partition.mark_unrepairable(base);
+        if is_newly_marked {
+            trace::warn(partition.path(), || {
+                format!(
+                    "no replica has the offsets {start_offset}..{lost_end}; restore the segment from a backup, or call \
+                     `Partition::acknowledge_corruption`"
+                )
+            });
+        }
+        if partition.is_loss_acknowledged(base) { Search::Discard(lost_end) } else { Search::NotFound }
+    }
+}
+
+/// Registers the handler that serves ranges to other nodes that are repairing their replicas.
+pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
+    let executor = Arc::clone(executor);
+    let registry = Arc::clone(registry);
+    router.register(move |_, request: RepairFetchRequest| {
+        let executor = Arc::clone(&executor);
+        let replica = registry.get((request.topic_id, request.partition));
+        async move {
+            let replica = replica.ok_or(Error::UnknownTopicId { id: request.topic_id })?;
+            let wanted =
+                WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
+            let is_intact = !replica.partition().needs_repair();
+            let read = move || replica.partition().read_for_repair(&wanted);
+            let (records, next_offset) = executor.run_scan(read).await?;
+            Ok(RepairFetchResponse { records, next_offset, is_intact })
+        }
+    });
+}

@@ -1,0 +1,204 @@
+//! Sends ISR changes and replica failures to the controller, and recovers the failed replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::registry::Registry;
+use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
+use crate::cluster::replication::{IsrChange, IsrOutcome};
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{self, ReplicaCondition};
+use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::util::trace;
+
+const MAX_CHANGES_PER_REQUEST: usize = 4096;
+/// The pause between recovery attempts. It limits the rate of elections and recoveries that a broken disk causes.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The requests that replicas send to the controller. Each call has a timeout.
+pub(crate) trait ControllerChannel: Send + Sync {
+    /// Sends the changes at most once, and returns their results in the same order.
+    fn alter_partition(
+        &self,
+        node_epoch: u64,
+        changes: Vec<state_machine::IsrChange>,
+    ) -> BoxFuture<'_, Result<Vec<Result<()>>>>;
+
+    /// Reports that a partition's leader lacks committed records that the local replica has.
+    fn report_divergence(&self, partition: PartitionId, divergence: Divergence) -> BoxFuture<'_, Result<()>>;
+
+    /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
+    fn report_replicas(
+        &self,
+        node_epoch: u64,
+        partitions: Vec<PartitionId>,
+        condition: ReplicaCondition,
+    ) -> BoxFuture<'_, Result<()>>;
+}
+
+/// Sends the requests of the replicas in the [`ControllerQueues`].
+pub(super) struct Reporter {
+    pub(super) executor: Arc<Executor>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) queues: Arc<ControllerQueues>,
+    pub(super) controller: Arc<dyn ControllerChannel>,
+    pub(super) retry_backoff: Duration,
+}
+
+impl Reporter {
+    pub(super) fn start(self) {
+        let reporter = Arc::new(self);
+        reporter.executor.spawn(Arc::clone(&reporter).send_isr_changes()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_corrupt_leaders()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_divergences()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).report_unwritable_replicas()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).probe_unwritable_replicas()).detach();
+    }
+
+    /// Retries each report until the controller has received it.
+    async fn report_divergences(self: Arc<Self>) {
+        loop {
+            self.queues.divergences.ready().await;
+            for id in self.queues.divergences.drain() {
+                let Some(divergence) = self.registry.get(id).and_then(|replica| replica.take_divergence()) else {
+                    continue;
+                };
+                while self.controller.report_divergence(id, divergence.clone()).await.is_err() {
+                    self.executor.sleep(self.retry_backoff).await;
+                }
+            }
+        }
+    }
+
+    async fn report_unwritable_replicas(self: Arc<Self>) {
+        self.report_queued(&self.queues.unwritable, ReplicaCondition::Unwritable).await;
+    }
+
+    async fn report_corrupt_leaders(self: Arc<Self>) {
+        self.report_queued(&self.queues.corrupt_leaders, ReplicaCondition::Corrupt).await;
+    }
+
+    /// Reports each replica that is added to `queue`. Never returns.
+    async fn report_queued(&self, queue: &WorkQueue, condition: ReplicaCondition) {
+        loop {
+            queue.ready().await;
+            let partitions: Vec<_> = queue.drain().collect();
+            self.report(&partitions, condition).await;
+        }
+    }
+
+    async fn probe_unwritable_replicas(self: Arc<Self>) {
+        loop {
+            self.queues.write_probes.ready().await;
+            for id in self.queues.write_probes.drain() {
+                let Some(replica) = self.registry.get(id) else { continue };
+                self.executor.run_scan(move || replica.probe_writes()).await;
+            }
+        }
+    }
+
+    /// Sends one request at a time. The replication protocol decides whether to retry a change that failed.
+    async fn send_isr_changes(self: Arc<Self>) {
+        loop {
+            self.queues.isr_changes.ready().await;
+            let changes = self.take_isr_changes();
+            let Some(node_epoch) = self.registry.node_epoch() else { continue };
+            if changes.is_empty() {
+                continue;
+            }
+            let request = changes.iter().map(|(id, change)| to_command(*id, change)).collect();
+            let results = self.controller.alter_partition(node_epoch, request).await.unwrap_or_default();
+            for (index, (id, change)) in changes.iter().enumerate() {
+                if let Some(replica) = self.registry.get(*id) {
+                    let outcome = match results.get(index) {
+                        Some(result) => to_outcome(result),
+                        None => IsrOutcome::Unknown,
+                    };
+                    replica.on_isr_outcome(change, outcome);
+                }
+            }
+            if !results.iter().any(Result::is_ok) {
+                self.executor.sleep(self.retry_backoff).await;
+            }
+        }
+    }
+
+    /// Takes the changes for one request from the queued replicas.
+    fn take_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
+        let mut changes = Vec::new();
+        for id in self.queues.isr_changes.drain().take(MAX_CHANGES_PER_REQUEST) {
+            let Some(replica) = self.registry.get(id) else { continue };
+            if let Some(change) = replica.take_isr_change() {
+                changes.push((id, change));
+            }
+        }
+        changes
+    }
+
+    /// Reports failed replicas and reopens them. Recovery can drop records, so a replica is reopened only after the
+    /// controller has marked it as offline.
+    async fn recover_replicas(self: Arc<Self>) {
+        let mut offline = BTreeSet::new();
+        loop {
+            if offline.is_empty() {
+                self.queues.failures.ready().await;
+            }
+            let mut failed: Vec<_> = self.queues.failures.drain().collect();
+            // A replica may have been removed or have recovered since it was queued.
+            failed.retain(|id| self.registry.get(*id).is_some_and(|replica| replica.is_offline()));
+            self.report(&failed, ReplicaCondition::Offline).await;
+            offline.extend(&failed);
+            let mut recovered = Vec::new();
+            for id in std::mem::take(&mut offline) {
+                let Some(replica) = self.registry.get(id) else { continue };
+                let path = replica.partition().path().to_owned();
+                match self.executor.run_blocking(move || replica.recover()).await {
+                    Ok(()) => recovered.push(id),
+                    Err(error) => {
+                        if failed.contains(&id) {
+                            trace::warn(&path, || format!("failed to recover the replica, retrying: {error}"));
+                        }
+                        offline.insert(id);
+                    }
+                }
+            }
+            self.report(&recovered, ReplicaCondition::Incomplete).await;
+            self.executor.sleep(RECOVERY_INTERVAL).await;
+        }
+    }
+
+    /// Retries until the controller has accepted the report.
+    async fn report(&self, partitions: &[PartitionId], condition: ReplicaCondition) {
+        for chunk in partitions.chunks(MAX_CHANGES_PER_REQUEST) {
+            loop {
+                if let Some(node_epoch) = self.registry.node_epoch()
+                    && self.controller.report_replicas(node_epoch, chunk.to_vec(), condition).await.is_ok()
+                {
+                    break;
+                }
+                self.executor.sleep(self.retry_backoff).await;
+            }
+        }
+    }
+}
+
+fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> state_machine::IsrChange {
+    state_machine::IsrChange {
+        topic_id,
+        partition,
+        leader_epoch: change.leader_epoch,
+        partition_epoch: change.partition_epoch,
+        isr: change.isr.iter().map(|&(node, epoch)| (node, Some(epoch))).collect(),
+    }
+}
+
+const fn to_outcome(result: &Result<()>) -> IsrOutcome {
+    match result {
+        Ok(()) => IsrOutcome::Accepted,
+        Err(Error::FencedLeaderEpoch { .. } | Error::StalePartitionEpoch { .. }) => IsrOutcome::Stale,
+        Err(Error::IneligibleReplica { .. }) => IsrOutcome::Rejected,
+        Err(_) => IsrOutcome::Unknown,
+    }
+}

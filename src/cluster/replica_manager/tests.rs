@@ -1,0 +1,267 @@
+//! Tests of the fetch sessions and replicas of one node. Each test sends the requests that the other nodes would send.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fetch_sessions::FetchSessions;
+use super::messages::{decode_response, encode_fetch};
+use super::registry::Registry;
+use crate::clock::{ManualClock, MonotonicTime};
+use crate::cluster::replica::{Assignment, ClusterReplica, PartitionFetch, Replica};
+use crate::cluster::replication::{FetchPosition, IsrReplication, ReplicationContext};
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::{Executor, Task};
+use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition};
+use crate::protocol::{FetchPartitionData, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, ReplicaState};
+use crate::record::{BatchBuilder, Record};
+use crate::storage::MemoryStorage;
+use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, Timestamp, TopicId};
+
+const TOPIC: TopicId = TopicId([7; 16]);
+const EPOCH: LeaderEpoch = LeaderEpoch(5);
+const NODE_EPOCH: u64 = 10;
+const LEADER: NodeId = NodeId(1);
+const FOLLOWER: NodeId = NodeId(2);
+/// A registered node without replicas.
+const BYSTANDER: NodeId = NodeId(3);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A node that leads three partitions.
+struct Fixture {
+    clock: Arc<ManualClock>,
+    executor: Arc<Executor>,
+    sessions: Arc<FetchSessions>,
+    replicas: [Arc<Replica>; 3],
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let clock = Arc::new(ManualClock::at(Timestamp(0)));
+        let storage = MemoryStorage::new(0).shared();
+        let executor = Executor::new(Arc::clone(&clock) as _, || {});
+        let registry = Arc::new(Registry::default());
+        storage.create_directory(Path::new("/log")).unwrap();
+        let checkpoints = Arc::new(
+            OffsetCheckpoints::open(Arc::clone(&storage), Path::new("/log"), /* clean shutdown */ false).unwrap(),
+        );
+        let replicas = [0, 1, 2].map(|index| {
+            let context = LogContext {
+                checkpoints: Arc::clone(&checkpoints),
+                topic_id: TOPIC,
+                flush_listener: None,
+                fail_on_corruption: false,
+                replicated: true,
+            };
+            let builder = Partition::builder(format!("/log/orders-{index}")).storage(Arc::clone(&storage));
+            let partition = builder.in_log(context).open().unwrap();
+            let isr = IsrReplication::new(&ReplicationContext::new(LEADER, partition.name().clone(), 30 * SECOND));
+            let replica =
+                ClusterReplica::new((TOPIC, index), partition, Box::new(isr), Arc::clone(&executor), Arc::default());
+            let replica = Arc::new(replica);
+            registry.insert(Arc::clone(&replica), executor.spawn(Arc::clone(&replica).run()));
+            replica.lead(&assignment(|_| {}));
+            Replica::in_cluster(replica)
+        });
+        let sessions = Arc::new(FetchSessions::new(Arc::clone(&executor), registry));
+        sessions.set_node_epochs([LEADER, FOLLOWER, BYSTANDER].map(|node| (node, NODE_EPOCH)).into());
+        Self { clock, executor, sessions, replicas }
+    }
+
+    fn advance(&self, duration: Duration) -> MonotonicTime {
+        self.clock.advance(duration);
+        self.executor.run(self.executor.now());
+        self.executor.now()
+    }
+
+    fn append(&self, index: usize) -> AppendTicket {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new("a").timestamp(Timestamp(0))).unwrap();
+        self.executor.call_then_poll_tasks(|| self.replicas[index].partition().append(&mut batch).unwrap().ticket())
+    }
+
+    fn send(&self, from: NodeId, request: FetchRequest) -> Task<Result<FetchResponse>> {
+        let sessions = Arc::clone(&self.sessions);
+        self.executor.call_then_poll_tasks(|| self.executor.spawn(async move { sessions.fetch(from, request).await }))
+    }
+
+    fn fetch_as(&self, from: NodeId, request: FetchRequest) -> Result<Vec<FetchPartitionData>> {
+        let response = self.send(from, request).try_take().expect("the fetch should not wait")?;
+        Ok(response.responses.into_iter().flat_map(|topic| topic.partitions).collect())
+    }
+
+    fn fetch(&self, request: FetchRequest) -> Vec<FetchPartitionData> {
+        self.fetch_as(FOLLOWER, request).unwrap()
+    }
+}
+
+fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
+    let mut state = PartitionState { leader_epoch: EPOCH, ..PartitionState::new(vec![LEADER, FOLLOWER]) };
+    change(&mut state);
+    Assignment {
+        node_id: LEADER,
+        state,
+        min_isr: 2,
+        accepted_loss_epoch: None,
+        reassignment: None,
+        is_offline: false,
+        active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()),
+    }
+}
+
+/// Returns a request in the follower's first session. Each entry of `offsets` is `(partition index, fetch offset)`.
+fn request(session_epoch: i32, offsets: &[(u32, u64)]) -> FetchRequest {
+    let partitions = offsets.iter().map(|&(index, offset)| {
+        let position = FetchPosition { offset: Offset(offset), durable_offset: Offset(offset), ..Default::default() };
+        encode_fetch(
+            index,
+            &PartitionFetch {
+                leader_epoch: EPOCH,
+                position,
+                synced_offset: Offset::ZERO,
+                caught_up_epoch: Some(EPOCH),
+                stays_out_of_isr: false,
+                max_bytes: 1 << 20,
+            },
+        )
+    });
+    FetchRequest {
+        session_id: 1,
+        session_epoch,
+        topics: vec![FetchTopic { topic_id: TOPIC, partitions: partitions.collect(), ..Default::default() }],
+        replica_state: Some(ReplicaState { replica_id: FOLLOWER, replica_epoch: Some(NODE_EPOCH) }),
+        ..FetchRequest::default()
+    }
+}
+
+fn indexes(partitions: &[FetchPartitionData]) -> Vec<u32> {
+    partitions.iter().map(|data| data.partition_index).collect()
+}
+
+#[test]
+fn responses_contain_only_changed_partitions() {
+    let node = Fixture::new();
+    assert_eq!(indexes(&node.fetch(request(0, &[(0, 0), (1, 0), (2, 0)]))), [0, 1, 2]);
+    assert!(node.fetch(request(1, &[])).is_empty());
+    node.append(1);
+    assert_eq!(indexes(&node.fetch(request(2, &[]))), [1]);
+}
+
+#[test]
+fn partitions_take_turns_when_responses_are_full() {
+    let node = Fixture::new();
+    for index in [0, 0, 1, 1, 2, 2] {
+        node.append(index);
+    }
+    let mut positions = vec![(0, 0), (1, 0), (2, 0)];
+    for (epoch, expected) in (0..).zip([0, 1, 2, 0]) {
+        assert_eq!(indexes(&node.fetch(FetchRequest { max_bytes: 1, ..request(epoch, &positions) })), [expected]);
+        positions = vec![(expected, 1)];
+    }
+}
+
+#[test]
+fn interrupt_ends_the_wait_even_if_it_overtakes_the_fetch() {
+    let node = Fixture::new();
+    let long_poll = |epoch| node.send(FOLLOWER, FetchRequest { max_wait: SECOND, ..request(epoch, &[]) });
+    node.fetch(request(0, &[(0, 0)]));
+    node.sessions.interrupt(FOLLOWER, 1, 1);
+    long_poll(1).try_take().unwrap().unwrap();
+    let waiting = long_poll(2);
+    assert!(waiting.try_take().is_none());
+    node.executor.call_then_poll_tasks(|| node.sessions.interrupt(FOLLOWER, 1, 2));
+    waiting.try_take().unwrap().unwrap();
+}
+
+#[test]
+fn stale_and_future_leader_epochs_fail_only_their_partitions() {
+    let node = Fixture::new();
+    let tickets = [0, 1, 2].map(|index| node.append(index));
+    let mut request = request(0, &[(0, 1), (1, 1), (2, 1), (9, 0)]);
+    request.topics[0].partitions[0].current_leader_epoch = Some(LeaderEpoch(4));
+    request.topics[0].partitions[1].current_leader_epoch = Some(LeaderEpoch(6));
+    let errors: Vec<_> = node.fetch(request).into_iter().map(|data| data.error).collect();
+    assert!(matches!(errors[0], Some(Error::FencedLeaderEpoch { current: EPOCH, .. })));
+    assert!(matches!(errors[1], Some(Error::UnknownLeaderEpoch { current: EPOCH, .. })));
+    assert!(matches!(errors[2..], [None, Some(Error::UnknownTopicId { .. })]));
+    let results = [0, 1, 2].map(|index| node.replicas[index].poll_committed(tickets[index]));
+    assert!(matches!(results, [None, None, Some(Ok(()))]));
+}
+
+#[test]
+fn invalid_fetches_change_nothing() {
+    let node = Fixture::new();
+    let ticket = node.append(0);
+    node.fetch(request(0, &[(0, 0)]));
+    let fetch = |from, replica_id, node_epoch, session_epoch| {
+        let replica_state = Some(ReplicaState { replica_id, replica_epoch: Some(node_epoch) });
+        node.fetch_as(from, FetchRequest { replica_state, ..request(session_epoch, &[(0, 1)]) })
+    };
+    assert!(matches!(fetch(BYSTANDER, FOLLOWER, NODE_EPOCH, 0), Err(Error::InvalidRequest { .. })));
+    assert!(matches!(fetch(NodeId(9), NodeId(9), NODE_EPOCH, 0), Err(Error::StaleNodeEpoch { .. })));
+    assert!(matches!(fetch(FOLLOWER, FOLLOWER, NODE_EPOCH - 1, 0), Err(Error::StaleNodeEpoch { .. })));
+    assert!(matches!(fetch(FOLLOWER, FOLLOWER, NODE_EPOCH, 2), Err(Error::InvalidFetchSession)));
+    assert!(matches!(fetch(BYSTANDER, BYSTANDER, NODE_EPOCH, 0).unwrap()[0].error, Some(Error::InvalidRequest { .. })));
+    assert!(node.replicas[0].poll_committed(ticket).is_none());
+    fetch(FOLLOWER, FOLLOWER, NODE_EPOCH, 1).unwrap();
+    node.replicas[0].poll_committed(ticket).unwrap().unwrap();
+}
+
+#[test]
+fn fetch_confirms_leadership_as_of_the_previous_response() {
+    let node = Fixture::new();
+    let confirmed = || [0, 1, 2].map(|index| node.replicas[index].leadership_confirmed_at(node.executor.now()));
+    let first = node.advance(SECOND);
+    node.fetch(request(0, &[(0, 0), (1, 0), (2, 0)]));
+    assert_eq!(confirmed(), [None; 3]);
+    let second = node.advance(SECOND);
+    node.fetch(request(1, &[]));
+    assert_eq!(confirmed(), [Some(first); 3]);
+
+    node.advance(SECOND);
+    let mut request = request(2, &[(1, 0)]);
+    request.topics[0].partitions[0].current_leader_epoch = Some(LeaderEpoch(7));
+    request.forgotten_topics_data = vec![ForgottenTopic { topic_id: TOPIC, partitions: vec![0], ..Default::default() }];
+    node.fetch(request);
+    assert_eq!(confirmed(), [Some(first), Some(first), Some(second)]);
+}
+
+#[test]
+fn waiting_appends_fail_when_the_isr_is_too_small_or_the_leader_resigns() {
+    let node = Fixture::new();
+    let [shrunk, resigned] = [0, 1].map(|index| {
+        let replica = Arc::clone(&node.replicas[index]);
+        let ticket = node.append(index);
+        node.executor.spawn(async move { replica.committed(ticket).await })
+    });
+    node.advance(SECOND);
+    node.replicas[0]
+        .cluster()
+        .unwrap()
+        .lead(&assignment(|state| (state.isr, state.partition_epoch) = (vec![LEADER], 1)));
+    node.replicas[1].cluster().unwrap().resign();
+    node.advance(SECOND);
+    assert!(matches!(shrunk.try_take(), Some(Err(Error::NotEnoughReplicasAfterAppend { .. }))));
+    assert!(matches!(node.replicas[0].check_min_isr(), Err(Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })));
+    assert!(matches!(resigned.try_take(), Some(Err(Error::LeadershipLost { .. }))));
+    assert!(matches!(node.replicas[1].check_leader(None), Err(Error::NotLeader { .. })));
+}
+
+#[test]
+fn response_from_before_a_role_change_is_ignored() {
+    let source = Fixture::new();
+    let node = Fixture::new();
+    let fetcher = Arc::default();
+    source.append(0);
+    let data = source.fetch(request(0, &[(0, 0)])).remove(0);
+    let replica = node.replicas[0].cluster().unwrap();
+    let [stale, current] = [6, 7].map(|epoch| {
+        let assignment = assignment(|state| (state.leader, state.leader_epoch) = (Some(FOLLOWER), LeaderEpoch(epoch)));
+        replica.follow(&assignment, Some(Arc::clone(&fetcher)));
+        replica.next_fetch(&fetcher).unwrap()
+    });
+    for (fetch, log_end) in [(stale, 0), (current, 1), (current, 1)] {
+        replica.on_fetch_response(&fetch, decode_response(data.clone()));
+        assert_eq!(replica.partition().log_end_offset(), Offset(log_end));
+    }
+}

@@ -1,0 +1,263 @@
+//! Handles the batches that producers on other nodes send to this node.
+//!
+//! A request may have several batches for one partition. They are appended in order, and their results are returned in
+//! the same order.
+
+use std::future::{poll_fn, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppender, MAX_REQUEST_BATCHES};
+use crate::log::runtime::executor::Executor;
+use crate::protocol::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
+    TopicProduceResponse, decode_acks,
+};
+use crate::types::{NodeId, TopicId};
+
+/// The time that a response waits for the remaining batches once the first batch has a result. Batches that are still
+/// pending then fail with a timeout.
+const MAX_RESULT_DELAY: Duration = Duration::from_millis(250);
+
+pub(crate) struct ProduceHandler {
+    pub(crate) node: NodeId,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) appender: LeaderAppender,
+}
+
+impl ProduceHandler {
+    pub(crate) fn register(self, router: &Router) {
+        let handler = Arc::new(self);
+        router.register(move |context, request: ProduceRequest| Arc::clone(&handler).handle(request, context.deadline));
+    }
+
+    async fn handle(self: Arc<Self>, request: ProduceRequest, deadline: MonotonicTime) -> Result<ProduceResponse> {
+        let ProduceRequest { transactional_id, acks, timeout, topic_data } = request;
+        let acks = decode_acks(acks).ok_or_else(|| Error::invalid_request("acks must be -1, 0 or 1"))?;
+        let count: usize = topic_data.iter().map(|topic| topic.partition_data.len()).sum();
+        if !(1..=MAX_REQUEST_BATCHES).contains(&count) {
+            let reason = format!("a produce request must have 1 to {MAX_REQUEST_BATCHES} batches, got {count}");
+            return Err(Error::InvalidRequest { reason });
+        }
+        let deadline = deadline.min(self.executor.now().after(timeout));
+        let transactional_id = transactional_id.map(Arc::from);
+        let mut topics = Vec::new();
+        for TopicProduceData { topic_id, partition_data, .. } in topic_data {
+            let mut batches = Vec::with_capacity(partition_data.len());
+            for data in partition_data {
+                let index = data.index;
+                let leader_epoch = data.current_leader_epoch;
+                let options = AppendOptions {
+                    acks,
+                    transactional_id: transactional_id.clone(),
+                    topic_id,
+                    leader_epoch,
+                    deadline,
+                };
+                let attempt: Attempt = match self.append(data, options) {
+                    Ok(attempt) => attempt,
+                    Err(error) => Box::pin(ready(Err(error))),
+                };
+                batches.push(PendingBatch { index, attempt, result: Poll::Pending });
+            }
+            topics.push(PendingTopic { topic_id, batches });
+        }
+
+        // Wait for the first result. The other batches then get at most `MAX_RESULT_DELAY` more.
+        self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, 1, context))).await;
+        let deadline = deadline.min(self.executor.now().after(MAX_RESULT_DELAY));
+        self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, count, context))).await;
+
+        let responses = topics.into_iter().map(|PendingTopic { topic_id, batches }| TopicProduceResponse {
+            topic_id,
+            partition_responses: batches.into_iter().map(|batch| batch.into_response(self.node)).collect(),
+            ..TopicProduceResponse::default()
+        });
+        Ok(ProduceResponse { responses: responses.collect(), ..ProduceResponse::default() })
+    }
+
+    fn append(&self, data: PartitionProduceData, options: AppendOptions) -> Result<Attempt> {
+        let topic = self.topics.get_by_id(options.topic_id)?;
+        if is_internal(&topic.name) {
+            return Err(Error::InvalidName {
+                name: topic.name.to_string(),
+                reason: "cannot produce to an internal topic",
+            });
+        }
+        self.appender.append_encoded(topic.replica(data.index)?, data.records, data.is_pipelined, options)
+    }
+}
+
+/// The batches that a request has for one topic.
+struct PendingTopic {
+    topic_id: TopicId,
+    batches: Vec<PendingBatch>,
+}
+
+struct PendingBatch {
+    index: u32,
+    attempt: Attempt,
+    result: Poll<Result<Acknowledgement>>,
+}
+
+impl PendingBatch {
+    fn into_response(self, node: NodeId) -> PartitionProduceResponse {
+        let mut response = PartitionProduceResponse { index: self.index, ..PartitionProduceResponse::default() };
+        match self.result {
+            Poll::Ready(Ok(Acknowledgement { base_offset, append_time })) => {
+                response.base_offset = Some(base_offset);
+                response.log_append_time = append_time;
+            }
+            Poll::Ready(Err(error)) => response.error = Some(error),
+            Poll::Pending => response.error = Some(Error::RequestTimedOut { node }),
+        }
+        response
+    }
+}
+
+/// Polls the unfinished batches, and is ready once `required` batches have a result.
+fn poll_results(topics: &mut [PendingTopic], required: usize, context: &mut Context<'_>) -> Poll<()> {
+    let mut finished = 0;
+    for batch in topics.iter_mut().flat_map(|topic| &mut topic.batches) {
+        if batch.result.is_pending() {
+            batch.result = batch.attempt.as_mut().poll(context);
+        }
+        if batch.result.is_ready() {
+            finished += 1;
+        }
+    }
+    if finished >= required { Poll::Ready(()) } else { Poll::Pending }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::cluster::transport::InProcessNetwork;
+    use crate::config::{ClusterConfig, TopicConfig};
+    use crate::log::handle::Log;
+    use crate::record::builder::{BatchBuilder, Record};
+    use crate::storage::MemoryStorage;
+    use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
+
+    const NODE: NodeId = NodeId(1);
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Starts a cluster of one node with the topic `orders`.
+    fn start() -> (Log, TopicId) {
+        let storage = MemoryStorage::new(1);
+        let config = ClusterConfig::new("test", [NODE]).transaction_topic_partitions(1);
+        let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
+        builder().format(NODE, &config).unwrap();
+        let log = builder().cluster(NODE, config, InProcessNetwork::new().join(NODE)).open().unwrap();
+        log.wait_for_nodes(1, TIMEOUT).unwrap();
+        let topic = log.create_topic("orders", TopicConfig::new().max_message_bytes(200)).unwrap();
+        (log, topic)
+    }
+
+    fn batch(change: impl FnOnce(&mut BatchBuilder)) -> PartitionProduceData {
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new("a")).unwrap();
+        change(&mut builder);
+        PartitionProduceData { records: Bytes::copy_from_slice(builder.encode().unwrap()), ..Default::default() }
+    }
+
+    /// Sends one request with the transactional id `id`, and returns the base offset or error of each batch.
+    fn produce(
+        log: &Log,
+        id: Option<&str>,
+        topic_id: TopicId,
+        partition_data: Vec<PartitionProduceData>,
+    ) -> Result<Vec<Result<Offset>>> {
+        let node = log.node();
+        let topic_data = vec![TopicProduceData { topic_id, partition_data, ..Default::default() }];
+        let request =
+            ProduceRequest { transactional_id: id.map(str::to_owned), acks: -1, timeout: TIMEOUT, topic_data };
+        let call = node.router().call(NODE, &request, node.clock().monotonic().after(TIMEOUT));
+        let results = node.scheduler().block_on(call)??.responses.remove(0).partition_responses;
+        Ok(results.into_iter().map(|result| result.base_offset.ok_or_else(|| result.error.unwrap())).collect())
+    }
+
+    #[test]
+    fn invalid_batches_fail_individually_and_write_nothing() {
+        let ((log, topic), valid) = (start(), batch(|_| {}));
+        let mut corrupt = valid.records.to_vec();
+        *corrupt.last_mut().unwrap() ^= 1;
+        let out_of_order = batch(|builder| builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(3)));
+        let batches = vec![
+            PartitionProduceData::default(),
+            PartitionProduceData { records: corrupt.into(), ..valid.clone() },
+            PartitionProduceData { records: valid.records.repeat(2).into(), ..valid.clone() },
+            PartitionProduceData { index: 1, ..valid.clone() },
+            PartitionProduceData { current_leader_epoch: Some(LeaderEpoch(9)), ..valid.clone() },
+            PartitionProduceData { is_pipelined: true, ..out_of_order },
+            batch(|builder| builder.push(&Record::new(&"v".repeat(200))).unwrap()),
+            valid,
+        ];
+        let results = produce(&log, None, topic, batches).unwrap();
+        let is_expected = matches!(
+            results[..],
+            [
+                Err(Error::InvalidBatch { .. }),
+                Err(Error::InvalidBatch { .. }),
+                Err(Error::InvalidRecord(_)),
+                Err(Error::UnknownPartition { .. }),
+                Err(Error::UnknownLeaderEpoch { .. }),
+                Err(Error::OutOfOrderSequence { .. }),
+                Err(Error::BatchTooLarge { .. }),
+                Ok(Offset(0)),
+            ]
+        );
+        assert!(is_expected, "{results:?}");
+    }
+
+    #[test]
+    fn rejects_oversized_requests_and_unknown_or_internal_topics() {
+        let (log, topic) = start();
+        let send = |topic, count| produce(&log, None, topic, vec![batch(|_| {}); count]);
+        for count in [0, MAX_REQUEST_BATCHES + 1] {
+            assert!(matches!(send(topic, count), Err(Error::InvalidRequest { .. })));
+        }
+        assert!(matches!(send(TopicId([9; 16]), 1).unwrap()[0], Err(Error::UnknownTopicId { .. })));
+        log.transactional_producer("id").open().unwrap();
+        let internal = log.node().local_topics().get("__transaction_state").unwrap().id;
+        assert!(matches!(send(internal, 1).unwrap()[0], Err(Error::InvalidName { .. })));
+        assert!(matches!(send(topic, MAX_REQUEST_BATCHES).unwrap()[0], Ok(Offset(0))));
+    }
+
+    #[test]
+    fn only_a_verified_batch_starts_a_transaction() {
+        let (log, topic) = start();
+        log.create_topic("other", TopicConfig::new()).unwrap();
+        let send = |id, (producer_id, epoch), sequence| {
+            let batch = batch(|builder| {
+                builder.producer(producer_id, epoch, Sequence(sequence));
+                builder.transactional(true);
+            });
+            // Send the batch twice and return the second result. The second copy must be verified too, although the
+            // first one has already set the partition's verification guard.
+            produce(&log, id, topic, vec![batch; 2]).unwrap().pop().unwrap()
+        };
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        let aborted = transaction.identity();
+        transaction.send("other", Record::new("a")).unwrap().wait().unwrap();
+        transaction.abort().unwrap();
+        let current = (producer.producer_id(), producer.epoch());
+
+        assert!(matches!(send(Some("id"), aborted, 0), Err(Error::ProducerFenced { .. } | Error::TransactionAborted)));
+        assert!(matches!(send(None, current, 0), Err(Error::InvalidRecord(_))));
+        assert!(matches!(send(Some("another"), current, 0), Err(Error::InvalidProducerIdMapping { .. })));
+        assert!(matches!(send(Some("id"), current, 1), Err(Error::OutOfOrderSequence { .. })));
+        assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset(0));
+        assert!(matches!(send(Some("id"), current, 0), Ok(Offset(0))));
+    }
+}

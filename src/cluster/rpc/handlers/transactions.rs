@@ -1,0 +1,165 @@
+//! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn`, `WriteTxnMarkers` and `ResolveTransaction`.
+
+use std::sync::Arc;
+
+use crate::cluster::rpc::router::{RequestContext, Router};
+use crate::error::{Error, Result};
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::coordinator::{ClusterCoordinator, TxnRequest, expect_identity};
+use crate::log::transaction::state_machine::STATE_TOPIC;
+use crate::protocol::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
+    InitProducerIdResponse, PartitionError, ResolveTransactionRequest, ResolveTransactionResponse, TopicErrors,
+    WritableTxnMarkerResult, WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+};
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::types::{TopicId, TopicPartition, check_topic_name};
+
+/// The maximum number of partitions in one request.
+const MAX_PARTITIONS: usize = 1 << 20;
+
+pub(crate) fn register(router: &Router, coordinator: &Arc<ClusterCoordinator>) {
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| init_producer_id(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| add_partitions(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |context, request| end_txn(Arc::clone(&this), context, request));
+    let this = Arc::clone(coordinator);
+    router.register(move |_, request| write_markers(Arc::clone(&this), request));
+    let this = Arc::clone(coordinator);
+    router.register(move |_, request| resolve(Arc::clone(&this), request));
+}
+
+async fn init_producer_id(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: InitProducerIdRequest,
+) -> Result<InitProducerIdResponse> {
+    let id = message.transactional_id.ok_or_else(|| Error::invalid_request("the transactional id is missing"))?;
+    let expected = match (message.producer_id, message.producer_epoch) {
+        (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
+        (None, None) => None,
+        _ => return Err(Error::invalid_request("a producer id and epoch must be given together")),
+    };
+    let request = TxnRequest::InitProducerId { timeout: message.transaction_timeout, expected };
+    let reply = coordinator.handle(&id, request, message.coordinator_epoch, context.deadline).await?;
+    let next = expect_identity(reply)?;
+    Ok(InitProducerIdResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
+}
+
+async fn add_partitions(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: AddPartitionsToTxnRequest,
+) -> Result<AddPartitionsToTxnResponse> {
+    let [transaction] = &message.transactions[..] else {
+        return Err(Error::invalid_request("expected exactly one transaction"));
+    };
+    let mut partitions = Vec::new();
+    for topic in &transaction.topics {
+        push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partitions)?;
+    }
+    let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
+    let request = if transaction.verify_only {
+        TxnRequest::VerifyPartitions { producer, partitions: &partitions }
+    } else {
+        TxnRequest::AddPartitions { producer, partitions: &partitions }
+    };
+    coordinator.handle(&transaction.transactional_id, request, None, context.deadline).await?;
+    Ok(AddPartitionsToTxnResponse::default())
+}
+
+async fn end_txn(
+    coordinator: Arc<ClusterCoordinator>,
+    context: RequestContext,
+    message: EndTxnRequest,
+) -> Result<EndTxnResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    let request = TxnRequest::EndTxn { producer, outcome: to_result(message.committed) };
+    let reply = coordinator.handle(&message.transactional_id, request, None, context.deadline).await?;
+    let next = expect_identity(reply)?;
+    Ok(EndTxnResponse { producer_id: Some(next.id), producer_epoch: Some(next.epoch), ..Default::default() })
+}
+
+async fn write_markers(
+    coordinator: Arc<ClusterCoordinator>,
+    message: WriteTxnMarkersRequest,
+) -> Result<WriteTxnMarkersResponse> {
+    let [marker] = &message.markers[..] else { return Err(Error::invalid_request("expected exactly one marker")) };
+    let mut partitions = Vec::new();
+    for topic in &marker.topics {
+        push_partitions(&mut partitions, &topic.name, topic.topic_id, &topic.partition_indexes)?;
+    }
+    let entry = TxnMarkerEntry {
+        producer: ProducerIdentity { id: marker.producer_id, epoch: marker.producer_epoch },
+        result: to_result(marker.transaction_result),
+        version: if marker.keeps_epoch { TransactionVersion::V1 } else { TransactionVersion::V2 },
+        coordinator_epoch: marker.coordinator_epoch,
+    };
+    let results = coordinator.markers().write(entry, partitions).await.into_iter();
+    let mut errors =
+        results.map(|(name, result)| PartitionError { partition_index: name.partition, error: result.err() });
+    // The results are in the order of the request, so each topic takes the next ones.
+    let mut topics = Vec::with_capacity(marker.topics.len());
+    for topic in &marker.topics {
+        let partitions = errors.by_ref().take(topic.partition_indexes.len()).collect();
+        topics.push(TopicErrors { name: topic.name.clone(), partitions });
+    }
+    let result = WritableTxnMarkerResult { producer_id: marker.producer_id, topics };
+    Ok(WriteTxnMarkersResponse { markers: vec![result] })
+}
+
+async fn resolve(
+    coordinator: Arc<ClusterCoordinator>,
+    message: ResolveTransactionRequest,
+) -> Result<ResolveTransactionResponse> {
+    let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
+    let partition = TopicPartition { topic: message.topic, partition: message.partition };
+    let result = coordinator.resolve(message.state_partition, producer, &partition).await?;
+    Ok(ResolveTransactionResponse {
+        is_pending: result.is_none(),
+        is_committed: result == Some(TransactionResult::Committed),
+    })
+}
+
+/// Validates one topic of a request, and appends its partitions to `partitions`.
+fn push_partitions(
+    partitions: &mut Vec<(TopicId, TopicPartition)>,
+    name: &str,
+    id: Option<TopicId>,
+    indexes: &[u32],
+) -> Result<()> {
+    let id = id.ok_or_else(|| Error::invalid_request("a topic id is missing"))?;
+    check_topic_name(name).map_err(Error::invalid_request)?;
+    if name == STATE_TOPIC {
+        return Err(Error::invalid_request("a transaction cannot include the transaction state topic"));
+    }
+    if partitions.len() + indexes.len() > MAX_PARTITIONS {
+        return Err(Error::invalid_request("the request names too many partitions"));
+    }
+    partitions.extend(indexes.iter().map(|index| (id, (name, *index).into())));
+    Ok(())
+}
+
+const fn to_result(is_commit: bool) -> TransactionResult {
+    if is_commit { TransactionResult::Committed } else { TransactionResult::Aborted }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_partitions_are_rejected() {
+        let id = Some(TopicId([1; 16]));
+        let long_name = "t".repeat(1000);
+        for (name, id, count) in
+            [("t", None, 1), (&long_name, id, 1), (STATE_TOPIC, id, 1), ("t", id, MAX_PARTITIONS + 1)]
+        {
+            let result = push_partitions(&mut Vec::new(), name, id, &vec![0; count]);
+            assert!(matches!(result, Err(Error::InvalidRequest { .. })), "{result:?}");
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Requests between nodes.
+
+pub(crate) mod handlers;
+pub(crate) mod router;

@@ -1,0 +1,367 @@
+//! The format of the frames that nodes exchange.
+//!
+//! Integers are big-endian. Every protocol version starts with these fields, so that a node can reject a frame of any
+//! version in a way that the sender understands:
+//!
+//! ```text
+//! u32  CRC-32C of the rest of the frame
+//! u16  protocol version
+//! u8   kind; 0 is a rejection, which ends after these fields; the high bit marks a call that transfers records
+//! u64  incarnation of the caller: a random id that changes each time it starts
+//! u64  correlation id
+//! u32  length of the cluster id, then the cluster id
+//! ```
+//!
+//! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The checksum also covers record batches,
+//! because their own CRC excludes the base offset and the leader epoch.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+use crc_fast::{CrcAlgorithm, Digest};
+
+use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
+use crate::protocol::Encoded;
+
+pub(super) const VERSION: u16 = 1;
+/// The limit on one node's outstanding calls to another, over all API keys.
+pub(super) const MAX_WINDOW_LEN: usize = 16_384;
+/// The size of the largest request or response. The rest of a frame is reserved for the envelope.
+pub(super) const MAX_PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - (1 << 20);
+/// The session id of a caller that has not been given one yet.
+pub(super) const NO_SESSION: u64 = 0;
+const MAX_CLUSTER_ID_BYTES: usize = 1 << 16;
+
+// The values of a frame's `kind` field.
+const REJECTION: u8 = 0;
+const REQUEST: u8 = 1;
+const PROBE: u8 = 2;
+const RESEND_RESPONSE: u8 = 3;
+const RESPONSE: u8 = 4;
+const ERROR_RESPONSE: u8 = 5;
+const MISSING: u8 = 6;
+const COMPLETED: u8 = 7;
+const EXPIRED: u8 = 8;
+const NEW_SESSION: u8 = 9;
+/// The bit of `kind` that marks a call that transfers records.
+const BULK_FLAG: u8 = 0x80;
+
+/// The contents of a frame.
+#[derive(Clone, Debug)]
+pub(super) struct Envelope {
+    pub(super) call: CallId,
+    pub(super) body: Body,
+}
+
+/// Identifies a call. The callee copies it into its replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CallId {
+    /// A random id that changes each time the calling node starts.
+    pub(super) incarnation: u64,
+    pub(super) session: u64,
+    pub(super) correlation_id: u64,
+    /// Whether the call transfers records, so that the transport may send other frames first. All frames of a call
+    /// share this flag, because a probe that overtook its request would cause a needless retransmission.
+    pub(super) is_bulk: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Body {
+    Query(Query),
+    Reply(Reply),
+}
+
+/// A message from the caller to the callee.
+#[derive(Clone, Debug)]
+pub(super) enum Query {
+    Request {
+        window: Window,
+        timeout: Duration,
+        request: RawRequest,
+    },
+    /// Requests the state of the call. There is no reply while its handler runs. `attempt` counts the call's
+    /// retransmissions, and lets the caller recognize replies to outdated probes.
+    Probe {
+        attempt: u32,
+    },
+    /// Requests the cached response again, after [`Reply::Completed`] has shown that it was lost.
+    ResendResponse,
+}
+
+/// A message from the callee to the caller.
+#[derive(Clone, Debug)]
+pub(super) enum Reply {
+    Response(RawResponse),
+    /// The request had not arrived before the probe.
+    Missing {
+        attempt: u32,
+    },
+    /// The response was sent before the probe arrived. It is too large to repeat for every probe, so the caller must
+    /// send [`Query::ResendResponse`] if it has not received it.
+    Completed {
+        attempt: u32,
+    },
+    /// The request has run, but its response is no longer cached.
+    Expired,
+    /// The callee does not know the call's session. Later calls must use the session id in this reply.
+    NewSession(u64),
+}
+
+/// The calls that a caller still waits for. Any other call with a correlation id below `next_id` is finished or
+/// abandoned.
+#[derive(Clone, Debug)]
+pub(super) struct Window {
+    pub(super) next_id: u64,
+    /// The correlation ids of the outstanding calls, in ascending order. All are below `next_id`.
+    pub(super) outstanding: Vec<u64>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RawRequest {
+    pub(super) api_key: i16,
+    pub(super) api_version: i16,
+    pub(super) payload: Encoded,
+}
+
+/// An encoded response, or an encoded error.
+pub(super) type RawResponse = Result<Encoded, Bytes>;
+
+pub(super) fn payload_len(payload: &Encoded) -> usize {
+    payload.error_details.len() + payload.body.iter().map(Bytes::len).sum::<usize>()
+}
+
+pub(super) fn response_len(response: &RawResponse) -> usize {
+    match response {
+        Ok(payload) => payload_len(payload),
+        Err(error) => error.len(),
+    }
+}
+
+/// A well-formed frame.
+#[derive(Debug)]
+pub(super) enum Decoded {
+    Envelope(Envelope),
+    /// The sender has another protocol version or cluster id.
+    Incompatible(CallId),
+    /// The sender found this node's call incompatible with its own version or cluster id.
+    Rejection {
+        call: CallId,
+        version: u16,
+        cluster_id: String,
+    },
+}
+
+impl Envelope {
+    pub(super) fn encode(self, cluster_id: &str) -> Frame {
+        let flags = if self.call.is_bulk { BULK_FLAG } else { 0 };
+        let mut header = start_header(self.kind() | flags, self.call, cluster_id);
+        header.put_u64(self.call.session);
+        let mut chunks = Vec::new();
+        match self.body {
+            Body::Query(Query::Request { window, timeout, request }) => {
+                header.put_i16(request.api_key);
+                header.put_i16(request.api_version);
+                let timeout_millis = timeout.as_nanos().div_ceil(1_000_000);
+                header.put_u32(u32::try_from(timeout_millis).unwrap_or(u32::MAX));
+                header.put_u64(window.next_id);
+                put_len(&mut header, window.outstanding.len());
+                for id in window.outstanding {
+                    header.put_u64(id);
+                }
+                put_bytes(&mut header, &request.payload.error_details);
+                chunks = request.payload.body;
+            }
+            Body::Reply(Reply::Response(Ok(payload))) => {
+                put_bytes(&mut header, &payload.error_details);
+                chunks = payload.body;
+            }
+            Body::Reply(Reply::Response(Err(error))) => put_bytes(&mut header, &error),
+            Body::Query(Query::Probe { attempt })
+            | Body::Reply(Reply::Missing { attempt } | Reply::Completed { attempt }) => header.put_u32(attempt),
+            Body::Reply(Reply::NewSession(session)) => header.put_u64(session),
+            Body::Query(Query::ResendResponse) | Body::Reply(Reply::Expired) => {}
+        }
+        let frame = seal(header, chunks);
+        if self.call.is_bulk { frame.bulk() } else { frame }
+    }
+
+    const fn kind(&self) -> u8 {
+        match &self.body {
+            Body::Query(Query::Request { .. }) => REQUEST,
+            Body::Query(Query::Probe { .. }) => PROBE,
+            Body::Query(Query::ResendResponse) => RESEND_RESPONSE,
+            Body::Reply(Reply::Response(Ok(_))) => RESPONSE,
+            Body::Reply(Reply::Response(Err(_))) => ERROR_RESPONSE,
+            Body::Reply(Reply::Missing { .. }) => MISSING,
+            Body::Reply(Reply::Completed { .. }) => COMPLETED,
+            Body::Reply(Reply::Expired) => EXPIRED,
+            Body::Reply(Reply::NewSession(_)) => NEW_SESSION,
+        }
+    }
+}
+
+/// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
+pub(super) fn encode_rejection(call: CallId, cluster_id: &str) -> Frame {
+    seal(start_header(REJECTION, call, cluster_id), Vec::new())
+}
+
+fn start_header(kind: u8, call: CallId, cluster_id: &str) -> Vec<u8> {
+    let mut header = Vec::with_capacity(160);
+    // A placeholder for the checksum, which `seal` fills in.
+    header.put_u32(0);
+    header.put_u16(VERSION);
+    header.put_u8(kind);
+    header.put_u64(call.incarnation);
+    header.put_u64(call.correlation_id);
+    put_bytes(&mut header, cluster_id.as_bytes());
+    header
+}
+
+fn put_len(header: &mut Vec<u8>, len: usize) {
+    header.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
+}
+
+fn put_bytes(header: &mut Vec<u8>, bytes: &[u8]) {
+    put_len(header, bytes.len());
+    header.extend_from_slice(bytes);
+}
+
+/// Joins `header` and `chunks`, and writes the checksum to the first four bytes of `header`.
+pub(super) fn seal(mut header: Vec<u8>, mut chunks: Vec<Bytes>) -> Frame {
+    let (field, rest) = header.split_at_mut(4);
+    field.copy_from_slice(&checksum(rest, &chunks).to_be_bytes());
+    chunks.insert(0, header.into());
+    Frame::new(chunks)
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "a CRC-32C has 32 bits")]
+fn checksum(first: &[u8], rest: &[Bytes]) -> u32 {
+    let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+    digest.update(first);
+    for chunk in rest {
+        digest.update(chunk);
+    }
+    digest.finalize() as u32
+}
+
+/// Decodes a frame that a node of the cluster `own_cluster_id` received. Returns `None` if it is malformed.
+pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
+    let mut reader = FrameReader { remaining: frame.len(), chunks: frame.into_chunks().into() };
+    if reader.remaining > MAX_FRAME_BYTES {
+        return None;
+    }
+    let stored_checksum = reader.u32()?;
+    if stored_checksum != checksum(&[], reader.chunks.make_contiguous()) {
+        return None;
+    }
+    let version = u16::from_be_bytes(reader.array()?);
+    let [kind] = reader.array()?;
+    let is_bulk = kind & BULK_FLAG != 0;
+    let incarnation = reader.u64()?;
+    let correlation_id = reader.u64()?;
+    let mut call = CallId { incarnation, correlation_id, session: NO_SESSION, is_bulk };
+    let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
+    if kind == REJECTION {
+        return Some(Decoded::Rejection { call, version, cluster_id: String::from_utf8(cluster_id).ok()? });
+    }
+    if version != VERSION || cluster_id != own_cluster_id.as_bytes() {
+        return Some(Decoded::Incompatible(call));
+    }
+    call.session = reader.u64()?;
+    let body = match kind & !BULK_FLAG {
+        REQUEST => Body::Query(reader.request()?),
+        PROBE => Body::Query(Query::Probe { attempt: reader.u32()? }),
+        RESEND_RESPONSE => Body::Query(Query::ResendResponse),
+        RESPONSE => Body::Reply(Reply::Response(Ok(reader.payload()?))),
+        ERROR_RESPONSE => Body::Reply(Reply::Response(Err(reader.bytes(MAX_PAYLOAD_BYTES)?.into()))),
+        MISSING => Body::Reply(Reply::Missing { attempt: reader.u32()? }),
+        COMPLETED => Body::Reply(Reply::Completed { attempt: reader.u32()? }),
+        EXPIRED => Body::Reply(Reply::Expired),
+        NEW_SESSION => match reader.u64()? {
+            NO_SESSION => return None,
+            session => Body::Reply(Reply::NewSession(session)),
+        },
+        _ => return None,
+    };
+    if reader.remaining > 0 {
+        return None;
+    }
+    Some(Decoded::Envelope(Envelope { call, body }))
+}
+
+/// Reads fields that may span the chunks of a frame.
+struct FrameReader {
+    chunks: VecDeque<Bytes>,
+    remaining: usize,
+}
+
+impl FrameReader {
+    fn fill(&mut self, mut buffer: &mut [u8]) -> Option<()> {
+        self.remaining = self.remaining.checked_sub(buffer.len())?;
+        while !buffer.is_empty() {
+            let chunk = self.chunks.front_mut()?;
+            let (filled, rest) = buffer.split_at_mut(chunk.len().min(buffer.len()));
+            chunk.copy_to_slice(filled);
+            buffer = rest;
+            if chunk.is_empty() {
+                self.chunks.pop_front();
+            }
+        }
+        Some(())
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let mut array = [0; N];
+        self.fill(&mut array)?;
+        Some(array)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_be_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn len_prefix(&mut self, max: usize) -> Option<usize> {
+        let len = usize::try_from(self.u32()?).ok()?;
+        if len > max || len > self.remaining {
+            return None;
+        }
+        Some(len)
+    }
+
+    fn bytes(&mut self, max_len: usize) -> Option<Vec<u8>> {
+        let len = self.len_prefix(max_len)?;
+        let mut bytes = vec![0; len];
+        self.fill(&mut bytes)?;
+        Some(bytes)
+    }
+
+    fn request(&mut self) -> Option<Query> {
+        let api_key = i16::from_be_bytes(self.array()?);
+        let api_version = i16::from_be_bytes(self.array()?);
+        let timeout = Duration::from_millis(self.u32()?.into());
+        let next_id = self.u64()?;
+        let count = self.len_prefix(MAX_WINDOW_LEN)?;
+        let mut outstanding = Vec::new();
+        for _ in 0..count {
+            outstanding.push(self.u64()?);
+        }
+        // The ids must be strictly ascending, and below `next_id`.
+        if !outstanding.iter().chain([&next_id]).is_sorted_by(|a, b| a < b) {
+            return None;
+        }
+        let request = RawRequest { api_key, api_version, payload: self.payload()? };
+        Some(Query::Request { window: Window { next_id, outstanding }, timeout, request })
+    }
+
+    /// Reads the rest of the frame, without copying the message.
+    fn payload(&mut self) -> Option<Encoded> {
+        let error_details = self.bytes(MAX_PAYLOAD_BYTES)?;
+        self.remaining = 0;
+        Some(Encoded { body: std::mem::take(&mut self.chunks).into(), error_details })
+    }
+}

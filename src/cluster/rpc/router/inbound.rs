@@ -1,0 +1,212 @@
+//! The callee's side of calls: sessions, deduplication and cached responses. Performs no I/O.
+//!
+//! A *session* holds the state of one caller's outstanding calls. Each request carries a [`Window`], which lists the
+//! calls that the caller still waits for. A *probe* asks for the state of one call.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, payload_len, response_len};
+use crate::clock::MonotonicTime;
+use crate::cluster::transport::MAX_FRAME_BYTES;
+use crate::types::NodeId;
+
+/// The maximum number of sessions. Opening another one evicts the least recently used session.
+pub(super) const MAX_SESSIONS: usize = 1024;
+/// The maximum number of running handlers per API key. Further requests are dropped, and their callers retransmit them.
+pub(super) const MAX_HANDLERS_PER_API: usize = 4096;
+/// The maximum total size of the requests that are being handled, per API key. Further requests are dropped.
+const MAX_REQUEST_BYTES_PER_API: usize = 2 * MAX_FRAME_BYTES;
+/// The time that a response stays cached if the caller never acknowledges it. Responses must expire, because they can
+/// keep deleted segments memory-mapped.
+pub(super) const RESPONSE_RETENTION: Duration = Duration::from_secs(5);
+/// The limit on the total size of a session's large responses.
+const MAX_CACHED_BYTES: usize = MAX_FRAME_BYTES;
+/// A response up to this size is always cached, and is repeated for every probe.
+pub(super) const SMALL_RESPONSE_BYTES: usize = 1024;
+
+/// The calls from all peers.
+pub(super) struct Inbound {
+    last_session_id: u64,
+    /// The sessions by caller and its incarnation.
+    sessions: BTreeMap<(NodeId, u64), Session>,
+    /// The running handlers by API key.
+    running: BTreeMap<i16, Running>,
+}
+
+#[derive(Default)]
+struct Running {
+    handlers: usize,
+    bytes: usize,
+}
+
+/// A request's share of the limits on running handlers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Permit {
+    api_key: i16,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+pub(super) enum Action {
+    Reply(Reply),
+    /// Run the request's handler, then call [`Inbound::complete`].
+    Run {
+        request: RawRequest,
+        timeout: Duration,
+        permit: Permit,
+    },
+}
+
+impl Inbound {
+    /// Creates an empty state. Session ids count up from `incarnation`, a random id for this run of the node, so they
+    /// do not repeat after a restart.
+    pub(super) const fn new(incarnation: u64) -> Self {
+        Self { last_session_id: incarnation, sessions: BTreeMap::new(), running: BTreeMap::new() }
+    }
+
+    pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
+        let key = (from, call.incarnation);
+        let Some(session) = self.sessions.get_mut(&key) else {
+            let session_id = self.open_session(key, now);
+            return Some(Action::Reply(Reply::NewSession(session_id)));
+        };
+        session.last_used = now;
+        if session.id != call.session {
+            return Some(Action::Reply(Reply::NewSession(session.id)));
+        }
+        let id = call.correlation_id;
+        match query {
+            Query::Request { window, timeout, request } => {
+                session.apply(&window);
+                let state = session.calls.get_mut(&id)?;
+                if !matches!(state, CallState::Expected) {
+                    return None;
+                }
+                let running = self.running.entry(request.api_key).or_default();
+                let permit = Permit { api_key: request.api_key, bytes: payload_len(&request.payload) };
+                if running.handlers >= MAX_HANDLERS_PER_API || running.bytes + permit.bytes > MAX_REQUEST_BYTES_PER_API
+                {
+                    return None;
+                }
+                running.handlers += 1;
+                running.bytes += permit.bytes;
+                *state = CallState::Running;
+                Some(Action::Run { request, timeout, permit })
+            }
+            Query::Probe { attempt } => session.status(id, attempt).map(Action::Reply),
+            Query::ResendResponse => match session.calls.get(&id)? {
+                CallState::Completed { response, .. } => Some(Action::Reply(Reply::Response(response.clone()))),
+                _ => None,
+            },
+        }
+    }
+
+    /// Records that a handler has finished, and caches its response unless the call was abandoned.
+    pub(super) fn complete(
+        &mut self,
+        from: NodeId,
+        call: CallId,
+        permit: Permit,
+        response: RawResponse,
+        now: MonotonicTime,
+    ) {
+        if let Some(running) = self.running.get_mut(&permit.api_key) {
+            running.handlers -= 1;
+            running.bytes -= permit.bytes;
+        }
+        if let Some(session) = self.sessions.get_mut(&(from, call.incarnation))
+            && session.id == call.session
+        {
+            session.cache(call.correlation_id, response, now);
+        }
+    }
+
+    /// Frees the responses that have been cached for [`RESPONSE_RETENTION`].
+    pub(super) fn expire(&mut self, now: MonotonicTime) {
+        for state in self.sessions.values_mut().flat_map(|session| session.calls.values_mut()) {
+            if matches!(state, CallState::Completed { expires_at, .. } if *expires_at <= now) {
+                *state = CallState::Expired;
+            }
+        }
+    }
+
+    fn open_session(&mut self, key: (NodeId, u64), now: MonotonicTime) -> u64 {
+        if self.sessions.len() >= MAX_SESSIONS
+            && let Some((&oldest, _)) = self.sessions.iter().min_by_key(|(_, session)| session.last_used)
+        {
+            self.sessions.remove(&oldest);
+        }
+        let id = self.last_session_id.wrapping_add(1).max(NO_SESSION + 1);
+        self.last_session_id = id;
+        self.sessions.insert(key, Session { id, last_used: now, next_id: 0, calls: BTreeMap::new() });
+        id
+    }
+}
+
+struct Session {
+    id: u64,
+    last_used: MonotonicTime,
+    /// The highest `next_id` of any window. A call with a lower id that is not in `calls` is finished or abandoned, so
+    /// its request is ignored.
+    next_id: u64,
+    /// The calls by correlation id. Only calls in the newest [`Window`] are kept, which bounds the size of the map.
+    calls: BTreeMap<u64, CallState>,
+}
+
+enum CallState {
+    /// A window listed the call, but its request has not been accepted.
+    Expected,
+    Running,
+    Completed {
+        response: RawResponse,
+        len: usize,
+        expires_at: MonotonicTime,
+    },
+    Expired,
+}
+
+impl Session {
+    /// Forgets the calls that the caller no longer waits for, and adds its new calls. Windows can be applied in any
+    /// order, because a finished call never becomes outstanding again.
+    fn apply(&mut self, window: &Window) {
+        self.calls.retain(|id, _| *id >= window.next_id || window.outstanding.binary_search(id).is_ok());
+        let new_ids = window.outstanding.iter().filter(|id| **id >= self.next_id);
+        self.calls.extend(new_ids.map(|id| (*id, CallState::Expected)));
+        self.next_id = self.next_id.max(window.next_id);
+    }
+
+    fn status(&self, id: u64, attempt: u32) -> Option<Reply> {
+        match self.calls.get(&id) {
+            None if id < self.next_id => None,
+            None | Some(CallState::Expected) => Some(Reply::Missing { attempt }),
+            Some(CallState::Running) => None,
+            Some(CallState::Completed { response, len, .. }) if *len <= SMALL_RESPONSE_BYTES => {
+                Some(Reply::Response(response.clone()))
+            }
+            Some(CallState::Completed { .. }) => Some(Reply::Completed { attempt }),
+            Some(CallState::Expired) => Some(Reply::Expired),
+        }
+    }
+
+    fn cache(&mut self, id: u64, response: RawResponse, now: MonotonicTime) {
+        let len = response_len(&response);
+        let fits = len <= SMALL_RESPONSE_BYTES || self.cached_bytes() + len <= MAX_CACHED_BYTES;
+        let Some(state) = self.calls.get_mut(&id) else { return };
+        *state = if fits {
+            CallState::Completed { response, len, expires_at: now.after(RESPONSE_RETENTION) }
+        } else {
+            CallState::Expired
+        };
+    }
+
+    fn cached_bytes(&self) -> usize {
+        let mut bytes = 0;
+        for state in self.calls.values() {
+            if let CallState::Completed { len, .. } = state {
+                bytes += len;
+            }
+        }
+        bytes
+    }
+}

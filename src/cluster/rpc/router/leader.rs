@@ -1,0 +1,133 @@
+//! Retries an operation against the current leader of a partition.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use super::backoff::Backoff;
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::Replica;
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::{LocalTopics, Target};
+use crate::log::runtime::executor::{BoxFuture, Executor, race};
+use crate::types::{LeaderEpoch, NodeId, TopicId};
+
+/// The leader of a partition, according to this node's metadata.
+#[derive(Clone, Debug)]
+pub(crate) struct Leader {
+    pub(crate) node: NodeId,
+    pub(crate) epoch: LeaderEpoch,
+    /// The leading replica, if it is on this node.
+    pub(crate) replica: Option<Arc<Replica>>,
+}
+
+impl Leader {
+    /// Looks up the leader of a partition. Returns [`Error::LeaderNotAvailable`] if it has none.
+    pub(crate) fn find(topics: &LocalTopics, topic: TopicId, partition: u32) -> Result<Self> {
+        let topic = topics.get_by_id(topic)?;
+        let route = topic.route(partition)?;
+        let epoch = route.state.leader_epoch;
+        match (route.target(), route.state.leader) {
+            (Target::Local(replica), Some(node)) => Ok(Self { node, epoch, replica: Some(Arc::clone(replica)) }),
+            (Target::Remote(node), _) => Ok(Self { node, epoch, replica: None }),
+            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, partition).into() }),
+        }
+    }
+
+    fn is_standalone(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.is_standalone())
+    }
+}
+
+/// Returns `true` if `error` means that a request went to the wrong node, or to one that is unreachable or not ready.
+/// Despite the error, the request may have taken effect.
+///
+/// Unknown topics and partitions count as routing errors, because the peer's metadata may be older. The caller must
+/// stop retrying once its own metadata no longer has the partition.
+pub(crate) const fn is_routing_error(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::NotLeader { .. }
+            | Error::LeaderNotAvailable { .. }
+            | Error::LeadershipLost { .. }
+            | Error::FencedLeaderEpoch { .. }
+            | Error::UnknownLeaderEpoch { .. }
+            | Error::OffsetNotAvailable { .. }
+            | Error::ReplicaUnderRepair { .. }
+            | Error::UnknownTopic { .. }
+            | Error::UnknownTopicId { .. }
+            | Error::UnknownPartition { .. }
+            | Error::NotCoordinator { .. }
+            | Error::CoordinatorLoading { .. }
+            | Error::NotController { .. }
+            | Error::NodeUnavailable { .. }
+            | Error::RequestTimedOut { .. }
+    )
+}
+
+pub(super) type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+
+/// The arguments of `Router::call_leader`.
+pub(super) struct LeaderCall<'a> {
+    pub(super) executor: &'a Executor,
+    pub(super) topics: &'a LocalTopics,
+    pub(super) topic: TopicId,
+    pub(super) partition: u32,
+    pub(super) deadline: MonotonicTime,
+}
+
+impl<'a> LeaderCall<'a> {
+    pub(super) async fn run<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
+        loop {
+            let (tried_epoch, error) = match self.leader() {
+                Ok(leader) => {
+                    let give_up = async { Err(self.give_up_on(&leader).await) };
+                    let result = race(attempt(leader.clone()), give_up).await;
+                    // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
+                    if leader.is_standalone() {
+                        return result;
+                    }
+                    match result {
+                        Err(error) if is_routing_error(&error) => (Some(leader.epoch), error),
+                        result => return result,
+                    }
+                }
+                Err(error @ Error::LeaderNotAvailable { .. }) => (None, error),
+                Err(error) => return Err(error),
+            };
+            let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
+            let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried_epoch);
+            let has_new_epoch = self.executor.timeout_at(retry_at, new_epoch).await.is_some();
+            if has_new_epoch {
+                backoff.reset();
+            }
+            if self.executor.now() >= self.deadline {
+                return Err(error);
+            }
+        }
+    }
+
+    fn leader(&self) -> Result<Leader> {
+        Leader::find(self.topics, self.topic, self.partition)
+    }
+
+    /// Returns a timeout error once the deadline passes or a remote leader is replaced. A change of a local leader is
+    /// ignored, because the attempt itself fails if the replica loses its leadership.
+    async fn give_up_on(&self, leader: &Leader) -> Error {
+        let is_replaced = |current: Option<Leader>| match current {
+            Some(current) => current.node != leader.node,
+            None => true,
+        };
+        let replaced = async {
+            match leader.replica {
+                Some(_) => pending().await,
+                None => self.wait_for(is_replaced).await,
+            }
+        };
+        self.executor.timeout_at(self.deadline, replaced).await;
+        Error::RequestTimedOut { node: leader.node }
+    }
+
+    async fn wait_for(&self, condition: impl Fn(Option<Leader>) -> bool) {
+        self.topics.changed().until(|| condition(self.leader().ok()).then_some(())).await;
+    }
+}

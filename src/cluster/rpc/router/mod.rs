@@ -1,0 +1,490 @@
+//! Requests between nodes, over a transport that loses, duplicates and reorders frames.
+//!
+//! # Guarantees
+//!
+//! - A call runs at most once.
+//! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
+//!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
+//!   ordered relative to other handlers. Concurrent calls may be reordered.
+//! - [`Error::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the response
+//!   can no longer arrive, for example because the peer has restarted.
+//!
+//! # Protocol
+//!
+//! The callee gives each caller a *session*, in which it remembers the state of the caller's outstanding calls. It runs
+//! only requests that name a current session, so it never runs a request that was sent before it restarted.
+//!
+//! Calls have increasing ids, and each request lists the ids that the caller still waits for. The callee forgets all
+//! other calls, frees their cached responses, and ignores their frames from then on.
+//!
+//! While it waits, the caller sends small probes with exponential backoff. A probe asks for the state of the call. A
+//! large request is sent again only if a probe finds that it has not arrived. A large response is sent again only if
+//! the caller learns from a probe that it was sent, but has not received it. This keeps a slow link from being flooded
+//! with copies.
+
+mod backoff;
+mod envelope;
+#[cfg(feature = "testkit")]
+pub(crate) mod fuzzing;
+mod inbound;
+mod leader;
+mod outbound;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use self::envelope::{
+    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawRequest, RawResponse, Reply, VERSION, payload_len,
+};
+use self::inbound::{Action, Inbound, Permit};
+use self::outbound::{Outbound, Outcome};
+use crate::clock::MonotonicTime;
+use crate::cluster::transport::{Frame, Transport};
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::runtime::scheduler::NetworkPoller;
+use crate::protocol::{Encoded, Message, Request, decode_error, encode_error};
+use crate::types::{NodeId, TopicId};
+use crate::util::sync::{Mutex, Notify};
+
+pub(crate) use backoff::Backoff;
+pub(crate) use leader::{Leader, is_routing_error};
+
+/// The interval at which expired responses are removed from the cache.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends requests to other nodes, and dispatches their requests to handlers.
+pub(crate) struct Router {
+    this: Weak<Self>,
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    /// `None` in a standalone log.
+    transport: Option<Arc<dyn Transport>>,
+    incarnation: u64,
+    /// The handlers by API key and version.
+    handlers: Mutex<BTreeMap<(i16, i16), Handler>>,
+    /// The API keys whose handlers run as control tasks.
+    control_apis: Mutex<BTreeSet<i16>>,
+    /// Increases before and after [`NetworkPoller::poll`] dispatches a frame, so it is odd while a dispatch is in
+    /// progress.
+    dispatch_sequence: AtomicU64,
+    inbound: Mutex<Inbound>,
+    outbound: Mutex<BTreeMap<NodeId, Outbound>>,
+    call_ended: Notify,
+    is_closed: AtomicBool,
+    malformed_frames: AtomicU64,
+    rejected_frames: AtomicU64,
+}
+
+/// The sender and deadline of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestContext {
+    pub(crate) from: NodeId,
+    /// The time at which the handler's future is dropped. By then the caller has stopped waiting.
+    pub(crate) deadline: MonotonicTime,
+}
+
+/// Decodes a request and starts to handle it. Fails if the request is malformed.
+type Handler = Arc<dyn Fn(RequestContext, Encoded) -> Result<BoxFuture<'static, Result<Encoded>>> + Send + Sync>;
+
+impl Router {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        transport: Option<Arc<dyn Transport>>,
+    ) -> Arc<Self> {
+        let incarnation = if transport.is_some() { new_incarnation(&env) } else { 0 };
+        let router = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            env,
+            executor,
+            transport,
+            incarnation,
+            handlers: Mutex::default(),
+            control_apis: Mutex::default(),
+            dispatch_sequence: AtomicU64::new(0),
+            inbound: Mutex::new(Inbound::new(incarnation)),
+            outbound: Mutex::default(),
+            call_ended: Notify::default(),
+            is_closed: AtomicBool::new(false),
+            malformed_frames: AtomicU64::new(0),
+            rejected_frames: AtomicU64::new(0),
+        });
+        if router.transport.is_some() {
+            router.executor.spawn(Arc::clone(&router).expire_responses()).detach();
+        }
+        router
+    }
+
+    /// Returns the receiver of frames for the scheduler, or `None` in a standalone log.
+    pub(crate) fn poller(&self) -> Option<Weak<dyn NetworkPoller>> {
+        self.transport.as_ref()?;
+        let poller: Weak<Self> = Weak::clone(&self.this);
+        Some(poller)
+    }
+
+    /// Sets the handler for requests of type `R`. Call this before the scheduler starts. The handler is dropped at
+    /// shutdown.
+    pub(crate) fn register<R: Request, F>(&self, handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<R::Response>> + Send + 'static,
+    {
+        let handler: Handler = Arc::new(move |context, payload| {
+            let request = R::decode(context.from, &payload.body, &payload.error_details)?;
+            let handling = handler(context, request);
+            Ok(Box::pin(async move {
+                let response = handling.await?;
+                Ok(response.encode())
+            }))
+        });
+        let previous = self.handlers.lock().insert((R::API_KEY, R::VERSION), handler);
+        debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
+    }
+
+    /// Like [`Self::register`], for a handler that must keep running while other tasks wait for the disk. It runs as a
+    /// [control task](Executor::spawn_control).
+    pub(crate) fn register_control<R: Request, F>(
+        &self,
+        handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<R::Response>> + Send + 'static,
+    {
+        self.control_apis.lock().insert(R::API_KEY);
+        self.register(handler);
+    }
+
+    /// Sends `request` to a node, which may be this one, and returns the response. Dropping the future abandons the
+    /// call.
+    pub(crate) async fn call<R: Request>(
+        &self,
+        to: NodeId,
+        request: &R,
+        deadline: MonotonicTime,
+    ) -> Result<R::Response> {
+        let request = RawRequest { api_key: R::API_KEY, api_version: R::VERSION, payload: request.encode() };
+        let response = self.call_raw(to, request, deadline).await?;
+        R::Response::decode(to, &response.body, &response.error_details).map_err(|error| self.malformed(error.into()))
+    }
+
+    /// Runs `attempt` against the current leader of a partition until it returns anything but a
+    /// [routing error](is_routing_error). At `deadline`, returns the last error.
+    ///
+    /// An attempt on another node is abandoned when the leader changes. Attempts with an unknown outcome are repeated,
+    /// so they must be idempotent. Fails at once if this node does not know the partition.
+    pub(crate) fn call_leader<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        &'a self,
+        topics: &'a LocalTopics,
+        topic: TopicId,
+        partition: u32,
+        deadline: MonotonicTime,
+        mut attempt: impl FnMut(Leader) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        let call = leader::LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
+        let attempt: leader::Attempt<'a, T> = Box::new(move |leader| Box::pin(attempt(leader)));
+        Box::pin(call.run(self.backoff(), attempt))
+    }
+
+    /// Returns a backoff that starts at the cluster's `retry_backoff`.
+    pub(crate) fn backoff(&self) -> Backoff {
+        match self.env.cluster() {
+            Some(cluster) => Backoff::starting_at(cluster.retry_backoff),
+            None => Backoff::new(),
+        }
+    }
+
+    /// Returns the number of received frames that could not be decoded.
+    pub(crate) fn malformed_frames(&self) -> u64 {
+        self.malformed_frames.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of received frames with another cluster id, or an unknown protocol version or API.
+    pub(crate) fn rejected_frames(&self) -> u64 {
+        self.rejected_frames.load(Ordering::Relaxed)
+    }
+
+    /// Drops the handlers and cached responses, fails the outstanding calls and closes the transport.
+    pub(crate) fn shut_down(&self) {
+        let was_closed = self.is_closed.swap(true, Ordering::AcqRel);
+        if was_closed {
+            return;
+        }
+        let _dropped_after_unlock = std::mem::take(&mut *self.handlers.lock());
+        self.inbound.lock().expire(MonotonicTime(u64::MAX));
+        let wakers: Vec<_> = self.outbound.lock().values_mut().flat_map(Outbound::fail_all).collect();
+        for waker in wakers {
+            waker.wake();
+        }
+        if let Some(transport) = &self.transport {
+            transport.close();
+        }
+    }
+
+    fn call_raw(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Encoded>> {
+        Box::pin(async move {
+            self.env.check_open()?;
+            check_size(&request.payload)?;
+            if to == self.env.node_id() {
+                let handler = self.handler(&request)?;
+                return self.run_handler(&handler, RequestContext { from: to, deadline }, request.payload).await;
+            }
+            match self.exchange(to, &request, deadline).await {
+                Outcome::Response(Ok(response)) => Ok(response),
+                Outcome::Response(Err(bytes)) => match decode_error(to, &bytes) {
+                    Ok(remote_error) => Err(remote_error),
+                    Err(error) => Err(self.malformed(error.into())),
+                },
+                Outcome::Unknown => {
+                    self.env.check_open()?;
+                    Err(Error::RequestTimedOut { node: to })
+                }
+                Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::InconsistentClusterId {
+                    path: self.env.directory().to_owned(),
+                    found: format!("cluster {}", self.cluster_id()),
+                    expected: format!("cluster {cluster_id} (from node {to})"),
+                }),
+                Outcome::Rejected { version, .. } => Err(Error::UnsupportedProtocol {
+                    node: to,
+                    feature: format!("protocol version {VERSION} (it uses version {version})"),
+                }),
+            }
+        })
+    }
+
+    /// Sends a request once the limit on outstanding calls allows it, then probes until there is an outcome.
+    async fn exchange(&self, to: NodeId, request: &RawRequest, deadline: MonotonicTime) -> Outcome {
+        let start = || self.with_peer(to, |peer| peer.start(request, self.executor.now(), deadline));
+        let Some(first) = self.executor.timeout_at(deadline, self.call_ended.until(start)).await else {
+            return Outcome::Unknown;
+        };
+        let id = first.call.correlation_id;
+        let _guard = CallGuard { router: self, to, id };
+        self.send(to, first);
+        let mut backoff = Backoff::new();
+        loop {
+            let wake_at = self.executor.now().after(backoff.next_delay()).min(deadline);
+            let outcome = poll_fn(|context| self.with_peer(to, |peer| peer.poll(id, context.waker())));
+            if let Some(outcome) = self.executor.timeout_at(wake_at, outcome).await {
+                return outcome;
+            }
+            if wake_at == deadline {
+                return Outcome::Unknown;
+            }
+            if let Some(probe) = self.with_peer(to, |peer| peer.probe(id)) {
+                self.send(to, probe);
+            }
+        }
+    }
+
+    fn with_peer<T>(&self, node: NodeId, operation: impl FnOnce(&mut Outbound) -> T) -> T {
+        let mut outbound = self.outbound.lock();
+        let peer = outbound.entry(node).or_insert_with(|| Outbound::new(self.incarnation));
+        operation(peer)
+    }
+
+    fn on_frame(&self, from: NodeId, frame: Option<Decoded>) {
+        match frame {
+            Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
+            Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
+            Some(Decoded::Incompatible(call)) => {
+                self.rejected_frames.fetch_add(1, Ordering::Relaxed);
+                self.send_frame(from, envelope::encode_rejection(call, self.cluster_id()));
+            }
+            Some(Decoded::Rejection { call, version, cluster_id }) => {
+                self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });
+            }
+            None => {
+                self.malformed_frames.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn on_rejection(&self, from: NodeId, call: CallId, outcome: Outcome) {
+        if call.incarnation != self.incarnation {
+            return;
+        }
+        let mut outbound = self.outbound.lock();
+        let Some(peer) = outbound.get_mut(&from) else { return };
+        if let Some(waker) = peer.finish(call.correlation_id, outcome) {
+            waker.wake();
+        }
+    }
+
+    fn on_reply(&self, from: NodeId, call: CallId, reply: Reply) {
+        let now = self.executor.now();
+        let effects = {
+            let mut outbound = self.outbound.lock();
+            let Some(peer) = outbound.get_mut(&from) else { return };
+            peer.on_reply(call, reply, now)
+        };
+        for waker in effects.wake {
+            waker.wake();
+        }
+        for envelope in effects.send {
+            self.send(from, envelope);
+        }
+    }
+
+    fn on_query(&self, from: NodeId, call: CallId, query: Query) {
+        let now = self.executor.now();
+        let mut inbound = self.inbound.lock();
+        match inbound.on_query(from, call, query, now) {
+            Some(Action::Reply(reply)) => {
+                drop(inbound);
+                self.send(from, Envelope { call, body: Body::Reply(reply) });
+            }
+            Some(Action::Run { request, timeout, permit }) => {
+                let Some(router) = self.this.upgrade() else { return };
+                // Spawning under the lock starts the handlers in the order in which their requests were accepted.
+                let context = RequestContext { from, deadline: now.after(timeout) };
+                let is_control = self.control_apis.lock().contains(&request.api_key);
+                let serve = router.serve(context, call, request, permit);
+                let task = if is_control { self.executor.spawn_control(serve) } else { self.executor.spawn(serve) };
+                task.detach();
+            }
+            None => {}
+        }
+    }
+
+    async fn serve(self: Arc<Self>, context: RequestContext, call: CallId, request: RawRequest, permit: Permit) {
+        let result = match self.handler(&request) {
+            Ok(handler) => self.run_handler(&handler, context, request.payload).await,
+            Err(error) => Err(error),
+        };
+        let response: RawResponse = result.map_err(|error| match self.env.check_open() {
+            Ok(()) => encode_error(&error).into(),
+            // During shutdown, replace the error with a retriable one. An error such as a missing handler would stop
+            // the caller from retrying.
+            Err(_) => encode_error(&Error::NodeUnavailable { node: self.env.node_id() }).into(),
+        });
+        // Send first, so that the reply to a concurrent probe cannot overtake the response.
+        self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
+        self.inbound.lock().complete(context.from, call, permit, response, self.executor.now());
+    }
+
+    fn handler(&self, request: &RawRequest) -> Result<Handler> {
+        let key = request.api_key;
+        let version = request.api_version;
+        let handlers = self.handlers.lock();
+        if let Some(handler) = handlers.get(&(key, version)) {
+            return Ok(Arc::clone(handler));
+        }
+        self.rejected_frames.fetch_add(1, Ordering::Relaxed);
+        Err(Error::UnsupportedProtocol {
+            node: self.env.node_id(),
+            feature: format!("version {version} of API key {key}"),
+        })
+    }
+
+    async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
+        let handling = handler(context, payload).map_err(|error| self.malformed(error))?;
+        let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
+            return Err(Error::RequestTimedOut { node: self.env.node_id() });
+        };
+        let response = result?;
+        check_size(&response)?;
+        Ok(response)
+    }
+
+    async fn expire_responses(self: Arc<Self>) {
+        loop {
+            self.executor.sleep(EXPIRY_INTERVAL).await;
+            self.inbound.lock().expire(self.executor.now());
+        }
+    }
+
+    fn send(&self, to: NodeId, envelope: Envelope) {
+        self.send_frame(to, envelope.encode(self.cluster_id()));
+    }
+
+    fn send_frame(&self, to: NodeId, frame: Frame) {
+        if let Some(transport) = &self.transport {
+            transport.send(to, frame);
+        }
+    }
+
+    fn cluster_id(&self) -> &str {
+        match self.env.cluster() {
+            Some(cluster) => &cluster.id,
+            None => "",
+        }
+    }
+
+    /// Counts a message that could not be decoded, and returns `error`.
+    fn malformed(&self, error: Error) -> Error {
+        self.malformed_frames.fetch_add(1, Ordering::Relaxed);
+        error
+    }
+}
+
+impl NetworkPoller for Router {
+    fn poll(&self, timeout: Duration) -> bool {
+        let Some(transport) = &self.transport else { return false };
+        let Some((from, frame)) = transport.recv(timeout) else { return false };
+        let decoded = envelope::decode(frame, self.cluster_id());
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
+        self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
+        true
+    }
+
+    fn receive(&self, timeout: Duration) {
+        let Some(transport) = &self.transport else { return };
+        if let Some((from, frame)) = transport.recv(timeout) {
+            self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+        }
+    }
+
+    fn current_dispatch(&self) -> Option<u64> {
+        let sequence = self.dispatch_sequence.load(Ordering::Relaxed);
+        let is_dispatching = sequence % 2 == 1;
+        if is_dispatching { Some(sequence) } else { None }
+    }
+
+    fn close(&self) {
+        self.shut_down();
+    }
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router").finish_non_exhaustive()
+    }
+}
+
+/// Ends an outstanding call when its future completes or is dropped.
+struct CallGuard<'a> {
+    router: &'a Router,
+    to: NodeId,
+    id: u64,
+}
+
+impl Drop for CallGuard<'_> {
+    fn drop(&mut self) {
+        self.router.with_peer(self.to, |peer| peer.abandon(self.id));
+        self.router.call_ended.notify();
+    }
+}
+
+/// Returns a random id for this run of the node. It includes the wall-clock and monotonic times, because an application
+/// may open the log with the same seed every time.
+fn new_incarnation(env: &Environment) -> u64 {
+    let now = env.now();
+    let seed = mix_seed(env.next_seed(), now.wall.0.cast_unsigned());
+    mix_seed(seed.rotate_left(32), now.monotonic.0)
+}
+
+fn check_size(payload: &Encoded) -> Result<()> {
+    let size = payload_len(payload);
+    if size > MAX_PAYLOAD_BYTES {
+        return Err(Error::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES });
+    }
+    Ok(())
+}

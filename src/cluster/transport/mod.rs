@@ -1,0 +1,129 @@
+//! The network between the nodes of a cluster.
+//!
+//! The application connects its nodes by implementing [`Transport`] over the network that it already has.
+//! [`InProcessNetwork`] connects nodes that run in the same process, and the `tcp` feature provides `TcpTransport`.
+
+mod frame;
+mod in_process;
+mod spinner;
+#[cfg(feature = "tcp")]
+mod tcp;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::types::NodeId;
+
+pub use frame::Frame;
+pub use in_process::{InProcessNetwork, InProcessTransport};
+pub(crate) use spinner::Spinner;
+#[cfg(feature = "tls")]
+pub use tcp::TlsConfig;
+#[cfg(feature = "tcp")]
+pub use tcp::{PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
+
+/// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
+pub const MAX_BATCH_BYTES: usize = 64 << 20;
+
+/// The size of the largest frame that a node sends or accepts: 128 MiB (Kafka: `socket.request.max.bytes`).
+///
+/// The limit is twice [`MAX_BATCH_BYTES`], because a batch can grow when compaction rewrites it. A transport that reads
+/// a frame's length from the network should check it against this limit before allocating memory.
+pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
+
+/// One node's connection to the other nodes of its cluster.
+///
+/// A transport moves opaque [`Frame`]s. It may lose, delay, duplicate and reorder them, because nodes retransmit and
+/// deduplicate their requests. It must follow these rules, which `testkit::transport_suite` checks:
+///
+/// 1. A frame arrives whole and unaltered, or not at all. Its division into chunks may change.
+/// 2. A frame arrives only at its destination, with the id of the node that sent it. Nodes trust this id, so the
+///    transport is responsible for authenticating peers.
+/// 3. A frame of up to [`MAX_FRAME_BYTES`] that is sent repeatedly to a reachable node eventually arrives.
+/// 4. [`send`](Self::send) never blocks. Queues are bounded, and frames that do not fit are dropped.
+/// 5. [`recv`](Self::recv) returns when a frame arrives or the timeout passes.
+///
+/// A node never sends an empty frame, or a frame to itself. A transport should not let
+/// [bulk frames](Frame::is_bulk) delay the others, which include heartbeats.
+///
+/// # Examples
+///
+/// A transport over bounded channels, and a cluster that uses it:
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::sync::Mutex;
+/// use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+/// use std::time::Duration;
+/// use taffrail::config::ClusterConfig;
+/// use taffrail::cluster::transport::Frame;
+/// use taffrail::types::NodeId;
+/// use taffrail::{Log, Transport};
+///
+/// #[derive(Debug)]
+/// struct Channels {
+///     id: NodeId,
+///     peers: BTreeMap<NodeId, SyncSender<(NodeId, Frame)>>,
+///     inbox: Mutex<Receiver<(NodeId, Frame)>>,
+/// }
+///
+/// impl Transport for Channels {
+///     fn send(&self, to: NodeId, frame: Frame) {
+///         if let Some(peer) = self.peers.get(&to) {
+///             let _ = peer.try_send((self.id, frame)); // Drops the frame if the queue is full.
+///         }
+///     }
+///
+///     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+///         self.inbox.lock().ok()?.recv_timeout(timeout).ok()
+///     }
+/// }
+///
+/// # let directory = tempfile::tempdir()?;
+/// # let root = directory.path();
+/// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
+/// Log::format(root.join("1"), NodeId(1), &cluster)?;
+///
+/// let (to_first, first_inbox) = sync_channel(256);
+/// let (to_second, second_inbox) = sync_channel(256);
+/// let peers = BTreeMap::from([(NodeId(1), to_first), (NodeId(2), to_second)]);
+/// let open = |id: NodeId, inbox| {
+///     let transport = Channels { id, peers: peers.clone(), inbox: Mutex::new(inbox) };
+///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), transport).open()
+/// };
+/// let first = open(NodeId(1), first_inbox)?;
+/// let second = open(NodeId(2), second_inbox)?;
+/// second.wait_for_nodes(2, Duration::from_secs(30))?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub trait Transport: Send + Sync + fmt::Debug + 'static {
+    /// Queues `frame` for the node `to`. Drops it if that node is unknown or unreachable, or if the queue is full.
+    ///
+    /// Any thread can call this method, even while another thread is in [`recv`](Self::recv). The implementation must
+    /// not call back into the [`Log`](crate::Log).
+    fn send(&self, to: NodeId, frame: Frame);
+
+    /// Returns the next frame and its sender, or `None` if none arrives within `timeout`. Does not block if `timeout`
+    /// is zero.
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)>;
+
+    /// Makes current and later calls to [`recv`](Self::recv) return without waiting. Called when the node shuts down.
+    ///
+    /// The default implementation does nothing, so shutdown waits for the current call to time out.
+    fn close(&self) {}
+}
+
+impl<T: Transport + ?Sized> Transport for Arc<T> {
+    fn send(&self, to: NodeId, frame: Frame) {
+        (**self).send(to, frame);
+    }
+
+    fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        (**self).recv(timeout)
+    }
+
+    fn close(&self) {
+        (**self).close();
+    }
+}

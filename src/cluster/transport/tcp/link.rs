@@ -1,0 +1,236 @@
+//! An outgoing connection: its queue, and the thread that connects and writes.
+
+use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use super::connection::{Connection, FrameWriter};
+use super::handshake;
+use super::queue::{FrameQueue, Priority};
+use super::settings::{Settings, with_context};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::cluster::transport::Frame;
+use crate::types::NodeId;
+use crate::util::random::Random;
+use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
+use crate::util::trace;
+
+/// Queued frames are combined into one write until they reach this size.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Sends the frames of one [`Priority`] to one peer. Dropping it closes the connection.
+pub(super) struct Link(Arc<Shared>);
+
+struct Shared {
+    settings: Arc<Settings>,
+    to: NodeId,
+    address: String,
+    priority: Priority,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queue: FrameQueue,
+    /// Lets another thread interrupt a handshake or a write.
+    socket: Option<Arc<TcpStream>>,
+    /// The reason why the link is not connected, or `None` while it is.
+    error: Option<String>,
+    is_writing: bool,
+    should_skip_backoff: bool,
+    is_closed: bool,
+}
+
+impl State {
+    fn is_connected(&self) -> bool {
+        self.error.is_none()
+    }
+
+    fn has_unwritten_frames(&self) -> bool {
+        !self.queue.is_empty() || self.is_writing
+    }
+}
+
+impl Link {
+    pub(super) fn start(settings: Arc<Settings>, to: NodeId, address: String, priority: Priority) -> io::Result<Self> {
+        let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
+        let shared = Arc::new(Shared { settings, to, address, priority, state, changed: Condvar::new() });
+        let link = Self(Arc::clone(&shared));
+        // The thread is never joined, because resolving a name and connecting cannot be interrupted.
+        thread::Builder::new()
+            .name("taffrail-send".to_owned())
+            .spawn(move || shared.run())
+            .map_err(with_context(format!("cannot start a thread for node {to}")))?;
+        Ok(link)
+    }
+
+    /// Returns `false` if the queue is full.
+    pub(super) fn send(&self, frame: Frame) -> bool {
+        self.0.update(|state| state.queue.push(frame, self.0.settings.max_queued_bytes))
+    }
+
+    /// Shortens the current reconnect backoff, because the peer is known to be running.
+    pub(super) fn skip_backoff(&self) {
+        self.0.update(|state| state.should_skip_backoff = true);
+    }
+
+    /// Waits until the queued frames are written, if the connection is established.
+    pub(super) fn flush(&self, deadline: MonotonicTime) {
+        let timeout = deadline.since(SystemClock.monotonic());
+        self.0.wait(timeout, |state| !state.is_connected() || !state.has_unwritten_frames());
+    }
+
+    pub(super) fn error(&self) -> Option<String> {
+        self.0.state.lock().error.clone()
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.0.state.lock().queue.bytes()
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        let previous = self.0.update(|state| std::mem::replace(state, State { is_closed: true, ..State::default() }));
+        if let Some(socket) = previous.socket {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Shared {
+    fn run(&self) {
+        let Settings { initial_backoff, max_backoff, .. } = *self.settings;
+        let mut backoff = initial_backoff;
+        let mut random = Random::from_system();
+        while !self.state.lock().is_closed {
+            let error = match self.connect() {
+                Ok(writer) => {
+                    backoff = initial_backoff;
+                    self.report(None);
+                    match self.write_until_closed(writer) {
+                        Ok(()) => return,
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+            self.discard_socket_and_queue();
+            self.report(Some(&error.to_string()));
+            self.wait_before_reconnecting(backoff, &mut random);
+            backoff = backoff.saturating_mul(2).min(max_backoff);
+        }
+    }
+
+    /// Cleans up after a failed connection. The queued frames are discarded, because they could keep deleted segments
+    /// memory-mapped while the peer is down. Nodes retransmit lost requests.
+    fn discard_socket_and_queue(&self) {
+        let mut state = self.state.lock();
+        let socket = state.socket.take();
+        let queue = std::mem::take(&mut state.queue);
+        drop(state);
+        self.changed.notify_all();
+        // Closing the socket and freeing the frames can be slow, so do it without the lock.
+        drop(socket);
+        drop(queue);
+    }
+
+    fn wait_before_reconnecting(&self, backoff: Duration, random: &mut Random) {
+        // Lengthen the backoff by 0 to 20% at random.
+        let jitter_percent = u32::try_from(random.below(21)).unwrap_or(0);
+        let jitter = backoff / 100 * jitter_percent;
+        // Always wait for `initial_backoff`. `skip_backoff` cancels only the rest of the wait, so that a peer cannot
+        // cause a busy loop.
+        let initial_backoff = self.settings.initial_backoff;
+        self.wait(initial_backoff, |_| false);
+        let remaining = backoff.saturating_add(jitter).saturating_sub(initial_backoff);
+        let mut state = self.wait_and_lock(remaining, |state| state.should_skip_backoff);
+        state.should_skip_backoff = false;
+    }
+
+    /// Tries each address that the peer's host name resolves to. If all fail, the error lists the reason for each.
+    fn connect(&self) -> io::Result<FrameWriter> {
+        let mut errors = Vec::new();
+        for address in self.address.to_socket_addrs().map_err(with_context("cannot resolve the host name"))? {
+            match self.connect_to(address) {
+                Ok(writer) => return Ok(writer),
+                Err(error) if self.state.lock().is_closed => return Err(error),
+                Err(error) => errors.push(format!("connecting to {address} failed: {error}")),
+            }
+        }
+        errors.sort();
+        Err(io::Error::other(errors.join("; ")))
+    }
+
+    fn connect_to(&self, address: SocketAddr) -> io::Result<FrameWriter> {
+        self.settings.check_security(address)?;
+        let socket = Arc::new(TcpStream::connect_timeout(&address, self.settings.connection_timeout)?);
+        // If the peer's address is local and nothing listens on it, the system can pick the same port as the source
+        // port. The socket is then connected to itself, which counts as a refused connection.
+        let is_own_socket = socket.local_addr()? == address;
+        let mut state = self.state.lock();
+        if is_own_socket || state.is_closed {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        state.socket = Some(Arc::clone(&socket));
+        drop(state);
+        let connection = Connection::new(socket, &self.settings, Some(self.to))?;
+        handshake::initiate(connection, &self.settings, self.to, self.priority)
+    }
+
+    fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {
+        loop {
+            self.update(|state| state.is_writing = false);
+            let mut state = self.wait_and_lock(writer.keep_alive_interval(), |state| !state.queue.is_empty());
+            if state.is_closed {
+                return Ok(());
+            }
+            let frames = state.queue.pop_many(WRITE_BYTES);
+            state.is_writing = true;
+            drop(state);
+            writer.write(&frames)?;
+        }
+    }
+
+    /// Records the state of the connection, and logs it if it has changed.
+    fn report(&self, error: Option<&str>) {
+        let has_changed = self.update(|state| {
+            let previous = std::mem::replace(&mut state.error, error.map(str::to_owned));
+            previous.as_deref() != error && !state.is_closed
+        });
+        if has_changed {
+            let Self { to, address, priority, .. } = self;
+            trace::connection(self.settings.node, error, || {
+                format!("{priority:?} connection to node {to} at {address}")
+            });
+        }
+    }
+
+    /// Changes the state under the lock, and then wakes the waiting threads.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let result = change(&mut self.state.lock());
+        self.changed.notify_all();
+        result
+    }
+
+    /// Waits until `condition` holds, the link is closed, or `timeout` has passed.
+    fn wait(&self, timeout: Duration, condition: fn(&State) -> bool) {
+        let state = self.wait_and_lock(timeout, condition);
+        drop(state);
+    }
+
+    /// Like [`Self::wait`], but returns the locked state.
+    fn wait_and_lock(&self, timeout: Duration, condition: fn(&State) -> bool) -> MutexGuard<'_, State> {
+        let deadline = SystemClock.monotonic().after(timeout);
+        let mut state = self.state.lock();
+        loop {
+            let remaining = deadline.since(SystemClock.monotonic());
+            if state.is_closed || condition(&state) || remaining.is_zero() {
+                return state;
+            }
+            wait_for(&self.changed, &mut state, remaining);
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Mutual TLS, with the node id in the certificate.
+
+use std::fmt;
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+
+use rustls::client::{Resumption, verify_server_name};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
+
+use crate::types::NodeId;
+
+/// The certificates and private key of one node, for [`TcpTransportBuilder::tls`](super::TcpTransportBuilder::tls).
+///
+/// Connections use TLS 1.3. The certificate of node 7 must have the DNS name `taffrail-node-7` as a subject alternative
+/// name, and be valid for both server and client authentication. Both ends of a connection check this name. The name is
+/// never looked up in DNS, and the peers' host names are not checked, so a node can move without a new certificate.
+///
+/// Use a separate certificate authority (CA) for each cluster. The [deployment guide](crate::guide::deployment#tls)
+/// shows how to create the files.
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::fs::read;
+/// use taffrail::cluster::transport::{TcpTransport, TlsConfig};
+/// use taffrail::types::NodeId;
+///
+/// let tls = TlsConfig::from_pem(read("ca.pem")?, read("node-1.pem")?, read("node-1.key")?)?;
+/// let transport = TcpTransport::builder(NodeId(1)).tls(tls).peer(NodeId(2), "10.0.0.2:7400").bind("10.0.0.1:7400")?;
+/// # Ok::<(), std::io::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct TlsConfig {
+    client: Arc<ClientConfig>,
+    server: Arc<ServerConfig>,
+    chain: Vec<CertificateDer<'static>>,
+}
+
+impl TlsConfig {
+    /// Creates a configuration from the contents of three PEM files:
+    ///
+    /// - `authorities`: one or more trusted CA certificates (Kafka: `ssl.truststore.certificates`).
+    /// - `chain`: this node's certificate, then any intermediate ones (Kafka: `ssl.keystore.certificate.chain`).
+    /// - `key`: this node's private key, unencrypted (Kafka: `ssl.keystore.key`).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::InvalidInput`] if an argument cannot be parsed, or if the key does not match the
+    /// certificate.
+    pub fn from_pem(authorities: impl AsRef<[u8]>, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> io::Result<Self> {
+        Self::parse(authorities.as_ref(), chain.as_ref(), key.as_ref())
+    }
+
+    fn parse(authorities: &[u8], chain: &[u8], key: &[u8]) -> io::Result<Self> {
+        let mut roots = RootCertStore::empty();
+        for authority in parse_certificates(authorities).map_err(invalid("invalid PEM for the CA certificates"))? {
+            roots.add(authority).map_err(invalid("invalid CA certificate"))?;
+        }
+        let chain = parse_certificates(chain).map_err(invalid("invalid PEM for the node's certificate"))?;
+        // Replace the parser's error, because it can quote the private key.
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .map_err(|_| "expected an unencrypted PKCS #8, PKCS #1 or SEC 1 key")
+            .map_err(invalid("invalid PEM for the private key"))?;
+
+        let roots = Arc::new(roots);
+        #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than AWS-LC")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+        let verifier = verifier.build().map_err(invalid("invalid CA certificate"))?;
+        let unusable = "cannot use the node's certificate with this private key";
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&TLS13])
+            .map_err(invalid(unusable))?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), key.clone_key())
+            .map_err(invalid(unusable))?;
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(invalid(unusable))?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain.clone(), key)
+            .map_err(invalid(unusable))?;
+        // Disable session resumption, because a resumed session would not notice that a certificate has expired.
+        server.send_tls13_tickets = 0;
+        client.resumption = Resumption::disabled();
+        Ok(Self { client: Arc::new(client), server: Arc::new(server), chain })
+    }
+
+    pub(super) fn check_own_certificate(&self, node: NodeId) -> io::Result<()> {
+        check_name(&self.chain, node)
+    }
+
+    /// Starts a session as the client of `destination`, or as the server if that is `None`.
+    pub(super) fn wrap(&self, socket: Arc<TcpStream>, destination: Option<NodeId>) -> io::Result<TlsStream> {
+        let session = if let Some(node) = destination {
+            let client = ClientConnection::new(Arc::clone(&self.client), name_of(node)?);
+            rustls::Connection::Client(client.map_err(io::Error::other)?)
+        } else {
+            let server = ServerConnection::new(Arc::clone(&self.server));
+            rustls::Connection::Server(server.map_err(io::Error::other)?)
+        };
+        Ok(TlsStream { session, socket })
+    }
+}
+
+impl fmt::Debug for TlsConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsConfig").finish_non_exhaustive()
+    }
+}
+
+/// A TLS session on a socket. Reading also advances the TLS handshake.
+///
+/// Unlike `rustls::Stream`, a read succeeds even while writes are blocked. Each call to `read` also reads from the
+/// socket at most once, which lets the caller enforce a deadline against a peer that sends one byte at a time.
+pub(super) struct TlsStream {
+    session: rustls::Connection,
+    socket: Arc<TcpStream>,
+}
+
+impl TlsStream {
+    /// Checks that the peer's certificate names `node`. The session verifies the certificate chain before it returns
+    /// any data.
+    pub(super) fn check_peer_certificate(&self, node: NodeId) -> io::Result<()> {
+        check_name(self.session.peer_certificates().unwrap_or_default(), node)
+    }
+}
+
+impl Read for TlsStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.session.wants_read() {
+            let received = self.session.read_tls(&mut &*self.socket)?;
+            if received == 0 {
+                return Ok(0);
+            }
+            let result = self.session.process_new_packets();
+            // Send pending handshake messages and alerts. Ignore a write error, because the next read may return the
+            // peer's alert, which explains the failure better.
+            let _ = self.flush();
+            result.map_err(|error| explain(&error))?;
+        } else if self.session.is_handshaking() {
+            self.flush()?;
+        }
+        self.session.reader().read(buffer)
+    }
+}
+
+impl Write for TlsStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.flush()?;
+        self.session.writer().write_vectored(slices)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        while self.session.wants_write() {
+            let written = self.session.write_tls(&mut &*self.socket)?;
+            if written == 0 {
+                return Err(ErrorKind::WriteZero.into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the DNS name that a node's certificate must have. It has a single label, so no wildcard matches it.
+fn name_of(node: NodeId) -> io::Result<ServerName<'static>> {
+    ServerName::try_from(format!("taffrail-node-{node}")).map_err(io::Error::other)
+}
+
+fn check_name(chain: &[CertificateDer<'_>], node: NodeId) -> io::Result<()> {
+    let name = name_of(node)?;
+    if let Some(certificate) = chain.first()
+        && let Ok(certificate) = ParsedCertificate::try_from(certificate)
+        && verify_server_name(&certificate, &name).is_ok()
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "the certificate does not belong to node {node}: it lacks the subject alternative name DNS:{}",
+        name.to_str()
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, message))
+}
+
+fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let certificates = CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>()?;
+    if certificates.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(certificates) }
+}
+
+/// Converts a TLS error to a message for operators. Unlike some messages of rustls, it never contains the current time,
+/// so a repeated failure has the same text and is logged only once.
+fn explain(error: &rustls::Error) -> io::Error {
+    use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
+    use rustls::Error::{AlertReceived, InvalidCertificate};
+
+    io::Error::other(match error {
+        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the peer does not use TLS".to_owned(),
+        InvalidCertificate(UnknownIssuer | BadSignature) => {
+            "the peer's certificate is not from a trusted CA".to_owned()
+        }
+        InvalidCertificate(ExpiredContext { .. }) => "the peer's certificate has expired".to_owned(),
+        InvalidCertificate(NotValidYetContext { .. }) => "the peer's certificate is not valid yet".to_owned(),
+        AlertReceived(alert) => format!("the peer sent the TLS alert {alert:?}; check this node's certificate"),
+        _ => format!("TLS failed: {error}"),
+    })
+}
+
+fn invalid<E: fmt::Display>(context: &str) -> impl FnOnce(E) -> io::Error {
+    move |error| io::Error::new(ErrorKind::InvalidInput, format!("{context}: {error}"))
+}

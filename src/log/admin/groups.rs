@@ -1,0 +1,295 @@
+//! Consumer group administration: describing groups and resetting their offsets.
+
+use crate::consumer::{CommittedOffset, PartitionSelector};
+use crate::error::{Error, Result};
+use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
+use crate::log::group::state_machine::{
+    Assignor, GroupProtocol, GroupSnapshot, GroupState, MemberDescription, OffsetCommit, PartitionSet,
+    ReconciliationPhase, Subscription,
+};
+use crate::log::manager::local_topics::TopicNames;
+use crate::log::node::Node;
+use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
+
+/// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupListing {
+    /// The group id.
+    pub name: String,
+    /// The current state.
+    pub state: GroupState,
+}
+
+/// The members and committed offsets of a consumer group, returned by
+/// [`Log::describe_group`](crate::Log::describe_group).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupDescription {
+    /// The group id.
+    pub name: String,
+    /// The current state.
+    pub state: GroupState,
+    /// The group epoch (KIP-848). It increases whenever the members, their subscriptions or the subscribed topics
+    /// change. For a classic group, this and all other epochs are the generation.
+    pub epoch: u32,
+    /// The group epoch for which the target assignment was computed.
+    pub assignment_epoch: u32,
+    /// The protocol of the members.
+    pub protocol: GroupProtocol,
+    /// The assignor that computes the target assignment. A classic group does not use it.
+    pub assignor: Assignor,
+    /// The members, sorted by id. Includes static members that left temporarily.
+    pub members: Vec<GroupMember>,
+    /// The committed offsets, sorted by topic and partition.
+    pub offsets: Vec<GroupOffset>,
+}
+
+/// A member of a consumer group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupMember {
+    /// The member id, which is never reused.
+    pub id: String,
+    /// The `group.instance.id` of a static member (KIP-345), which keeps its partitions when it leaves temporarily.
+    pub instance_id: Option<String>,
+    /// The member's `client.rack`.
+    pub rack: Option<String>,
+    /// The member's `client.id`.
+    pub client_id: String,
+    /// The subscribed topic names.
+    pub topics: Vec<String>,
+    /// The subscribed topic pattern, if any.
+    pub pattern: Option<String>,
+    /// The member epoch, or `None` for a static member that left temporarily.
+    pub epoch: Option<u32>,
+    /// The member's progress towards its target assignment.
+    pub state: MemberState,
+    /// The partitions currently assigned to the member.
+    pub assigned: Vec<TopicPartition>,
+    /// The partitions that the member must revoke before it receives new ones.
+    pub revoking: Vec<TopicPartition>,
+    /// The target assignment.
+    pub target: Vec<TopicPartition>,
+}
+
+/// A member's progress towards its target assignment (KIP-848).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum MemberState {
+    /// The member has its target assignment.
+    Stable,
+    /// The member must revoke some partitions, which it does in its next poll.
+    UnrevokedPartitions,
+    /// The member is waiting for other members to release partitions.
+    UnreleasedPartitions,
+    /// Another member joined with the same instance id. This member's partitions are released once it has been notified
+    /// that it is fenced.
+    Fenced,
+    /// The static member has left. It is removed unless it rejoins within the session timeout.
+    TemporarilyLeft,
+}
+
+named_variants!(MemberState {
+   Stable = "stable",
+   UnrevokedPartitions = "unrevoked-partitions",
+   UnreleasedPartitions = "unreleased-partitions",
+   Fenced = "fenced",
+   TemporarilyLeft = "temporarily-left"
+});
+
+/// A group's committed offset for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupOffset {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The offset and its metadata.
+    pub committed: CommittedOffset,
+    /// The commit time, in milliseconds since the Unix epoch.
+    pub timestamp: Timestamp,
+}
+
+/// The offset that [`Log::reset_group_offsets`](crate::Log::reset_group_offsets) moves a group to.
+///
+/// # Examples
+///
+/// ```
+/// use taffrail::admin::OffsetResetTarget;
+/// use taffrail::{Offset, Timestamp};
+/// let by_time = OffsetResetTarget::Time(Timestamp(1_700_000_000_000));
+/// let rewind = OffsetResetTarget::Shift(-100);
+/// let absolute = OffsetResetTarget::Offset(Offset(4_000));
+/// # let _ = (by_time, rewind, absolute);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OffsetResetTarget {
+    /// The log start offset.
+    Earliest,
+    /// The last stable offset, which is the end of the log for read-committed consumers.
+    Latest,
+    /// The first offset whose timestamp is at or after this one (milliseconds since the Unix epoch), or
+    /// [`Latest`](Self::Latest) if every record is older.
+    Time(Timestamp),
+    /// The committed offset plus this amount, clamped between the log start offset and the last stable offset.
+    Shift(i64),
+    /// This offset, clamped between the log start offset and the last stable offset.
+    Offset(Offset),
+}
+
+pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
+    let description = node.groups().describe(name)?;
+    let offsets = node.groups().fetch_offsets(name, None, /* require_stable */ false)?.into_iter();
+    let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
+    if description.members.iter().flat_map(|member| member.target.topics()).any(is_unknown) {
+        node.sync_metadata();
+    }
+    let topics = node.local_topics().snapshot();
+    Ok(group_description(description, &TopicNames::new(&topics), offsets.map(group_offset).collect()))
+}
+
+pub(crate) fn reset_offsets(
+    node: &Node,
+    name: &str,
+    selector: PartitionSelector<'_>,
+    target: OffsetResetTarget,
+) -> Result<Vec<(TopicPartition, Offset)>> {
+    // The selection must include topics and partitions that were just created on another node.
+    node.sync_metadata();
+    let mut new_offsets = Vec::new();
+    let current_offsets = node.groups().committed_offsets(name)?;
+    let selected = match selector {
+        PartitionSelector::All => {
+            // If there are no offsets, the group might not exist. `describe` returns an error in that case.
+            if current_offsets.is_empty() {
+                node.groups().describe(name)?;
+            }
+            current_offsets.keys().cloned().collect()
+        }
+        PartitionSelector::Topic(topic) => {
+            let count = node.find_topic(topic, None)?.routes.len();
+            (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
+        }
+        PartitionSelector::Partition(topic, partition) => {
+            vec![TopicPartition { topic: topic.to_owned(), partition }]
+        }
+    };
+    let mut topic_ids = Vec::new();
+    for partition in &selected {
+        let topic = node.find_topic(&partition.topic, Some(partition.partition))?;
+        topic_ids.push(topic.id);
+    }
+    let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
+    for (partition, (start, end)) in selected.into_iter().zip(ranges) {
+        let current_offset = || match current_offsets.get(&partition) {
+            Some(offset) => Ok(*offset),
+            None => Err(Error::NoCommittedOffset { group: name.to_owned(), partition: partition.clone() }),
+        };
+        let offset = target.resolve(start, end, current_offset)?;
+        new_offsets.push((partition, offset));
+    }
+    let commits = new_offsets
+        .iter()
+        .map(|(partition, offset)| (partition.clone(), CommittedOffset::from(*offset).into()))
+        .collect();
+    node.groups().reset_offsets(name, (commits, &topic_ids))?;
+    Ok(new_offsets)
+}
+
+impl OffsetResetTarget {
+    /// Looks up the lowest and highest offset that this target can refer to in each partition. For `Earliest`, `Latest`
+    /// and `Time`, the highest offset is the target itself.
+    fn allowed_ranges(
+        self,
+        node: &Node,
+        partitions: &[TopicPartition],
+        topic_ids: &[TopicId],
+    ) -> Result<Vec<(Offset, Offset)>> {
+        let highest = match self {
+            Self::Earliest => OffsetSpec::Earliest,
+            Self::Time(timestamp) => OffsetSpec::Time(timestamp),
+            Self::Latest | Self::Shift(_) | Self::Offset(_) => OffsetSpec::Latest,
+        };
+        let mut queries = Vec::new();
+        for (TopicPartition { partition, .. }, &topic_id) in partitions.iter().zip(topic_ids) {
+            queries.push(PartitionQuery::new(topic_id, *partition, OffsetSpec::Earliest));
+            queries.push(PartitionQuery::new(topic_id, *partition, highest));
+        }
+        let offsets =
+            node.scheduler().block_on(node.partitions().list_offsets(&queries, IsolationLevel::ReadCommitted))?;
+        let offsets = offsets.into_iter().collect::<Result<Vec<_>>>()?;
+        let ranges = offsets.chunks_exact(2).map(|pair| {
+            let start = pair[0];
+            let end = pair[1].max(start);
+            (start, end)
+        });
+        Ok(ranges.collect())
+    }
+
+    /// Returns the offset that this target refers to, given its allowed range.
+    fn resolve(self, start: Offset, end: Offset, current_offset: impl FnOnce() -> Result<Offset>) -> Result<Offset> {
+        match self {
+            Self::Earliest | Self::Latest | Self::Time(_) => Ok(end),
+            Self::Shift(delta) => {
+                let current = current_offset()?;
+                let shifted = Offset(current.0.saturating_add_signed(delta));
+                Ok(shifted.clamp(start, end))
+            }
+            Self::Offset(offset) => Ok(offset.clamp(start, end)),
+        }
+    }
+}
+
+pub(crate) fn group_offset((partition, commit): (TopicPartition, OffsetCommit)) -> GroupOffset {
+    GroupOffset { partition, committed: commit.value.into(), timestamp: commit.commit_timestamp }
+}
+
+pub(crate) fn group_description(
+    description: GroupSnapshot,
+    names: &TopicNames<'_>,
+    offsets: Vec<GroupOffset>,
+) -> GroupDescription {
+    let GroupSnapshot { group, state, epoch, target_epoch, protocol, assignor, members } = description;
+    GroupDescription {
+        name: group,
+        state,
+        epoch: epoch.0,
+        assignment_epoch: target_epoch.0,
+        protocol,
+        assignor,
+        members: members.into_iter().map(|member| group_member(member, names)).collect(),
+        offsets,
+    }
+}
+
+fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> GroupMember {
+    let MemberDescription { member_id, details, epoch, phase, is_replaced, assigned, revoking, target } = description;
+    let details = details.unwrap_or_default();
+    let Subscription { topics: subscribed, pattern } = details.subscription;
+    let state = if is_replaced {
+        MemberState::Fenced
+    } else if epoch.is_none() {
+        MemberState::TemporarilyLeft
+    } else {
+        match phase {
+            ReconciliationPhase::Stable => MemberState::Stable,
+            ReconciliationPhase::Unrevoked => MemberState::UnrevokedPartitions,
+            ReconciliationPhase::Unreleased => MemberState::UnreleasedPartitions,
+        }
+    };
+    let partitions = |assignment: &PartitionSet| names.resolve(assignment.iter()).into_iter().collect();
+    GroupMember {
+        id: member_id,
+        instance_id: details.instance_id,
+        rack: details.rack,
+        client_id: details.client_id,
+        topics: subscribed.into_iter().collect(),
+        pattern,
+        epoch: epoch.map(|epoch| epoch.0),
+        state,
+        assigned: partitions(&assigned),
+        revoking: partitions(&revoking),
+        target: partitions(&target),
+    }
+}

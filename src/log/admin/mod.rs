@@ -1,0 +1,6 @@
+//! Administration of topics and consumer groups, and statistics.
+
+pub(crate) mod groups;
+pub(crate) mod stats;
+pub(crate) mod topic_changes;
+pub(crate) mod topics;

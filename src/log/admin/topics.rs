@@ -1,0 +1,107 @@
+//! The results of topic administration.
+
+use std::collections::BTreeMap;
+
+use crate::config::{ConfigDifference, TopicConfig};
+use crate::error::{Error, Result};
+use crate::log::fetch::partition_client::RetryPolicy;
+use crate::log::fetch::read_service::PartitionQuery;
+use crate::log::node::Node;
+use crate::partition::PartitionStats;
+use crate::types::{PartitionState, TopicId};
+
+/// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TopicDescription {
+    /// The topic name.
+    pub name: String,
+    /// The unique topic id (KIP-516).
+    pub id: TopicId,
+    /// The current configuration.
+    pub config: TopicConfig,
+    /// Whether the topic was *imported* and has not been configured since. A topic is imported if the log finds its
+    /// partition directories but no metadata for it. Such a topic retains all records.
+    pub imported: bool,
+    /// The replicas, leader and ISR of each partition, in partition order.
+    pub assignments: Vec<PartitionState>,
+    /// Statistics from the leader of each partition, in partition order.
+    pub partitions: Vec<PartitionStats>,
+    /// The partitions whose leader did not answer, each with the reason. Their statistics are those of this node's
+    /// replica, or all zero if it has none.
+    pub unavailable: BTreeMap<u32, Error>,
+    /// The partitions whose compaction failed, each with its error.
+    ///
+    /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
+    /// stops after any other error. [`Log::reopen_partition`](crate::Log::reopen_partition) clears the error.
+    pub uncleanable: BTreeMap<u32, Error>,
+}
+
+/// The result of [`Log::ensure_topic`](crate::Log::ensure_topic).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EnsureTopicResult {
+    /// Whether this call created the topic.
+    pub created: bool,
+    /// The settings of the existing topic that differ from the requested ones. They were not changed.
+    pub differences: Vec<ConfigDifference>,
+}
+
+/// The result of [`Log::add_partitions`](crate::Log::add_partitions).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionsAdded {
+    /// The partition count before the call.
+    pub previous_count: u32,
+    /// The partition count after the call.
+    pub new_count: u32,
+}
+
+pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription> {
+    let topic = node.find_topic(name, None).ok();
+    node.check_open()?;
+    let image = node.metadata().image();
+    let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
+    let mut partitions = Vec::new();
+    let mut unavailable = BTreeMap::new();
+    let mut uncleanable = BTreeMap::new();
+    if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
+        let queries: Vec<_> =
+            (0..topic.partition_count()).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
+        let results = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
+        for (index, result) in (0..).zip(results) {
+            match result {
+                Ok(leader) => {
+                    partitions.push(leader.stats);
+                    if let Some(error) = leader.compaction_error {
+                        uncleanable.insert(index, error);
+                    }
+                }
+                Err(error) => {
+                    let local_stats = topic.replica(index).map(|replica| replica.partition().stats());
+                    partitions.push(local_stats.unwrap_or_default());
+                    unavailable.insert(index, error);
+                }
+            }
+        }
+    }
+    if let Err(error) = node.local_topics().check_available(name) {
+        for index in 0..metadata.config.partitions {
+            partitions.push(PartitionStats::default());
+            unavailable.insert(index, error.clone());
+        }
+    }
+    let mut assignments: Vec<_> = metadata.partitions.iter().map(|partition| partition.state.clone()).collect();
+    // The metadata of a standalone log has no assignments, so report this node as the only replica of each partition.
+    assignments.resize(metadata.config.partitions as usize, PartitionState::new(vec![node.env().node_id()]));
+    Ok(TopicDescription {
+        name: metadata.name.clone(),
+        id: metadata.id,
+        config: metadata.config.clone(),
+        imported: metadata.imported,
+        assignments,
+        partitions,
+        unavailable,
+        uncleanable,
+    })
+}

@@ -1,0 +1,7 @@
+//! What the group coordinator and the transaction coordinator share.
+
+pub(crate) mod runtime;
+pub(crate) mod shard_driver;
+pub(crate) mod shard_loader;
+pub(crate) mod state_machine_runner;
+pub(crate) mod txn_marker;

@@ -1,0 +1,532 @@
+//! The runtime shared by the group and transaction coordinators.
+//!
+//! Each [`CoordinatorKind`] has a state topic. Each of its partitions has one state machine (a shard), kept in a
+//! mutex-protected context. A group id or transactional id hashes to one context ([`CoordinatorRuntime::context_for`]).
+//!
+//! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
+//! This is called *driving* the shard. Once the caller has its reply, it wakes another caller to take over, so no
+//! thread works longer than its own request takes. The flush threads sync the writes that no caller waits for, and the
+//! timer thread checks whether those writes have completed.
+//!
+//! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
+//! enough in-sync replicas, and completes the writes as the high watermark advances.
+//!
+//! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
+//! thread services all contexts of that kind and schedules them again.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
+use super::shard_loader::load_shard;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::cluster::replica::Replica;
+use crate::cluster::rpc::router::{Leader, Router};
+use crate::config::ClusterConfig;
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::internal_topics::internal_topic_config;
+use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::race;
+use crate::log::runtime::next_deadline::NextDeadline;
+use crate::log::runtime::scheduler::{COMPLETION_POLL_INTERVAL, Scheduler};
+use crate::log::state_machine::CoordinatorShard;
+use crate::log::state_machine::partition_for::partition_for;
+use crate::types::LeaderEpoch;
+use crate::util::sync::{Mutex, Notify};
+
+/// The delay before a failed load is retried.
+const RELOAD_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Creates, finds, drives and schedules the contexts of one kind of coordinator.
+pub(crate) struct CoordinatorRuntime<K> {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    topics: Arc<LocalTopics>,
+    controller: Arc<ControllerClient>,
+    /// Indexed by partition. Unset until the state topic exists.
+    contexts: OnceLock<Vec<Mutex<K>>>,
+    /// The earliest deadline of any context.
+    next_deadline: NextDeadline,
+}
+
+impl<K: CoordinatorKind> CoordinatorRuntime<K> {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        topics: Arc<LocalTopics>,
+        controller: Arc<ControllerClient>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env,
+            scheduler,
+            topics,
+            controller,
+            contexts: OnceLock::new(),
+            next_deadline: NextDeadline::never(),
+        })
+    }
+
+    /// In a cluster, spawns a [`ShardTask`] for each partition of the state topic, once that topic exists. Calls
+    /// `on_change` after a shard is loaded or unloaded, and whenever its writes may have been committed. The call runs
+    /// on the executor, with no locks held.
+    pub(crate) fn start_shards(self: &Arc<Self>, on_change: impl Fn(&Mutex<K>) + Send + Sync + 'static) {
+        let runtime = Arc::clone(self);
+        let on_change: ChangeListener<K> = Arc::new(on_change);
+        let start = async move {
+            let topic = runtime.topics.changed().until(|| runtime.topics.get(K::TOPIC).ok()).await;
+            let shard_count = runtime.get_or_init(&topic).len();
+            for index in (0..).take(shard_count) {
+                let task = ShardTask { runtime: Arc::clone(&runtime), index, on_change: Arc::clone(&on_change) };
+                runtime.scheduler.executor().spawn(task.run()).detach();
+            }
+        };
+        self.scheduler.executor().spawn(start).detach();
+    }
+
+    /// Returns the contexts, or an empty slice if they have not been initialized. Does not initialize them, even if the
+    /// state topic exists.
+    pub(crate) fn contexts_if_initialized(&self) -> &[Mutex<K>] {
+        match self.contexts.get() {
+            Some(contexts) => contexts,
+            None => &[],
+        }
+    }
+
+    /// Returns the context that owns `key`, or `None` if the contexts have not been initialized.
+    pub(crate) fn context_for(&self, key: &str) -> Option<&Mutex<K>> {
+        let contexts = self.contexts_if_initialized();
+        contexts.get(shard_index(key, contexts.len()) as usize)
+    }
+
+    /// Returns the context that owns `key`, or a retriable error if this node does not know the state topic yet.
+    pub(crate) fn local_context(&self, key: &str) -> Result<&Mutex<K>> {
+        let count = match self.contexts_if_topic_exists().len() {
+            0 => K::partition_count(self.env.cluster()) as usize,
+            count => count,
+        };
+        self.context_at(shard_index(key, count))
+    }
+
+    /// Like [`Self::local_context`], for a partition of the state topic.
+    pub(crate) fn context_at(&self, index: u32) -> Result<&Mutex<K>> {
+        self.contexts_if_topic_exists().get(index as usize).ok_or_else(|| not_coordinator::<K>(index))
+    }
+
+    /// Returns the coordinator's state topic, creating it if necessary.
+    pub(crate) async fn state_topic(&self, deadline: MonotonicTime) -> Result<Arc<Topic>> {
+        if let Ok(topic) = self.topics.get(K::TOPIC) {
+            return Ok(topic);
+        }
+        let cluster = self.env.cluster();
+        let durability = cluster.map(|cluster| cluster.internal_topic_durability).unwrap_or_default();
+        let config = internal_topic_config(K::TOPIC).partitions(K::partition_count(cluster)).durability(durability);
+        Box::pin(self.controller.ensure_internal_topic(K::TOPIC, config, deadline)).await?;
+        self.topics.get(K::TOPIC)
+    }
+
+    /// Returns the coordinator's state topic, or `None` if no node has created it.
+    pub(crate) async fn existing_state_topic(&self, deadline: MonotonicTime) -> Result<Option<Arc<Topic>>> {
+        self.env.check_open()?;
+        let find = || self.topics.snapshot().get(K::TOPIC).cloned();
+        if find().is_none() {
+            Box::pin(self.controller.sync_metadata(deadline)).await?;
+        }
+        Ok(find())
+    }
+
+    /// Blocks on [`Self::state_topic`].
+    pub(crate) fn ensure_state_topic(&self) -> Result<Arc<Topic>> {
+        self.scheduler.block_on(self.state_topic(self.env.api_deadline()))?
+    }
+
+    /// Like [`Router::call_leader`] for a partition of the state topic, but also retries while its ISR is too small.
+    pub(crate) async fn call_coordinator<T: Send, F: Future<Output = Result<T>> + Send>(
+        &self,
+        router: &Router,
+        topic: &Topic,
+        index: u32,
+        deadline: MonotonicTime,
+        mut attempt: impl FnMut(Leader) -> F + Send,
+    ) -> Result<T> {
+        let executor = self.scheduler.executor();
+        let mut backoff = router.backoff();
+        let mut isr_error = None;
+        loop {
+            match router.call_leader(&self.topics, topic.id, index, deadline, &mut attempt).await {
+                Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
+                    // If an earlier attempt appended its records, keep that error, because they may still be committed.
+                    let error = match isr_error {
+                        Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) => earlier,
+                        _ => error,
+                    };
+                    let retry_at = executor.now().after(backoff.next_delay());
+                    if retry_at >= deadline {
+                        return Err(error);
+                    }
+                    isr_error = Some(error);
+                    executor.sleep_until(retry_at).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the coordinator's contexts, creating the state topic if necessary.
+    pub(crate) fn ensure_contexts(&self) -> Result<&[Mutex<K>]> {
+        self.env.check_open()?;
+        let contexts = self.contexts_if_initialized();
+        if !contexts.is_empty() {
+            return Ok(contexts);
+        }
+        let topic = self.ensure_state_topic()?;
+        Ok(self.get_or_init(&topic))
+    }
+
+    /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
+    /// works during shutdown.
+    pub(crate) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {
+        let contexts = self.contexts_if_initialized();
+        if contexts.is_empty()
+            && let Some(topic) = self.topics.snapshot().get(K::TOPIC)
+        {
+            return self.get_or_init(topic);
+        }
+        contexts
+    }
+
+    /// Returns the context that owns `key`, creating the state topic if necessary.
+    pub(crate) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
+        self.ensure_contexts()?;
+        self.context_for(key).ok_or(Error::Internal("the coordinator has not started"))
+    }
+
+    /// Waits for the reply to a request that was submitted to `context`. A standalone log syncs on the calling thread.
+    pub(crate) async fn complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) -> T {
+        if self.env.cluster().is_none() {
+            self.drive_until_complete(context, completion);
+        }
+        self.schedule_context(context);
+        completion.wait_async().await
+    }
+
+    /// Waits until it is certain that no other node was the shard's coordinator at `time`, which must be in the past.
+    /// Only for a cluster.
+    pub(crate) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
+        let executor = self.scheduler.executor();
+        let load_count = context.lock().inner_mut().driver.load_count();
+        let confirmed_at = || {
+            let mut context = context.lock();
+            let driver = &mut context.inner_mut().driver;
+            let confirmed_at = driver.replica().and_then(|replica| replica.leadership_confirmed_at(executor.now()));
+            driver.unload_if_unavailable();
+            let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
+            if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
+        };
+        // Stop waiting once the leadership is confirmed as of `time`, or the shard has been unloaded.
+        let is_decided = || match confirmed_at() {
+            Ok(Some(confirmed_at)) => confirmed_at >= time,
+            Ok(None) => false,
+            Err(_) => true,
+        };
+        // The caller's own deadline limits the wait.
+        self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), is_decided).await;
+        // Fail if the shard was unloaded during the wait.
+        confirmed_at()?;
+        Ok(())
+    }
+
+    /// Returns whether the controller's current metadata makes this node the leader of a partition of the state topic.
+    /// Returns `false` if that cannot be confirmed within `timeout`.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn is_elected(&self, index: u32, timeout: Duration) -> bool {
+        let deadline = self.scheduler.executor().now().after(timeout);
+        if Box::pin(self.controller.sync_metadata(deadline)).await.is_err() {
+            return false;
+        }
+        let Ok(topic) = self.topics.get(K::TOPIC) else { return false };
+        let Ok(route) = topic.route(index) else { return false };
+        route.state.leader == Some(self.env.node_id())
+    }
+
+    /// Calls [`Self::drive_until_complete`] and then schedules the context's remaining work.
+    pub(crate) fn drive_and_schedule<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
+        self.drive_until_complete(context, completion);
+        self.schedule_context(context);
+    }
+
+    /// Reports the context's current deadline to the scheduler.
+    pub(crate) fn schedule_context(&self, context: &Mutex<K>) {
+        let deadline = context.lock().deadline(self.env.now());
+        self.schedule(deadline);
+    }
+
+    /// Ensures that the scheduler services the runtime no later than `deadline`.
+    pub(crate) fn schedule(&self, deadline: Option<MonotonicTime>) {
+        let Some(deadline) = deadline else { return };
+        let is_earliest = self.next_deadline.schedule(deadline);
+        if is_earliest {
+            self.scheduler.wake();
+        }
+    }
+
+    /// Returns the earliest deadline of any context.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        self.next_deadline.get()
+    }
+
+    /// Returns `true` if the deadline has passed. The caller must then service and schedule every context.
+    pub(crate) fn clear_expired_deadline(&self, now: MonotonicTime) -> bool {
+        self.next_deadline.clear_if_expired(now)
+    }
+
+    /// Blocks until `completion` has a value, without taking it. Meanwhile, completes any pending writes that no
+    /// other thread has taken. Only for a standalone log.
+    pub(crate) fn drive_until_complete<T>(&self, context: &Mutex<K>, completion: &Completion<T>) {
+        completion.mark_awaited();
+        while !completion.is_complete() {
+            let made_progress = self.drive_one_write(context);
+            if !made_progress {
+                completion.park();
+            }
+        }
+        wake_next_waiter(context);
+    }
+
+    /// Waits for one pending write, outside the lock, and reports its result. Returns `false` if there was none.
+    /// Only for a standalone log.
+    pub(crate) fn drive_one_write(&self, context: &Mutex<K>) -> bool {
+        let mut guard = context.lock();
+        let Some(PendingWrite { token, ticket }) = guard.inner_mut().pending_writes.pop() else { return false };
+        let Some(partition) = guard.inner_mut().driver.partition().cloned() else { return false };
+        drop(guard);
+        match catch_unwind(AssertUnwindSafe(|| partition.wait_durable(ticket))) {
+            Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result)),
+            Err(panic) => {
+                // No other thread can complete this write, so the other callers would wait for it forever.
+                context.lock().inner_mut().driver.fail(&Error::Internal("a thread panicked while syncing"));
+                resume_unwind(panic);
+            }
+        }
+        true
+    }
+
+    /// Unloads all shards and fails their pending requests.
+    pub(crate) fn fail_all(&self, error: &Error) {
+        for context in self.contexts_if_initialized() {
+            context.lock().inner_mut().driver.fail(error);
+        }
+    }
+
+    fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
+        let new_context = |index| {
+            let standalone = match topic.replica(index) {
+                Ok(replica) if replica.is_standalone() => Some(Arc::clone(replica)),
+                _ => None,
+            };
+            let errors = Arc::clone(self.env.background_errors());
+            let driver = ShardDriver::new((K::TOPIC, index).into(), standalone, Arc::clone(self.env.clock()), errors);
+            Mutex::new(K::new(CoordinatorContext { driver, pending_writes: Vec::new() }))
+        };
+        self.contexts.get_or_init(|| (0..topic.partition_count()).map(new_context).collect())
+    }
+}
+
+type ChangeListener<K> = Arc<dyn Fn(&Mutex<K>) + Send + Sync>;
+
+/// Loads one shard in a cluster, completes its writes and unloads it.
+struct ShardTask<K> {
+    runtime: Arc<CoordinatorRuntime<K>>,
+    index: u32,
+    on_change: ChangeListener<K>,
+}
+
+impl<K: CoordinatorKind> ShardTask<K> {
+    async fn run(self) {
+        let topics_changed = self.runtime.topics.changed();
+        loop {
+            let (replica, epoch) = topics_changed.until(|| self.leadership()).await;
+            let resigned = topics_changed.until(|| if self.is_leader(&replica, epoch) { None } else { Some(()) });
+            race(resigned, self.lead(&replica, epoch)).await;
+            self.unload(&not_coordinator::<K>(self.index));
+        }
+    }
+
+    fn context(&self) -> &Mutex<K> {
+        &self.runtime.contexts_if_initialized()[self.index as usize]
+    }
+
+    /// Returns the replica and its epoch if the metadata names this node as the leader.
+    fn leadership(&self) -> Option<(Arc<Replica>, LeaderEpoch)> {
+        let topics = self.runtime.topics.snapshot();
+        let route = topics.get(K::TOPIC)?.route(self.index).ok()?;
+        let Target::Local(replica) = route.target() else { return None };
+        Some((Arc::clone(replica), route.state.leader_epoch))
+    }
+
+    /// Returns `true` if the metadata still names `replica` as the leader in `epoch`.
+    fn is_leader(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) -> bool {
+        let Some((current_replica, current_epoch)) = self.leadership() else { return false };
+        Arc::ptr_eq(&current_replica, replica) && current_epoch == epoch
+    }
+
+    /// Keeps the shard loaded whenever the replica can commit records. Never returns.
+    async fn lead(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) {
+        let executor = self.runtime.scheduler.executor();
+        loop {
+            self.wait_until_can_commit(replica, epoch).await;
+            let partition = replica.partition().clone();
+            match executor.run_scan(move || load_shard(&partition)).await {
+                Ok(loaded) => {
+                    let unloaded = self.update(|context, now| {
+                        let write = context.driver.activate(now, Arc::clone(replica), epoch, loaded);
+                        context.pending_writes = write.into_iter().collect();
+                        context.driver.unloaded().clone()
+                    });
+                    self.complete_writes_until_unloaded(replica, &unloaded).await;
+                }
+                Err(error) => {
+                    self.runtime.env.background_errors().report("load coordinator state", &error);
+                    self.unload(&error);
+                }
+            }
+            executor.sleep(RELOAD_BACKOFF).await;
+        }
+    }
+
+    /// Waits until the replica can commit records. Meanwhile, requests fail with the reason why it cannot.
+    async fn wait_until_can_commit(&self, replica: &Arc<Replica>, epoch: LeaderEpoch) {
+        let check = || {
+            if let Err(error) = check_can_commit(replica, epoch) {
+                self.unload(&error);
+                return None;
+            }
+            Some(())
+        };
+        replica.changed().until(check).await;
+    }
+
+    /// Completes the committed writes whenever the replica changes. Returns once the shard is unloaded, either by this
+    /// task or by a request, which fires `unloaded`.
+    async fn complete_writes_until_unloaded(&self, replica: &Replica, unloaded: &Notify) {
+        let unloaded_by_this_task = replica.changed().until(|| {
+            let is_loaded = self.poll_writes();
+            if is_loaded { None } else { Some(()) }
+        });
+        let unloaded_elsewhere = unloaded.until(|| {
+            let is_loaded = self.context().lock().inner_mut().driver.shard().is_some();
+            if is_loaded { None } else { Some(()) }
+        });
+        race(unloaded_by_this_task, unloaded_elsewhere).await;
+    }
+
+    /// Completes the committed writes. Returns `true` if the shard is still loaded.
+    fn poll_writes(&self) -> bool {
+        self.update(|context, now| {
+            context.poll_writes(now);
+            context.driver.unload_if_unavailable();
+            context.driver.shard().is_some()
+        })
+    }
+
+    fn unload(&self, reason: &Error) {
+        self.update(|context, _| context.driver.fail(reason));
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut CoordinatorContext<K::Shard, K::Reply>, ClockReading) -> T) -> T {
+        let context = self.context();
+        let output = change(context.lock().inner_mut(), self.runtime.env.now());
+        (self.on_change)(context);
+        self.runtime.schedule_context(context);
+        output
+    }
+}
+
+/// A [`CoordinatorContext`] extended with the state specific to the group or transaction coordinator.
+pub(crate) trait CoordinatorKind: Sized + Send + 'static {
+    type Shard: CoordinatorShard<Reply = Result<Self::Reply>> + Default + Send;
+    type Reply;
+
+    /// The name of the state topic.
+    const TOPIC: &'static str;
+
+    /// Returns the partition count that the state topic is created with.
+    fn partition_count(cluster: Option<&ClusterConfig>) -> u32;
+
+    fn new(inner: CoordinatorContext<Self::Shard, Self::Reply>) -> Self;
+
+    /// Returns the next time at which this context must be serviced.
+    fn deadline(&self, now: ClockReading) -> Option<MonotonicTime>;
+
+    fn inner_mut(&mut self) -> &mut CoordinatorContext<Self::Shard, Self::Reply>;
+}
+
+/// One coordinator shard and its writes that are not committed yet.
+#[derive(Debug)]
+pub(crate) struct CoordinatorContext<M: CoordinatorShard<Reply = Result<R>>, R> {
+    pub(crate) driver: ShardDriver<M, R>,
+    pending_writes: Vec<PendingWrite>,
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, R> {
+    /// Processes one input and queues the resulting writes.
+    pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) {
+        let writes = self.driver.step(now, input);
+        self.pending_writes.extend(writes);
+    }
+
+    /// Submits a command without waiting for its reply.
+    pub(crate) fn submit_detached(&mut self, now: ClockReading, command: M::Command) -> Responder<R> {
+        let responder = Responder::new(Completion::new());
+        self.step(now, Input::Command(command, Responder::clone(&responder)));
+        responder
+    }
+
+    /// In a standalone log, loads the shard if it has records but is not loaded, for example after a write failure. A
+    /// request would load it too, but the shard's actions and timeouts must proceed even if no request arrives.
+    pub(crate) fn reload(&mut self, now: ClockReading) {
+        if self.driver.needs_load() {
+            self.step(now, Input::Load);
+        }
+    }
+
+    /// Completes the pending writes whose result is known, without blocking.
+    pub(crate) fn poll_writes(&mut self, now: ClockReading) {
+        for write in std::mem::take(&mut self.pending_writes) {
+            let Some(replica) = self.driver.replica() else { return };
+            match replica.poll_committed(write.ticket) {
+                Some(result) => self.step(now, Input::WriteDone(write.token, result)),
+                None => self.pending_writes.push(write),
+            }
+        }
+    }
+
+    pub(crate) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
+        let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
+        let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
+        let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
+        let deadlines = [next_poll, next_reload, self.driver.deadline()];
+        deadlines.into_iter().flatten().min()
+    }
+}
+
+/// Returns the index of the state topic partition that owns `key`.
+pub(crate) fn shard_index(key: &str, partition_count: usize) -> u32 {
+    partition_for(key, u32::try_from(partition_count).unwrap_or(u32::MAX))
+}
+
+fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {
+    Error::NotCoordinator { partition: (K::TOPIC, index).into() }
+}
+
+/// Wakes another waiting thread to take over the remaining writes.
+fn wake_next_waiter<K: CoordinatorKind>(context: &Mutex<K>) {
+    let mut context = context.lock();
+    let CoordinatorContext { driver, pending_writes } = context.inner_mut();
+    if !pending_writes.is_empty() {
+        driver.wake_one_waiter();
+    }
+}

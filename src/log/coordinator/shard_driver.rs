@@ -1,0 +1,540 @@
+//! Connects a coordinator shard to its partition. A *shard* is the state machine for the groups or transactions that
+//! one partition of the coordinator's internal topic stores.
+//!
+//! ```text
+//!  command ─► runner ─► batch ─► partition (page cache) ─► PendingWrite ─┐
+//!                ▲                                                       │ awaited outside the lock
+//!                └──────── replies ◄── committed ◄── Input::WriteDone ◄──┘
+//! ```
+//!
+//! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`], and the caller
+//! reports the result as another input. After a load, the shard's state counts as committed only once the replayed
+//! records are committed. A failed write unloads the shard and fails all pending requests.
+//!
+//! In a standalone log, a command loads the shard if necessary, reopening the partition first if it is poisoned. In a
+//! cluster, the runtime loads it for one leader epoch, and appends fail in any other epoch.
+//!
+//! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are committed, and
+//! later commands queue up after it.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+
+use super::shard_loader::{LoadedShard, load_shard};
+use super::state_machine_runner::{EventBatch, StateMachineRunner};
+use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::cluster::replica::Replica;
+use crate::error::{Error, Result};
+use crate::log::runtime::background_errors::BackgroundErrors;
+use crate::log::runtime::completion::Completion;
+use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity};
+use crate::partition::{AppendOrigin, AppendTicket, Partition};
+use crate::record::builder::{BatchBuilder, Record};
+use crate::types::{LeaderEpoch, Offset, Sequence, TopicPartition};
+use crate::util::sync::Notify;
+use crate::util::{mutants, trace};
+
+/// In a cluster, a shard is unloaded when more requests than this wait for a commit. Callers that time out leave their
+/// requests behind, so an isolated leader would otherwise accumulate them.
+const MAX_WAITING_REQUESTS: usize = 10_000;
+
+/// Delivers the result of a request to its caller.
+pub(crate) type Responder<R> = Arc<Completion<Result<R>>>;
+
+/// An input to [`ShardDriver::step`].
+pub(crate) enum Input<C, R> {
+    Command(C, Responder<R>),
+    /// Load the shard unless it is already loaded.
+    Load,
+    /// A [`PendingWrite`] was committed or failed.
+    WriteDone(WriteToken, Result<()>),
+    /// Append a transaction marker.
+    Marker(TxnMarkerEntry, MarkerResponder),
+}
+
+/// Identifies an append. `load_count` lets the driver ignore the results of appends from before a reload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WriteToken {
+    load_count: u64,
+    end_offset: Offset,
+}
+
+/// An append that is not committed yet. Its result must be reported with [`Input::WriteDone`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingWrite {
+    pub(crate) token: WriteToken,
+    /// Identifies the append to `Partition::wait_durable` and `Replica::poll_committed`.
+    pub(crate) ticket: AppendTicket,
+}
+
+/// Loads a coordinator shard from its partition, and appends the shard's events to it.
+#[derive(Debug)]
+pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
+    source: ShardSource,
+    clock: Arc<dyn Clock>,
+    errors: Arc<BackgroundErrors>,
+    active: Option<ActiveShard<M, R>>,
+    /// Incremented on every load.
+    load_count: u64,
+    unloaded: Notify,
+}
+
+/// Determines how a shard is loaded.
+#[derive(Debug)]
+enum ShardSource {
+    /// The driver loads it on demand.
+    Standalone(Arc<Replica>),
+    /// The `CoordinatorRuntime` loads it and passes it to [`ShardDriver::activate`].
+    Cluster {
+        name: TopicPartition,
+        /// The error for requests while the shard is not loaded.
+        unavailable: Error,
+    },
+}
+
+struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
+    replica: Arc<Replica>,
+    runner: StateMachineRunner<M, Responder<R>>,
+    /// A marker that is waiting for earlier writes, followed by the requests that arrived after it.
+    queue: VecDeque<QueuedRequest<M::Command, R>>,
+    builder: BatchBuilder,
+    epoch: LeaderEpoch,
+    /// The corruption that was skipped while loading.
+    load_errors: Vec<Error>,
+}
+
+enum QueuedRequest<C, R> {
+    Command(C, Responder<R>),
+    Marker(TxnMarkerEntry, MarkerResponder),
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>>, R> fmt::Debug for ActiveShard<M, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ActiveShard")
+            .field("epoch", &self.epoch)
+            .field("load_errors", &self.load_errors)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
+    /// Creates the driver of partition `name`. `standalone` is its replica, or `None` in a cluster.
+    pub(crate) fn new(
+        name: TopicPartition,
+        standalone: Option<Arc<Replica>>,
+        clock: Arc<dyn Clock>,
+        errors: Arc<BackgroundErrors>,
+    ) -> Self {
+        let source = match standalone {
+            Some(replica) => ShardSource::Standalone(replica),
+            None => ShardSource::Cluster { unavailable: Error::NotCoordinator { partition: name.clone() }, name },
+        };
+        Self { source, clock, errors, active: None, load_count: 0, unloaded: Notify::default() }
+    }
+
+    pub(crate) const fn is_standalone(&self) -> bool {
+        matches!(self.source, ShardSource::Standalone(_))
+    }
+
+    /// Returns the replica that stores the shard. In a cluster, returns `None` unless the shard is loaded.
+    pub(crate) fn replica(&self) -> Option<&Arc<Replica>> {
+        match &self.source {
+            ShardSource::Standalone(replica) => Some(replica),
+            ShardSource::Cluster { .. } => Some(&self.active.as_ref()?.replica),
+        }
+    }
+
+    /// Returns the log of [`Self::replica`].
+    pub(crate) fn partition(&self) -> Option<&Partition> {
+        Some(self.replica()?.partition())
+    }
+
+    /// Fires when the shard is unloaded.
+    pub(crate) const fn unloaded(&self) -> &Notify {
+        &self.unloaded
+    }
+
+    /// Returns `true` if the partition of a standalone log has records but the shard is not loaded.
+    pub(crate) fn needs_load(&self) -> bool {
+        self.active.is_none() && self.partition().is_some_and(|log| log.log_end_offset() > log.log_start_offset())
+    }
+
+    /// Returns the error for a request that the shard cannot handle now.
+    pub(crate) fn unavailable_error(&self) -> Error {
+        match &self.source {
+            ShardSource::Standalone(replica) => Error::LogChanged { offset: replica.partition().log_end_offset() },
+            ShardSource::Cluster { name, .. } if self.active.is_some() => {
+                Error::NotCoordinator { partition: name.clone() }
+            }
+            ShardSource::Cluster { unavailable, .. } => unavailable.clone(),
+        }
+    }
+
+    /// Returns the shard if it is loaded and has no uncommitted changes.
+    pub(crate) fn committed_shard(&self) -> Option<&M> {
+        let runner = &self.active.as_ref()?.runner;
+        if runner.is_fully_committed() { Some(runner.state_machine()) } else { None }
+    }
+
+    /// Returns the shard if it is loaded. It may contain uncommitted changes.
+    pub(crate) fn shard(&self) -> Option<&M> {
+        Some(self.active.as_ref()?.runner.state_machine())
+    }
+
+    /// Returns the shard if it is loaded. The caller may change only transient state.
+    pub(crate) fn shard_mut(&mut self) -> Option<&mut M> {
+        Some(self.active.as_mut()?.runner.state_machine_mut())
+    }
+
+    pub(crate) const fn is_loaded(&self) -> bool {
+        self.active.is_some()
+    }
+
+    /// Returns how many times the shard has been loaded, or `None` if it is not loaded now. When this number changes,
+    /// the shard has lost any state that is not stored in the partition, and the caller must supply that state again.
+    pub(crate) fn load_count(&self) -> Option<u64> {
+        if self.is_loaded() { Some(self.load_count) } else { None }
+    }
+
+    /// Returns the corruption that was skipped while loading.
+    pub(crate) fn load_errors(&self) -> &[Error] {
+        match &self.active {
+            Some(active) => &active.load_errors,
+            None => &[],
+        }
+    }
+
+    /// Wakes one thread that is waiting for a reply, if there is any.
+    pub(crate) fn wake_one_waiter(&self) {
+        if let Some(active) = &self.active {
+            active.runner.find_responder(|responder| responder.wake());
+        }
+    }
+
+    /// Returns the number of requests that wait for a commit.
+    pub(crate) fn deferred_count(&self) -> usize {
+        match &self.active {
+            Some(active) => active.runner.deferred_count() + active.queue.len(),
+            None => 0,
+        }
+    }
+
+    /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
+    /// loaded.
+    pub(crate) fn coordinator_epoch(&self) -> LeaderEpoch {
+        match &self.active {
+            Some(active) => active.epoch,
+            None => LeaderEpoch(0),
+        }
+    }
+
+    /// Returns the side effects that the shard requests, such as writing transaction markers, or none while it has
+    /// uncommitted changes.
+    pub(crate) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
+        match &self.active {
+            Some(active) => active.runner.actions(now),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the time at which the shard's next timer expires.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        self.active.as_ref()?.runner.deadline()
+    }
+
+    /// Submits a command whose events are appended by the next [`Self::step`]. The command fails if the shard is not
+    /// loaded.
+    pub(crate) fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
+        match &mut self.active {
+            Some(active) if active.queue.is_empty() => active.submit(now, command, responder),
+            Some(active) => active.queue.push_back(QueuedRequest::Command(command, responder)),
+            None => responder.complete(Err(self.unavailable_error())),
+        }
+    }
+
+    fn submit_marker(&mut self, marker: TxnMarkerEntry, responder: MarkerResponder) {
+        match &mut self.active {
+            Some(active) => active.queue.push_back(QueuedRequest::Marker(marker, responder)),
+            None => responder.complete(Err(self.unavailable_error())),
+        }
+    }
+
+    /// Processes one input and returns the new writes that are not committed yet.
+    pub(crate) fn step(&mut self, now: ClockReading, input: Input<M::Command, R>) -> Vec<PendingWrite> {
+        let mut writes = Vec::new();
+        match input {
+            Input::Command(command, responder) => match self.ensure_loaded(now, &mut writes) {
+                Ok(()) => self.submit(now, command, responder),
+                Err(error) => responder.complete(Err(error)),
+            },
+            Input::Load => {
+                if let Err(error) = self.ensure_loaded(now, &mut writes) {
+                    self.errors.report("load coordinator state", &error);
+                }
+            }
+            Input::WriteDone(token, result) if token.load_count == self.load_count => match result {
+                Ok(()) => self.on_committed(token.end_offset),
+                Err(error) => self.fail(&error),
+            },
+            // The write was made before the shard was reloaded, so its requests have already failed.
+            Input::WriteDone(..) => {}
+            Input::Marker(marker, responder) => match self.ensure_loaded(now, &mut writes) {
+                Ok(()) => self.submit_marker(marker, responder),
+                Err(error) => responder.complete(Err(error)),
+            },
+        }
+        self.drain(now, &mut writes);
+        writes
+    }
+
+    /// Loads the shard of a standalone log if necessary. In a cluster, fails unless the shard can handle requests.
+    ///
+    /// If the loaded records are not committed yet, adds a pending write for them to `writes`.
+    fn ensure_loaded(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) -> Result<()> {
+        let ShardSource::Standalone(replica) = &self.source else {
+            self.unload_if_unavailable();
+            if !self.is_loaded() {
+                return Err(self.unavailable_error());
+            }
+            return Ok(());
+        };
+        let replica = Arc::clone(replica);
+        let partition = replica.partition();
+        if partition.is_poisoned() {
+            self.fail(&self.unavailable_error());
+            partition.reopen()?;
+        }
+        if self.active.is_some() {
+            return Ok(());
+        }
+        let loaded = load_shard(partition)?;
+        let epoch = partition.leader_epoch();
+        if let Some(write) = self.activate(now, replica, epoch, loaded) {
+            writes.push(write);
+        }
+        Ok(())
+    }
+
+    /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
+    /// are committed.
+    pub(crate) fn activate(
+        &mut self,
+        now: ClockReading,
+        replica: Arc<Replica>,
+        epoch: LeaderEpoch,
+        loaded: LoadedShard<M>,
+    ) -> Option<PendingWrite> {
+        let LoadedShard { shard, end_offset, load_errors, .. } = loaded;
+        for error in &load_errors {
+            trace::warn(replica.partition().path(), || error.to_string());
+        }
+        let ticket = replica.partition().log_end_ticket();
+        self.active = Some(ActiveShard {
+            replica,
+            runner: StateMachineRunner::for_partition(shard, end_offset, now),
+            queue: VecDeque::new(),
+            builder: BatchBuilder::new(),
+            epoch,
+            load_errors,
+        });
+        self.load_count += 1;
+        // If the epoch has ended, the log may have been truncated, so the ticket may not cover the loaded records.
+        self.unload_if_unavailable();
+        self.track_write(end_offset, ticket)
+    }
+
+    /// Unloads the shard if its replica can no longer commit records, or if more than [`MAX_WAITING_REQUESTS`] requests
+    /// are waiting.
+    pub(crate) fn unload_if_unavailable(&mut self) {
+        let Some(active) = &self.active else { return };
+        if let Err(error) = check_can_commit(&active.replica, active.epoch) {
+            self.fail(&error);
+        } else if self.deferred_count() > MAX_WAITING_REQUESTS {
+            self.fail(&self.unavailable_error());
+        }
+    }
+
+    /// Handles the result of an append if it is already known, and otherwise returns it as a pending write.
+    fn track_write(&mut self, end_offset: Offset, ticket: AppendTicket) -> Option<PendingWrite> {
+        let token = WriteToken { load_count: self.load_count, end_offset };
+        let replica = self.replica()?;
+        let result = replica.poll_committed(ticket);
+        // Mutants are bugs that tests inject. Only the group coordinator has `SKIPS_CORRUPT_RECORDS` set.
+        let is_group_coordinator = M::SKIPS_CORRUPT_RECORDS;
+        if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY)
+            || mutants::commits_before_sync(is_group_coordinator)
+        {
+            self.on_committed(end_offset);
+            return None;
+        }
+        match result {
+            Some(Ok(())) => self.on_committed(end_offset),
+            Some(Err(error)) => self.fail(&error),
+            None => {
+                // In a standalone log, the thread that waits for the reply syncs.
+                if !replica.is_standalone() {
+                    replica.partition().request_flush();
+                }
+                return Some(PendingWrite { token, ticket });
+            }
+        }
+        None
+    }
+
+    fn on_committed(&mut self, end_offset: Offset) {
+        if let Some(active) = &mut self.active {
+            active.runner.on_committed(end_offset);
+        }
+    }
+
+    /// Unloads the shard and fails all pending requests.
+    pub(crate) fn fail(&mut self, error: &Error) {
+        let mut error = error.clone();
+        if let ShardSource::Cluster { name, unavailable } = &mut self.source {
+            error = to_client_error(name, error);
+            *unavailable = error.clone();
+        }
+        let Some(mut active) = self.active.take() else { return };
+        self.unloaded.notify();
+        // The records of the pending requests may already be in the log, so the error must not claim that nothing was
+        // written.
+        if let Error::NotEnoughReplicas { partition, in_sync, required } = error {
+            error = Error::NotEnoughReplicasAfterAppend { partition, in_sync, required };
+        }
+        for responder in active.runner.drain_responders() {
+            responder.complete(Err(error.clone()));
+        }
+        for request in active.queue {
+            match request {
+                QueuedRequest::Command(_, responder) => responder.complete(Err(error.clone())),
+                QueuedRequest::Marker(_, responder) => responder.complete(Err(error.clone())),
+            }
+        }
+    }
+
+    /// Appends the batches and markers that are ready, and sends committed replies. Adds the new pending writes to
+    /// `writes`.
+    fn drain(&mut self, now: ClockReading, writes: &mut Vec<PendingWrite>) {
+        loop {
+            if let Some((marker, responder)) = self.process_queue(now) {
+                if let Some(write) = self.write_marker(now, marker, &responder) {
+                    writes.push(write);
+                }
+                continue;
+            }
+            let Some(active) = &mut self.active else { break };
+            let Some(batch) = active.runner.next_batch() else { break };
+            match self.append(&batch) {
+                Ok((end_offset, ticket)) => {
+                    if let Some(write) = self.track_write(end_offset, ticket) {
+                        writes.push(write);
+                    }
+                }
+                Err(error) => self.fail(&error),
+            }
+        }
+        if let Some(active) = &mut self.active {
+            while let Some((responder, reply)) = active.runner.next_reply() {
+                responder.complete(reply);
+            }
+        }
+    }
+
+    /// Submits queued commands up to the next marker, and returns that marker if all earlier writes are committed.
+    fn process_queue(&mut self, now: ClockReading) -> Option<(TxnMarkerEntry, MarkerResponder)> {
+        let active = self.active.as_mut()?;
+        while let Some(next) = active.queue.front() {
+            if matches!(next, QueuedRequest::Marker(..)) && !active.runner.is_fully_committed() {
+                break;
+            }
+            match active.queue.pop_front()? {
+                QueuedRequest::Command(command, responder) => active.submit(now, command, responder),
+                QueuedRequest::Marker(marker, responder) => return Some((marker, responder)),
+            }
+        }
+        None
+    }
+
+    /// Appends a transaction marker and applies it to the shard.
+    fn write_marker(
+        &mut self,
+        now: ClockReading,
+        marker: TxnMarkerEntry,
+        responder: &MarkerResponder,
+    ) -> Option<PendingWrite> {
+        let active = self.active.as_mut()?;
+        let mut last_append = None;
+        let result = marker.write(active.replica.partition(), Some(active.epoch), now, |appended, txn_result| {
+            let offsets = appended.offsets.clone();
+            if offsets.is_empty() {
+                return; // The partition already has this marker.
+            }
+            last_append = Some((offsets.end, appended.ticket()));
+            active.runner.on_marker_appended(offsets, marker.producer, txn_result);
+        });
+        responder.complete(result);
+        let (end_offset, ticket) = last_append?;
+        self.track_write(end_offset, ticket)
+    }
+
+    /// Appends `batch`, and returns its end offset and the ticket for awaiting its commit.
+    fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
+        let Some(ActiveShard { replica, builder, epoch, .. }) = &mut self.active else {
+            return Err(Error::Internal("the coordinator shard is not loaded"));
+        };
+        builder.clear();
+        builder.default_timestamp(self.clock.wall());
+        if let Some(producer) = batch.producer {
+            builder.producer(producer.id, producer.epoch, Sequence(0));
+            builder.transactional(true);
+        }
+        for event in &batch.events {
+            let CoordinatorRecord { key, value } = M::encode(event);
+            let record = match &value {
+                Some(value) => Record::new(value).key(&key),
+                None => Record::tombstone(&key),
+            };
+            builder.push(&record)?;
+        }
+        let appended = replica.partition().append_sealed(builder, AppendOrigin::Coordinator, Some(*epoch))?;
+        // If another writer appended to the partition, the offsets that the shard has recorded are wrong.
+        if appended.offsets.start != batch.base_offset {
+            return Err(Error::LogEndOffsetMismatch { expected: batch.base_offset, actual: appended.offsets.start });
+        }
+        Ok((appended.offsets.end, appended.ticket()))
+    }
+}
+
+impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
+    /// Submits a command, rejecting transactional writes from a fenced producer.
+    ///
+    /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.
+    fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
+        let partition = self.replica.partition();
+        let reject_fenced = |producer: ProducerIdentity| {
+            let error = partition.check_producer_epoch(producer.id, producer.epoch).err()?;
+            Some(Err(error))
+        };
+        self.runner.submit(now, command, responder, reject_fenced);
+    }
+}
+
+/// Fails unless `replica` leads in `epoch` and has enough in-sync replicas.
+pub(crate) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<()> {
+    replica.check_leader(Some(epoch))?;
+    replica.check_min_isr()
+}
+
+/// Converts the errors that an election or a reload can resolve to [`Error::NotCoordinator`], so that clients retry.
+fn to_client_error(name: &TopicPartition, error: Error) -> Error {
+    match error {
+        Error::NotEnoughReplicas { .. }
+        | Error::NotEnoughReplicasAfterAppend { .. }
+        | Error::RecordTooLarge { .. }
+        | Error::Corrupt { .. }
+        | Error::CorruptCoordinatorState { .. } => error,
+        _ => Error::NotCoordinator { partition: name.clone() },
+    }
+}

@@ -1,0 +1,148 @@
+//! Loads a coordinator shard, the state machine for one partition of an internal topic, by replaying that partition.
+//!
+//! A shard that skips corrupt records can miss a transaction marker. The transaction is then treated as aborted, so it
+//! neither stays pending nor commits with the producer's next transaction.
+//!
+//! Detecting a missed marker relies on KIP-890: each transaction has its own producer epoch, and its marker has that
+//! epoch or the next. The detection fails for topics that a Kafka broker wrote with the older protocol, in which
+//! transactions share an epoch. There, the marker of a later transaction can commit the records whose own marker was
+//! missed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::error::{Error, Result};
+use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
+use crate::partition::{Partition, ReadLimit, ReadOptions};
+use crate::record::batches::Batch;
+use crate::record::control::{ControlRecord, TransactionResult};
+use crate::types::{Offset, ProducerEpoch, ProducerId};
+
+/// The result of replaying a coordinator's partition.
+#[derive(Debug)]
+pub(crate) struct LoadedShard<M> {
+    pub(crate) shard: M,
+    pub(crate) end_offset: Offset,
+    /// The corruption that was skipped.
+    pub(crate) load_errors: Vec<Error>,
+    /// The epoch of each producer's transaction that has no marker yet.
+    open_transactions: BTreeMap<ProducerId, ProducerEpoch>,
+}
+
+pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+    // When space is short, compaction can remove the marker or tombstone of a record that was just replayed, and the
+    // replay must start over. That ends, because the partition gets no new records until its shard is loaded.
+    loop {
+        let removal_count = partition.early_removal_count();
+        let loaded = replay_partition(partition)?;
+        if partition.early_removal_count() == removal_count {
+            return Ok(loaded);
+        }
+    }
+}
+
+fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
+    let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
+    let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
+    let mut offset = partition.log_start_offset();
+    while offset < loaded.end_offset {
+        match partition.try_read(offset, options) {
+            Ok(fetched) if fetched.next_offset() <= offset => break,
+            Ok(fetched) => {
+                for batch in fetched.non_aborted_batches() {
+                    loaded.replay_batch(partition.path(), &batch)?;
+                }
+                offset = fetched.next_offset();
+            }
+            Err(error) => {
+                let resume_offset = match &error {
+                    Error::Corrupt { offsets, .. } if M::SKIPS_CORRUPT_RECORDS => offsets.end,
+                    _ => return Err(error),
+                };
+                loaded.load_errors.push(error);
+                if resume_offset <= offset {
+                    break;
+                }
+                offset = resume_offset;
+            }
+        }
+    }
+    if !loaded.load_errors.is_empty() {
+        loaded.abort_unmarked_transactions(partition);
+    }
+    Ok(loaded)
+}
+
+impl<M: CoordinatorShard + Default> LoadedShard<M> {
+    pub(crate) fn new(end_offset: Offset) -> Self {
+        Self { shard: M::default(), end_offset, load_errors: Vec::new(), open_transactions: BTreeMap::new() }
+    }
+
+    pub(crate) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {
+        let header = batch.header();
+        let identity = match (header.producer_id(), header.producer_epoch()) {
+            (Some(id), Some(epoch)) => Some(ProducerIdentity { id, epoch }),
+            _ => None,
+        };
+        if header.is_control() {
+            if let Some(result) = batch.control().and_then(ControlRecord::transaction_result)
+                && let Some(producer) = identity
+            {
+                self.replay_marker(header.base_offset(), producer, result);
+            }
+            return Ok(());
+        }
+        let producer = if header.is_transactional() { identity } else { None };
+        if let Some(producer) = producer {
+            self.track_transaction(header.base_offset(), producer);
+        }
+        for record in batch.records() {
+            let context = EventContext { offset: record.offset(), timestamp: record.timestamp(), producer };
+            match M::decode(record.key().unwrap_or_default(), record.value()) {
+                Ok(Some(event)) => self.shard.apply(context, &event),
+                Ok(None) => {}
+                Err(reason) => {
+                    let error =
+                        Error::CorruptCoordinatorState { path: directory.to_owned(), offset: record.offset(), reason };
+                    if !M::SKIPS_CORRUPT_RECORDS {
+                        return Err(error);
+                    }
+                    self.load_errors.push(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that `producer` has an open transaction, and aborts its previous transaction if that is still open and
+    /// has a different epoch.
+    fn track_transaction(&mut self, offset: Offset, producer: ProducerIdentity) {
+        let previous_epoch = self.open_transactions.insert(producer.id, producer.epoch);
+        if let Some(epoch) = previous_epoch
+            && epoch != producer.epoch
+        {
+            self.shard.end_transaction(offset, ProducerIdentity { epoch, ..producer }, TransactionResult::Aborted);
+        }
+    }
+
+    /// Ends the producer's open transaction with `result`. If the marker belongs to a later transaction, the open
+    /// transaction's own marker was missed, so it is aborted instead.
+    fn replay_marker(&mut self, offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
+        let matches_epoch = |open_epoch: ProducerEpoch| {
+            producer.epoch == open_epoch || producer.epoch.0 == open_epoch.0.wrapping_add(1)
+        };
+        let open_epoch = self.open_transactions.remove(&producer.id);
+        let is_later_transaction = open_epoch.is_some_and(|open_epoch| !matches_epoch(open_epoch));
+        let result = if is_later_transaction { TransactionResult::Aborted } else { result };
+        self.shard.end_transaction(offset, producer, result);
+    }
+
+    /// Aborts the transactions that have ended according to the partition, but whose marker was not replayed.
+    fn abort_unmarked_transactions(&mut self, partition: &Partition) {
+        for (id, epoch) in std::mem::take(&mut self.open_transactions) {
+            if partition.open_transaction_epoch(id) != Some(epoch) {
+                self.shard.end_transaction(self.end_offset, ProducerIdentity { id, epoch }, TransactionResult::Aborted);
+            }
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Runs a state machine, batches its events, and defers its replies until they are committed.
+//!
+//! ```text
+//!  submit ─► decide ─► apply ─► pending events ─ next_batch ─► in flight ─ on_committed ─► next_reply
+//!                └── the reply is deferred ───────────────────────────────────────────────────┘
+//! ```
+//!
+//! Commands that arrive while a batch is in flight share the next batch. Replies without events are also deferred,
+//! because they may reflect uncommitted state. After a failed append or a loss of leadership, the runner's owner must
+//! fail the callers returned by [`StateMachineRunner::drain_responders`] and rebuild the runner from the log.
+//!
+//! A *responder* identifies the caller that waits for a reply. An *action* is a side effect that the state machine asks
+//! the owner to perform, such as writing transaction markers.
+//!
+//! Invariants:
+//!
+//! - At most one batch is in flight.
+//! - Replies are released in command order.
+//! - Actions are returned only while all events are committed.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::log::state_machine::{Decision, EventContext, ProducerIdentity, StateMachine};
+use crate::record::control::TransactionResult;
+use crate::types::Offset;
+use crate::util::mutants;
+
+/// A state machine with its uncommitted events and deferred replies. `A` is the responder returned with each reply.
+#[derive(Debug)]
+pub(crate) struct StateMachineRunner<M: StateMachine, A> {
+    state_machine: M,
+    next_batch_offset: Offset,
+    /// Events that are applied but not yet in a batch.
+    pending_events: VecDeque<PendingEvent<M::Event>>,
+    /// Whether a batch has been taken for appending and is not committed yet.
+    in_flight: bool,
+    /// Replies waiting for `committed_end` to reach their required offset.
+    deferred: VecDeque<DeferredReply<M::Reply, A>>,
+    committed_end: Offset,
+}
+
+#[derive(Debug)]
+struct PendingEvent<E> {
+    /// The producer, if the event is transactional.
+    producer: Option<ProducerIdentity>,
+    event: E,
+}
+
+#[derive(Debug)]
+struct DeferredReply<R, A> {
+    required_offset: Offset,
+    responder: A,
+    reply: R,
+}
+
+/// Events to append atomically.
+#[derive(Debug)]
+pub(crate) struct EventBatch<E> {
+    /// The offset at which the batch must be appended.
+    pub(crate) base_offset: Offset,
+    /// The producer, if the events are transactional.
+    pub(crate) producer: Option<ProducerIdentity>,
+    pub(crate) events: Vec<E>,
+}
+
+impl<M: StateMachine, A> StateMachineRunner<M, A> {
+    /// Wraps a state machine that has replayed a partition up to `end_offset`. The replayed records count as in flight
+    /// until [`Self::on_committed`] covers them.
+    pub(crate) fn for_partition(mut state_machine: M, end_offset: Offset, now: ClockReading) -> Self {
+        state_machine.on_loaded(now);
+        Self {
+            state_machine,
+            next_batch_offset: end_offset,
+            pending_events: VecDeque::new(),
+            in_flight: true,
+            deferred: VecDeque::new(),
+            committed_end: Offset::ZERO,
+        }
+    }
+
+    /// Returns the state machine, which may contain uncommitted changes. See [`Self::is_fully_committed`].
+    pub(crate) const fn state_machine(&self) -> &M {
+        &self.state_machine
+    }
+
+    /// Returns the state machine. The caller may change only transient state.
+    pub(crate) const fn state_machine_mut(&mut self) -> &mut M {
+        &mut self.state_machine
+    }
+
+    /// Returns `true` if every applied event is committed.
+    pub(crate) fn is_fully_committed(&self) -> bool {
+        self.pending_events.is_empty() && !self.in_flight
+    }
+
+    /// Passes a command to the state machine, applies the resulting events and defers the reply.
+    ///
+    /// Calls `check_producer` before applying transactional events. It rejects the command by returning a reply. The
+    /// events are then discarded, and the responder receives that reply instead.
+    pub(crate) fn submit(
+        &mut self,
+        now: ClockReading,
+        command: M::Command,
+        responder: A,
+        check_producer: impl FnOnce(ProducerIdentity) -> Option<M::Reply>,
+    ) {
+        let Decision { mut events, producer, mut reply } = self.state_machine.decide(now, command);
+        if !events.is_empty()
+            && let Some(producer) = producer
+            && let Some(rejection) = check_producer(producer)
+        {
+            events.clear();
+            reply = rejection;
+        }
+        for event in events {
+            let offset = self.next_event_offset();
+            self.state_machine.apply(EventContext { offset, timestamp: Some(now.wall), producer }, &event);
+            self.pending_events.push_back(PendingEvent { producer, event });
+        }
+        let required_offset = if !self.pending_events.is_empty() {
+            self.next_event_offset()
+        } else if self.in_flight {
+            self.next_batch_offset
+        } else {
+            self.committed_end
+        };
+        self.deferred.push_back(DeferredReply { required_offset, responder, reply });
+    }
+
+    fn next_event_offset(&self) -> Offset {
+        self.next_batch_offset.plus(self.pending_events.len() as u64)
+    }
+
+    /// Takes the next batch to append, unless one is already in flight.
+    pub(crate) fn next_batch(&mut self) -> Option<EventBatch<M::Event>> {
+        if self.in_flight {
+            return None;
+        }
+        let producer = self.pending_events.front()?.producer;
+        let count = self.pending_events.iter().take_while(|pending| pending.producer == producer).count();
+        let base_offset = self.next_batch_offset;
+        let events: Vec<_> = self.pending_events.drain(..count).map(|pending| pending.event).collect();
+        self.in_flight = true;
+        self.next_batch_offset = base_offset.plus(events.len() as u64);
+        Some(EventBatch { base_offset, producer, events })
+    }
+
+    /// Applies a transaction marker that was appended at `offsets`, and treats it as the batch in flight. All earlier
+    /// events must be committed.
+    pub(crate) fn on_marker_appended(
+        &mut self,
+        offsets: Range<Offset>,
+        producer: ProducerIdentity,
+        result: TransactionResult,
+    ) {
+        if !mutants::is_enabled(mutants::GROUP_IGNORES_TXN_MARKER) {
+            self.state_machine.end_transaction(offsets.start, producer, result);
+        }
+        self.next_batch_offset = offsets.end;
+        self.in_flight = true;
+    }
+
+    pub(crate) fn deferred_count(&self) -> usize {
+        self.deferred.len()
+    }
+
+    /// Searches the deferred replies in order, and returns the first responder that satisfies `predicate`.
+    pub(crate) fn find_responder(&self, predicate: impl Fn(&A) -> bool) -> Option<&A> {
+        self.deferred.iter().map(|deferred| &deferred.responder).find(|responder| predicate(responder))
+    }
+
+    /// Records that all offsets below `end` are committed.
+    pub(crate) fn on_committed(&mut self, end: Offset) {
+        self.committed_end = self.committed_end.max(end);
+        if self.committed_end >= self.next_batch_offset {
+            self.in_flight = false;
+        }
+    }
+
+    /// Takes the oldest reply and its responder if the events that it depends on are committed.
+    pub(crate) fn next_reply(&mut self) -> Option<(A, M::Reply)> {
+        let oldest = self.deferred.front()?;
+        if oldest.required_offset > self.committed_end {
+            return None;
+        }
+        let DeferredReply { responder, reply, .. } = self.deferred.pop_front()?;
+        Some((responder, reply))
+    }
+
+    /// Discards all deferred replies and returns their responders.
+    pub(crate) fn drain_responders(&mut self) -> Vec<A> {
+        self.deferred.drain(..).map(|deferred| deferred.responder).collect()
+    }
+
+    /// Returns the state machine's actions, or none while it has uncommitted changes.
+    pub(crate) fn actions(&self, now: ClockReading) -> Vec<M::Action> {
+        if self.is_fully_committed() { self.state_machine.actions(now) } else { Vec::new() }
+    }
+
+    /// Returns the time at which the state machine's next timer expires.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        self.state_machine.deadline()
+    }
+}

@@ -1,0 +1,143 @@
+//! Builds fetch, offset lookup and statistics requests from [`PartitionQuery`]s, and converts each response to results
+//! in the order of the queries.
+
+use crate::error::{Error, Result};
+use crate::log::fetch::read_service::{FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::partition::{AbortedRange, RawFetch};
+use crate::protocol::{
+    AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
+    FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+    PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse, group_by_topic,
+};
+use crate::types::{IsolationLevel, Offset, TopicId};
+
+pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> FetchRequest {
+    let saturate = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
+    let topics = by_topic(queries, |query| FetchPartition {
+        partition: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        fetch_offset: query.spec.offset.min(Offset::MAX).to_i64(),
+        last_fetched_epoch: query.spec.last_epoch,
+        from_follower: query.spec.from_follower,
+        partition_max_bytes: saturate(query.spec.max_bytes),
+        ..FetchPartition::default()
+    });
+    FetchRequest {
+        max_wait: limits.max_wait,
+        min_bytes: 1,
+        max_bytes: saturate(limits.max_bytes),
+        isolation_level: limits.isolation,
+        topics: topics
+            .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
+            .collect(),
+        ..FetchRequest::default()
+    }
+}
+
+pub(super) fn fetch_results(
+    queries: &[PartitionQuery<FetchSpec>],
+    response: FetchResponse,
+) -> Result<Vec<Result<RawFetch>>> {
+    if let Some(error) = response.error {
+        return Err(error);
+    }
+    let mut results = Vec::new();
+    for topic in response.responses {
+        for data in topic.partitions {
+            let expected = queries.get(results.len()).map(|query| (query.topic_id, query.partition));
+            if expected != Some((topic.topic_id, data.partition_index)) {
+                return Err(mismatch());
+            }
+            let result = match data.error {
+                Some(error) => Err(error),
+                None => raw_fetch(data).ok_or_else(mismatch),
+            };
+            results.push(result);
+        }
+    }
+    Ok(results)
+}
+
+fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
+    let to_range = |AbortedTransaction { producer_id, first_offset, last_offset }| {
+        Some(AbortedRange { producer_id, first_offset, last_offset: last_offset? })
+    };
+    Some(RawFetch {
+        records: data.records,
+        next_offset: data.next_offset?,
+        leader_epoch: data.last_fetched_epoch,
+        high_watermark: data.high_watermark?,
+        last_stable_offset: data.last_stable_offset?,
+        log_start_offset: data.log_start_offset?,
+        aborted: data.aborted_transactions?.into_iter().map(to_range).collect::<Option<_>>()?,
+    })
+}
+
+pub(super) fn list_offsets_request(
+    topics: &LocalTopics,
+    queries: &[PartitionQuery<OffsetSpec>],
+    isolation_level: IsolationLevel,
+) -> ListOffsetsRequest {
+    let partitions = by_topic(queries, |query| ListOffsetsPartition {
+        partition_index: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        timestamp: match query.spec {
+            OffsetSpec::Earliest => EARLIEST_TIMESTAMP,
+            OffsetSpec::Latest => LATEST_TIMESTAMP,
+            OffsetSpec::Time(timestamp) => timestamp.0,
+        },
+        is_search: matches!(query.spec, OffsetSpec::Time(_)),
+    });
+    let name = |id| topics.get_by_id(id).map(|topic| topic.name.to_string()).unwrap_or_default();
+    let topics = partitions.map(|(id, partitions)| ListOffsetsTopic { name: name(id), partitions, topic_id: Some(id) });
+    ListOffsetsRequest { isolation_level, topics: topics.collect(), ..ListOffsetsRequest::default() }
+}
+
+pub(super) fn list_offsets_results(
+    queries: &[PartitionQuery<OffsetSpec>],
+    response: ListOffsetsResponse,
+) -> Result<Vec<Result<Offset>>> {
+    let partitions: Vec<_> = response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
+    let found_indexes = partitions.iter().map(|found| found.partition_index);
+    let expected_indexes = queries.iter().map(|query| query.partition);
+    if !found_indexes.eq(expected_indexes) {
+        return Err(mismatch());
+    }
+    let results = partitions.into_iter().map(|found| match found.error {
+        Some(error) => Err(error),
+        None => found.offset.ok_or_else(mismatch),
+    });
+    Ok(results.collect())
+}
+
+pub(super) fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {
+    let partitions = queries.iter().map(|query| PartitionStatsQuery {
+        topic_id: query.topic_id,
+        partition: query.partition,
+        current_leader_epoch: query.leader_epoch,
+        committed_offset: query.spec.map(|spec| spec.offset),
+        committed_leader_epoch: query.spec.and_then(|spec| spec.last_epoch),
+        cached_offset: query.spec.and_then(|spec| spec.cached_offset),
+    });
+    PartitionStatsRequest { partitions: partitions.collect() }
+}
+
+pub(super) fn stats_results(query_count: usize, response: PartitionStatsResponse) -> Result<Vec<Result<LeaderStats>>> {
+    if response.partitions.len() != query_count {
+        return Err(mismatch());
+    }
+    Ok(response.partitions.into_iter().map(LeaderStats::try_from).collect())
+}
+
+/// Groups adjacent queries for the same topic, which preserves their order.
+fn by_topic<T, M>(
+    queries: &[PartitionQuery<T>],
+    convert: impl Fn(&PartitionQuery<T>) -> M,
+) -> impl Iterator<Item = (TopicId, Vec<M>)> {
+    group_by_topic(queries.iter().map(move |query| (query.topic_id, convert(query))))
+}
+
+fn mismatch() -> Error {
+    Error::InvalidRequest { reason: "the leader's response does not match the request".to_owned() }
+}

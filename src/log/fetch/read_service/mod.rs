@@ -1,0 +1,269 @@
+//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics. As an
+//! in-sync follower, this node serves only the fetches that ask for a follower.
+//!
+//! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
+//! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
+//! leadership, from its followers' fetches or the controller's metadata.
+
+mod fetch;
+mod stats;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::fetch::ParkedFetches;
+use crate::cluster::replica::Replica;
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::manager::retention_loss::LossHistory;
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::Executor;
+use crate::partition::{Partition, RawFetch};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
+use crate::util::mutants;
+
+pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_progress_or_error};
+pub(crate) use stats::{LeaderStats, LocateSpec};
+
+pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
+/// The extra time allowed for network delays while this node confirms its leadership.
+const CONFIRMATION_MARGIN: Duration = Duration::from_millis(750);
+
+/// The part of a request that concerns one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionQuery<T> {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    /// The leader epoch in the client's metadata, or `None` to accept any.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) spec: T,
+}
+
+impl<T> PartitionQuery<T> {
+    pub(crate) const fn new(topic_id: TopicId, partition: u32, spec: T) -> Self {
+        Self { topic_id, partition, leader_epoch: None, spec }
+    }
+
+    /// Returns the local replica if it leads the partition in the expected epoch.
+    fn leader(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        let replica = self.replica(topics)?;
+        replica.check_leader(self.leader_epoch)?;
+        Ok(replica)
+    }
+
+    /// Returns the local replica if it is an in-sync follower that can serve consumers in the expected epoch.
+    fn follower(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        let topic = topics.get_by_id(self.topic_id)?;
+        let replica = topic.replica(self.partition)?;
+        if !topic.route(self.partition)?.is_in_sync() {
+            return Err(Error::NotLeader { partition: replica.partition().name().clone() });
+        }
+        replica.check_readable_follower(self.leader_epoch)?;
+        Ok(Arc::clone(replica))
+    }
+
+    fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+        topics.get_by_id(self.topic_id)?.replica(self.partition).cloned()
+    }
+
+    /// Calls `read` with the local leader. If `read` fails and the replica is no longer the leader, returns the
+    /// leadership error instead.
+    fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
+        let leader = self.leader(topics)?;
+        let result = read(&leader);
+        if result.is_err() {
+            self.leader(topics)?;
+        }
+        result
+    }
+}
+
+/// The offset to look up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OffsetSpec {
+    Earliest,
+    /// The offset after the last visible record.
+    Latest,
+    /// The first visible offset whose timestamp is at or after this one, or `Latest` if there is none.
+    Time(Timestamp),
+}
+
+/// The position to fetch from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FetchSpec {
+    pub(crate) offset: Offset,
+    /// The leader epoch of the record before `offset` (KIP-320).
+    pub(crate) last_epoch: Option<LeaderEpoch>,
+    pub(crate) max_bytes: usize,
+    /// Whether to read from an in-sync follower instead of the leader (KIP-392).
+    pub(crate) from_follower: bool,
+}
+
+/// Serves queries from local and remote clients. Results are in the order of the queries.
+pub(crate) struct ReadService {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    controller: Arc<ControllerClient>,
+    parked: ParkedFetches,
+    losses: Arc<LossHistory>,
+}
+
+impl ReadService {
+    pub(crate) fn new(
+        env: &Arc<Environment>,
+        executor: &Arc<Executor>,
+        topics: &Arc<LocalTopics>,
+        controller: &Arc<ControllerClient>,
+    ) -> Self {
+        Self {
+            env: Arc::clone(env),
+            executor: Arc::clone(executor),
+            topics: Arc::clone(topics),
+            controller: Arc::clone(controller),
+            parked: ParkedFetches::default(),
+            losses: Arc::default(),
+        }
+    }
+
+    pub(crate) const fn topics(&self) -> &Arc<LocalTopics> {
+        &self.topics
+    }
+
+    pub(crate) const fn losses(&self) -> &Arc<LossHistory> {
+        &self.losses
+    }
+
+    /// Reads the partitions, waiting up to `limits.max_wait` for one of them to make progress or fail. Returns fewer
+    /// results than queries if the size limit is reached.
+    pub(crate) async fn fetch(
+        &self,
+        client: NodeId,
+        queries: &[PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> Vec<Result<RawFetch>> {
+        let deadline = self.executor.now().after(limits.max_wait);
+        let results = fetch::read(&self.topics, queries, limits);
+        if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) {
+            return results;
+        }
+        let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;
+        results.unwrap_or_else(|| fetch::read(&self.topics, queries, limits))
+    }
+
+    pub(crate) async fn list_offsets(
+        &self,
+        queries: &[PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> Vec<Result<Offset>> {
+        let look_up = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
+        self.look_up(queries, |spec| spec != OffsetSpec::Earliest, look_up).await
+    }
+
+    /// Calls `find` with the local leader of each query. If `uses_end` returns `true` for a query, its result is
+    /// returned only if the leader's end offsets were up to date.
+    pub(crate) async fn look_up<T: Copy + Send + Sync + 'static, R: Send + 'static>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        uses_end: fn(T) -> bool,
+        find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
+    ) -> Vec<Result<R>> {
+        let look_up = move |replica: &Replica, spec| {
+            if uses_end(spec) && !mutants::is_enabled(mutants::CLUSTER_LATEST_GOES_BACKWARDS) {
+                replica.check_offsets_available()?;
+            }
+            find(replica.partition(), spec)
+        };
+        let mut results = self.read_each(queries, look_up).await;
+        self.confirm(queries, &mut results, |spec, _| uses_end(*spec)).await;
+        results
+    }
+
+    pub(crate) async fn stats(&self, queries: &[PartitionQuery<Option<LocateSpec>>]) -> Vec<Result<LeaderStats>> {
+        let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
+        let now = self.executor.now();
+        for (query, result) in queries.iter().zip(&mut results) {
+            if query.spec.is_none()
+                && let Ok(stats) = result
+            {
+                stats.leader_epoch = query.leader_epoch;
+                stats.copied_offset =
+                    query.replica(&self.topics).ok().and_then(|replica| replica.cluster()?.copied_offset());
+                stats.losses = self.losses.get((query.topic_id, query.partition), now);
+            }
+        }
+        let is_beyond_log = |spec: &Option<LocateSpec>, LeaderStats { location, .. }: &LeaderStats| {
+            spec.is_some_and(|spec| location.truncated_at.is_some() || spec.offset > location.log_end_offset)
+        };
+        self.confirm(queries, &mut results, is_beyond_log).await;
+        results
+    }
+
+    /// Calls `read` with the local leader of each query. Uses the blocking pool, because a read may have to load
+    /// indexes or decompress batches.
+    async fn read_each<T: Copy + Send + Sync + 'static, R: Send + 'static>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        read: impl Fn(&Replica, T) -> Result<R> + Send + 'static,
+    ) -> Vec<Result<R>> {
+        let topics = Arc::clone(&self.topics);
+        let queries = queries.to_vec();
+        let read = move |query: PartitionQuery<T>| query.read(&topics, |replica| read(replica, query.spec));
+        self.executor.run_scan(move || queries.into_iter().map(read).collect()).await
+    }
+
+    /// For each result that `select` returns `true` for, confirms that this node was still the leader when the result
+    /// was read. Replaces the result with an error if that cannot be confirmed.
+    async fn confirm<T, R>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        results: &mut [Result<R>],
+        select: impl Fn(&T, &R) -> bool,
+    ) {
+        let Some(cluster) = self.env.cluster() else { return };
+        let mut selected: Vec<_> = queries.iter().zip(results).collect();
+        selected.retain(|(query, result)| result.as_ref().is_ok_and(|value| select(&query.spec, value)));
+        let leaders: Vec<_> = selected.iter().filter_map(|(query, _)| query.leader(&self.topics).ok()).collect();
+        let read_at = self.executor.now();
+        let is_confirmed = |leader: &Arc<Replica>| {
+            let confirmed_at = leader.leadership_confirmed_at(self.executor.now());
+            confirmed_at.is_some_and(|confirmed_at| confirmed_at >= read_at)
+        };
+
+        // A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
+        // follower may therefore need two long polls to confirm the leadership as of `read_at`.
+        let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
+        let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
+        let all_confirmed = || leaders.iter().all(is_confirmed);
+        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, all_confirmed).await;
+
+        for (query, result) in selected {
+            match query.leader(&self.topics) {
+                Ok(leader) if is_metadata_current || is_confirmed(&leader) => {}
+                Ok(leader) => *result = Err(Error::OffsetNotAvailable { partition: leader.partition().name().clone() }),
+                Err(error) => *result = Err(error),
+            }
+        }
+    }
+}
+
+fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLevel) -> Result<Offset> {
+    // Read the end before searching, so that records that become visible during the search are not skipped.
+    let end = match isolation {
+        IsolationLevel::ReadCommitted => partition.last_stable_offset(),
+        IsolationLevel::ReadUncommitted => partition.high_watermark(),
+    };
+    let start = partition.log_start_offset();
+    // Never return an end below the start. During deletion, the log start offset advances before the high watermark and
+    // last stable offset do.
+    let end = end.max(start);
+    match spec {
+        OffsetSpec::Earliest => Ok(start),
+        OffsetSpec::Latest => Ok(end),
+        OffsetSpec::Time(time) => match partition.offset_for_timestamp_with(time, isolation)? {
+            Some(found) => Ok(found.offset),
+            None => Ok(end),
+        },
+    }
+}

@@ -1,0 +1,572 @@
+//! Sends group requests to their coordinator, which may be on any node, and sends the heartbeats of the group members
+//! on this node.
+//!
+//! In a cluster, requests are retried until their deadline. The methods that return a [`PendingReply`] and the `async`
+//! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
+//!
+//! Each time the scheduler runs the client, it handles, in order: leave requests from dropped consumers, heartbeats,
+//! and the local coordinator's writes and timers. Requests that have already arrived are therefore processed before any
+//! session expires.
+
+mod remote;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::cluster::rpc::router::{Leader, Router};
+use crate::error::{Error, Result};
+use crate::log::coordinator::runtime::shard_index;
+use crate::log::coordinator::shard_driver::Responder;
+use crate::log::group::state_machine::{
+    Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
+    MemberIdentity, MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+};
+use crate::log::manager::local_topics::{LocalTopics, Topic};
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::executor::{BoxFuture, Task, join_all};
+use crate::log::runtime::scheduled_task::ScheduledTask;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::log::state_machine::ProducerIdentity;
+use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::sync::{self, Mutex, Notify, Signal};
+
+/// Offsets to commit, and the expected topic id of each.
+type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
+
+/// The client side of the group coordinator.
+pub(crate) struct GroupClient {
+    this: Weak<Self>,
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    topics: Arc<LocalTopics>,
+    router: Arc<Router>,
+    controller: Arc<ControllerClient>,
+    coordinator: Arc<GroupCoordinator>,
+    /// The group of each leave request that is in flight in the background.
+    leaving: Mutex<Vec<String>>,
+    leave_finished: Notify,
+}
+
+impl GroupClient {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        topics: Arc<LocalTopics>,
+        router: Arc<Router>,
+        controller: Arc<ControllerClient>,
+        coordinator: Arc<GroupCoordinator>,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            env,
+            scheduler,
+            topics,
+            router,
+            controller,
+            coordinator,
+            leaving: Mutex::default(),
+            leave_finished: Notify::default(),
+        })
+    }
+
+    /// Returns the coordinator of the groups whose partitions this node leads.
+    pub(crate) const fn local_coordinator(&self) -> &Arc<GroupCoordinator> {
+        &self.coordinator
+    }
+
+    pub(crate) fn members(&self) -> &LocalMembers {
+        self.coordinator.members()
+    }
+
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.env.cluster().is_none()
+    }
+
+    /// Creates `__consumer_offsets` unless it exists.
+    pub(crate) fn ensure_offsets_topic(&self) -> Result<()> {
+        self.coordinator.runtime().ensure_contexts()?;
+        Ok(())
+    }
+
+    /// Returns the topic id and name of the `__consumer_offsets` partition that stores a group, creating the topic if
+    /// necessary.
+    pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
+        let topic = self.coordinator.runtime().ensure_state_topic()?;
+        let index = shard_index(group, topic.routes.len());
+        Ok((topic.id, TopicPartition::from((OFFSETS_TOPIC, index))))
+    }
+}
+
+/// Membership.
+impl GroupClient {
+    /// Prepares for a new member of `group`, and returns the seed for its ids. The seed is unique even if nodes share
+    /// a seed or restart with the same one.
+    pub(crate) fn prepare_join(&self, group: &str) -> Result<u64> {
+        self.env.check_open()?;
+        if self.is_standalone() {
+            self.ensure_offsets_topic()?;
+        }
+        // Members that were dropped earlier must leave before this one joins.
+        self.send_pending_leaves();
+        let seed = self.env.next_seed();
+        if self.is_standalone() {
+            // Mix in the log end offset of the group's partition of the offsets topic. Every join appends records to
+            // that partition, so earlier members used a different value.
+            let end_offset = self.coordinator.log_end_offset(group).unwrap_or(Offset::ZERO);
+            return Ok(mix_seed(seed, end_offset.0));
+        }
+        let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
+        Ok(mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned()))
+    }
+
+    /// Sends a heartbeat that joins a group or renews a session.
+    pub(crate) fn begin_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<PendingReply<HeartbeatResponse>> {
+        let on_reply = |client: &Self| client.members().notify_response();
+        self.begin(heartbeat.into(), self.env.api_deadline(), Reply::into_heartbeat, on_reply)
+    }
+
+    /// Sends a leave request, and waits until it is committed.
+    pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
+        self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), |_| {})?.wait()
+    }
+
+    /// Sends a leave request and ignores the result. If it fails, the member's session expires.
+    pub(crate) fn leave_in_background(&self, leave: HeartbeatRequest) {
+        let group = leave.group.clone();
+        if !self.is_standalone() {
+            self.leaving.lock().push(group.clone());
+        }
+        let on_reply = move |client: &Self| client.on_leave_finished(&group);
+        let pending = self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply);
+        if let Ok(PendingReply { task: Some(task), .. }) = pending {
+            task.detach();
+        }
+    }
+
+    fn on_leave_finished(&self, group: &str) {
+        let mut leaving = self.leaving.lock();
+        if let Some(index) = leaving.iter().position(|other| other == group) {
+            leaving.swap_remove(index);
+        }
+        drop(leaving);
+        self.leave_finished.notify();
+    }
+
+    /// Returns `true` if a background leave request for `group` is in flight.
+    fn is_leaving(&self, group: &str) -> bool {
+        self.leaving.lock().iter().any(|other| other == group)
+    }
+
+    /// Sends the leave requests of the members that were dropped.
+    fn send_pending_leaves(&self) {
+        for leave in self.members().take_pending_leaves() {
+            self.leave_in_background(leave);
+        }
+    }
+
+    fn leave_all(&self) {
+        self.send_pending_leaves();
+        for member in &self.members().live() {
+            if let Some(leave) = member.prepare_leave() {
+                self.leave_in_background(leave);
+            }
+        }
+    }
+}
+
+/// Offsets.
+impl GroupClient {
+    /// Starts an offset commit. In a cluster, `signal` is raised when the commit finishes, and concurrent commits may
+    /// be reordered.
+    pub(crate) fn begin_commit(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+        deadline: MonotonicTime,
+        signal: &sync::Arc<Signal>,
+    ) -> Result<PendingReply<()>> {
+        if self.is_standalone() {
+            self.ensure_offsets_topic()?;
+        }
+        let signal = sync::Arc::clone(signal);
+        self.begin(commit_request(group, member, offsets, None), deadline, |_| Ok(()), move |_| signal.raise())
+    }
+
+    /// Adds offsets to a producer's transaction.
+    pub(crate) fn commit_txn_offsets(
+        &self,
+        transactional_id: &str,
+        producer: ProducerIdentity,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+    ) -> Result<()> {
+        let request = commit_request(group, member, offsets, Some(producer));
+        self.call(GroupRequest { transactional_id: Some(transactional_id.to_owned()), ..request })?;
+        Ok(())
+    }
+
+    /// Returns the group's committed offsets for `partitions`, or for all partitions if it is `None`. With
+    /// `require_stable`, fails if a transactional commit of one of those offsets is pending.
+    pub(crate) async fn fetch_offsets_async(
+        &self,
+        group: &str,
+        partitions: Option<Vec<TopicPartition>>,
+        require_stable: bool,
+        deadline: MonotonicTime,
+    ) -> Result<CommittedOffsets> {
+        let fetch = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable };
+        let mut offsets = self.send(fetch.into(), deadline).await?.into_offsets()?;
+        // Drop the offsets of a topic that has since been recreated, because the coordinator may not know of that yet.
+        let topics = self.topics.snapshot();
+        offsets.retain(|(partition, committed)| match topics.get(&*partition.topic) {
+            Some(topic) => committed.applies_to(topic.id),
+            None => true,
+        });
+        Ok(offsets)
+    }
+
+    /// Blocks on [`Self::fetch_offsets_async`].
+    pub(crate) fn fetch_offsets(
+        &self,
+        group: &str,
+        partitions: Option<Vec<TopicPartition>>,
+        require_stable: bool,
+    ) -> Result<CommittedOffsets> {
+        self.scheduler.block_on(self.fetch_offsets_async(group, partitions, require_stable, self.env.api_deadline()))?
+    }
+
+    /// Starts to fetch stable offsets in a cluster, and raises `signal` when the reply arrives. Offsets are stable if
+    /// no transactional commit of them is pending. The caller must check their topic ids.
+    pub(crate) fn begin_fetch_offsets(
+        &self,
+        group: &str,
+        partitions: Vec<TopicPartition>,
+        signal: &sync::Arc<Signal>,
+    ) -> Result<PendingReply<CommittedOffsets>> {
+        let fetch =
+            Command::FetchOffsets { group: group.to_owned(), partitions: Some(partitions), require_stable: true };
+        let signal = sync::Arc::clone(signal);
+        self.begin(fetch.into(), self.env.api_deadline(), Reply::into_offsets, move |_| signal.raise())
+    }
+
+    /// Returns all committed offsets of a group, with their leader epochs and metadata.
+    pub(crate) fn committed_offsets_with_metadata(
+        &self,
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
+        let offsets = self.fetch_offsets(group, None, /* require stable */ false)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
+    }
+
+    /// Returns all committed offsets of a group.
+    pub(crate) fn committed_offsets(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
+        let offsets = self.committed_offsets_with_metadata(group)?;
+        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
+    }
+}
+
+/// Administration.
+impl GroupClient {
+    pub(crate) async fn describe_async(&self, group: &str, deadline: MonotonicTime) -> Result<GroupSnapshot> {
+        self.send(Command::Describe { group: group.to_owned() }.into(), deadline).await?.into_description()
+    }
+
+    pub(crate) fn describe(&self, group: &str) -> Result<GroupSnapshot> {
+        self.scheduler.block_on(self.describe_async(group, self.env.api_deadline()))?
+    }
+
+    /// Returns the groups of all coordinators, sorted by name.
+    pub(crate) async fn list_async(&self, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
+        let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
+            return Ok(Vec::new());
+        };
+        let shards = (0..topic.partition_count()).map(|index| self.list_shard(&topic, index, deadline)).collect();
+        let mut groups = Vec::new();
+        for shard_groups in join_all(shards).await {
+            groups.extend(shard_groups?);
+        }
+        groups.sort_by(|left, right| left.group.cmp(&right.group));
+        Ok(groups)
+    }
+
+    async fn list_shard(&self, topic: &Topic, index: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
+        let Self { coordinator, router, .. } = self;
+        let attempt = |leader: Leader| async move {
+            match leader.replica {
+                Some(_) => coordinator.list(index).await,
+                None => remote::list(router, leader.node, index, deadline).await,
+            }
+        };
+        coordinator.runtime().call_coordinator(router, topic, index, deadline, attempt).await
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
+        self.scheduler.block_on(self.list_async(self.env.api_deadline()))?
+    }
+
+    /// Returns the number of groups that this node coordinates, without waiting for other nodes.
+    pub(crate) fn local_group_count(&self) -> Result<usize> {
+        if self.is_standalone() { Ok(self.list()?.len()) } else { Ok(self.coordinator.loaded_group_count()) }
+    }
+
+    /// Overwrites the offsets of a group that has no members.
+    pub(crate) fn reset_offsets(&self, group: &str, (offsets, topic_ids): NewOffsets<'_>) -> Result<()> {
+        let reset = Command::ResetOffsets { group: group.to_owned(), offsets };
+        self.call(GroupRequest { topic_ids: topic_ids.to_vec(), ..reset.into() })?;
+        Ok(())
+    }
+
+    pub(crate) fn delete_offsets(&self, group: &str, partitions: Vec<TopicPartition>) -> Result<()> {
+        self.delete(group, Command::DeleteOffsets { group: group.to_owned(), partitions })
+    }
+
+    pub(crate) fn delete_group(&self, group: &str) -> Result<()> {
+        self.delete(group, Command::DeleteGroup { group: group.to_owned() })
+    }
+
+    /// Leaves the group on behalf of every member with the given instance id. Each request names a member id, so a
+    /// delayed or repeated one cannot remove a later member.
+    pub(crate) fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
+        let mut members = self.describe(group)?.members;
+        members.retain(|member| {
+            member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
+        });
+        if members.is_empty() {
+            return Err(Error::UnknownInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
+        }
+        // Replaced members go first, so that none of them becomes the owner of the instance id again.
+        members.sort_by_key(|member| !member.is_replaced);
+        for member in members {
+            self.leave(HeartbeatRequest {
+                group: group.to_owned(),
+                member_id: member.member_id,
+                intent: HeartbeatIntent::Leave,
+                details: member.details.unwrap_or_default(),
+                report: MemberReport::default(),
+            })?;
+        }
+        Ok(())
+    }
+
+    fn delete(&self, group: &str, command: Command) -> Result<()> {
+        if self.is_standalone() {
+            self.call(command.into())?;
+            return Ok(());
+        }
+        // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
+        // still report a group that never existed, check for the group first.
+        let deadline = self.env.api_deadline();
+        self.scheduler.block_on(self.describe_async(group, deadline))??;
+        match self.scheduler.block_on(self.send(command.into(), deadline))? {
+            Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Routing.
+impl GroupClient {
+    fn call(&self, request: GroupRequest) -> Result<Reply> {
+        self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
+    }
+
+    /// Starts a request, whose reply is later passed through `convert`. In a cluster, calls `on_reply` once the reply
+    /// is available. A standalone log accepts the request even during shutdown, but its offsets topic must already
+    /// exist.
+    fn begin<T>(
+        &self,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+        convert: fn(Reply) -> Result<T>,
+        on_reply: impl FnOnce(&Self) + Send + 'static,
+    ) -> Result<PendingReply<T>> {
+        let client = self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))?;
+        let group = request.group().to_owned();
+        if self.is_standalone() {
+            let responder = self.coordinator.submit(request)?;
+            return Ok(PendingReply { client, group, responder, convert, task: None });
+        }
+        let responder = Responder::new(Completion::new());
+        let task_client = Arc::clone(&client);
+        let task_responder = Arc::clone(&responder);
+        let task = self.scheduler.executor().spawn(async move {
+            let reply = task_client.send(request, deadline).await;
+            task_responder.complete(reply);
+            on_reply(&task_client);
+        });
+        Ok(PendingReply { client, group, responder, convert, task: Some(task) })
+    }
+
+    /// Sends a request to the group's coordinator. Only requests that can create a group create the offsets topic.
+    fn send(&self, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            let runtime = self.coordinator.runtime();
+            let topic = match request.command {
+                Command::Heartbeat(_) | Command::CommitOffsets { .. } | Command::ResetOffsets { .. } => {
+                    Some(runtime.state_topic(deadline).await?)
+                }
+                _ => runtime.existing_state_topic(deadline).await?,
+            };
+            match topic {
+                None if matches!(request.command, Command::FetchOffsets { .. }) => Ok(Reply::Offsets(Vec::new())),
+                None => Err(Error::UnknownGroup { group: request.group().to_owned() }),
+                Some(_) if self.is_standalone() => self.coordinator.handle(request).await,
+                Some(topic) => self.send_with_retries(&topic, &request, deadline).await,
+            }
+        })
+    }
+
+    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        // A join waits until this node's background leave requests for the same group have finished.
+        if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
+            let has_left = || if self.is_leaving(request.group()) { None } else { Some(()) };
+            self.leave_finished.until(has_left).await;
+        }
+        let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
+        if check_topics().is_err() {
+            // Update this node's metadata before rejecting a topic id, because the offsets may come from a consumer on
+            // a node with newer metadata.
+            self.controller.sync_metadata(deadline).await?;
+        }
+        let attempt = |leader: Leader| async move {
+            // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
+            // same error from the coordinator is retried, because its metadata may be stale.
+            if let Err(error) = check_topics() {
+                return Ok(Err(error));
+            }
+            let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
+            let reply = match leader.replica {
+                Some(_) => self.coordinator.handle(request).await?,
+                None => remote::call(&self.router, leader.node, request, deadline).await?,
+            };
+            Ok(Ok(reply))
+        };
+        let index = shard_index(request.group(), topic.routes.len());
+        self.coordinator.runtime().call_coordinator(&self.router, topic, index, deadline, attempt).await?
+    }
+}
+
+impl ScheduledTask for GroupClient {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        // Urgent work gets a deadline of zero rather than the current time. The current time could be later than the
+        // caller's own clock reading, so the work would never appear to be due.
+        let is_urgent = self.members().has_pending_leaves() || self.coordinator.has_stale_metadata();
+        let urgent_deadline = if is_urgent { Some(MonotonicTime(0)) } else { None };
+        let deadlines = [urgent_deadline, self.members().deadline(), self.coordinator.runtime().deadline()];
+        deadlines.into_iter().flatten().min()
+    }
+
+    fn run(&self, now: ClockReading) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        // Check for stale metadata before sending anything. A request to any shard makes `has_stale_metadata` return
+        // `false`, although it updates only that shard.
+        let topics_changed = self.coordinator.has_stale_metadata();
+        self.send_pending_leaves();
+        self.members().send_heartbeats(now.monotonic);
+        let deadline_expired = self.coordinator.runtime().clear_expired_deadline(now.monotonic);
+        if deadline_expired || topics_changed {
+            self.coordinator.advance(now);
+        }
+        self.members().process_responses(now.monotonic);
+    }
+
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        self.leave_all();
+        Box::pin(self.leave_finished.until(|| self.leaving.lock().is_empty().then_some(())))
+    }
+
+    /// Closes all local members. In a standalone log, their leave records become durable when the partitions close.
+    fn close(&self) {
+        self.leave_all();
+        self.coordinator.close();
+    }
+
+    fn fail(&self, error: &Error) {
+        self.coordinator.runtime().fail_all(error);
+        self.coordinator.close();
+    }
+}
+
+impl fmt::Debug for GroupClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupClient").finish_non_exhaustive()
+    }
+}
+
+/// A request that is in flight. In a cluster, dropping it stops the retries.
+#[derive(Debug)]
+pub(crate) struct PendingReply<T> {
+    client: Arc<GroupClient>,
+    group: String,
+    responder: Responder<Reply>,
+    convert: fn(Reply) -> Result<T>,
+    /// The task that sends and retries the request, or `None` in a standalone log.
+    task: Option<Task<()>>,
+}
+
+impl<T> PendingReply<T> {
+    /// Takes the result if the request has finished. The result is returned only once.
+    pub(crate) fn try_take(&self) -> Option<Result<T>> {
+        let reply = self.responder.try_take()?;
+        Some(reply.and_then(self.convert))
+    }
+
+    /// In a standalone log, syncs the coordinator's writes on this thread until the request has finished. Does nothing
+    /// in a cluster.
+    pub(crate) fn drive(&self) {
+        if self.task.is_none() {
+            self.client.coordinator.wait_for_reply(&self.group, &self.responder);
+        }
+    }
+
+    /// Blocks until the request has finished.
+    pub(crate) fn wait(self) -> Result<T> {
+        self.drive();
+        self.client.scheduler.block_on(self.responder.wait_async())?.and_then(self.convert)
+    }
+}
+
+fn commit_request(
+    group: &str,
+    member: Option<MemberIdentity>,
+    (offsets, topic_ids): NewOffsets<'_>,
+    producer: Option<ProducerIdentity>,
+) -> GroupRequest {
+    let commit = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
+    GroupRequest { topic_ids: topic_ids.to_vec(), ..commit.into() }
+}
+
+#[cfg(all(test, not(loom)))]
+impl GroupClient {
+    pub(crate) fn execute(&self, command: Command) -> Result<Reply> {
+        self.call(command.into())
+    }
+
+    pub(crate) fn commit_offsets_async(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+    ) -> Result<PendingReply<()>> {
+        self.begin_commit(group, member, offsets, self.env.api_deadline(), &sync::Arc::new(Signal::new()))
+    }
+
+    pub(crate) fn commit_offsets(
+        &self,
+        group: &str,
+        member: Option<MemberIdentity>,
+        offsets: NewOffsets<'_>,
+        producer: Option<ProducerIdentity>,
+    ) -> Result<()> {
+        self.call(commit_request(group, member, offsets, producer)).map(drop)
+    }
+}

@@ -1,0 +1,123 @@
+//! Makes one attempt at a request to a group coordinator on another node.
+
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::group::coordinator::GroupRequest;
+use crate::log::group::messages::{self as messages, only_group};
+use crate::log::group::state_machine::{Command, GroupSummary, Reply, check_offsets};
+use crate::protocol::{
+    ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
+    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
+    OffsetFetchRequestTopic, TxnOffsetCommitRequest, group_by_topic,
+};
+use crate::types::{NodeId, TopicPartition};
+
+pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+    // Validate before sending, because an offset that is out of range would be encoded as a negative one.
+    check_offsets(request.group(), request.new_offsets())?;
+    let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
+    match command {
+        Command::Heartbeat(heartbeat) => {
+            let sequence = heartbeat.report.sequence;
+            let response = router.call(to, &messages::encode_heartbeat(*heartbeat), deadline).await?;
+            return Ok(messages::decode_heartbeat_reply(sequence, response));
+        }
+        Command::FetchOffsets { group: group_id, partitions, require_stable } => {
+            let topics = partitions.map(offset_fetch_topics);
+            let groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
+            let request = OffsetFetchRequest { groups, require_stable, ..OffsetFetchRequest::default() };
+            let response = router.call(to, &request, deadline).await?;
+            let group = only_group(response.groups)?;
+            return Ok(Reply::Offsets(messages::decode_committed_offsets(group.topics)?));
+        }
+        Command::Describe { group } => {
+            let request = ConsumerGroupDescribeRequest { group_ids: vec![group], include_authorized_operations: false };
+            let response = router.call(to, &request, deadline).await?;
+            let group = only_group(response.groups)?;
+            return Ok(Reply::Description(Box::new(messages::decode_description(group)?)));
+        }
+        Command::CommitOffsets { group: group_id, member, offsets, producer } => {
+            let topics = messages::encode_new_offsets(offsets, topic_ids);
+            let (epoch, member_id, group_instance_id) = match member {
+                Some(member) => (Some(member.epoch.0), member.member_id, member.instance_id),
+                None => (None, String::new(), None),
+            };
+            if let Some(producer) = producer {
+                let request = TxnOffsetCommitRequest {
+                    transactional_id: transactional_id.unwrap_or_default(),
+                    group_id,
+                    producer_id: producer.id,
+                    producer_epoch: producer.epoch,
+                    generation_id: epoch,
+                    member_id,
+                    group_instance_id,
+                    topics: topics.into_iter().map(Into::into).collect(),
+                    coordinator_epoch,
+                };
+                router.call(to, &request, deadline).await?;
+            } else {
+                let request = OffsetCommitRequest {
+                    group_id,
+                    generation_id_or_member_epoch: epoch,
+                    member_id,
+                    group_instance_id,
+                    topics,
+                    coordinator_epoch,
+                    ..OffsetCommitRequest::default()
+                };
+                router.call(to, &request, deadline).await?;
+            }
+        }
+        Command::ResetOffsets { group: group_id, offsets } => {
+            let topics = messages::encode_new_offsets(offsets, topic_ids);
+            let request = OffsetCommitRequest {
+                group_id,
+                topics,
+                coordinator_epoch,
+                is_reset: true,
+                ..OffsetCommitRequest::default()
+            };
+            router.call(to, &request, deadline).await?;
+        }
+        Command::DeleteOffsets { group: group_id, partitions } => {
+            let topics = offset_delete_topics(partitions);
+            router.call(to, &OffsetDeleteRequest { group_id, topics }, deadline).await?;
+        }
+        Command::DeleteGroup { group } => {
+            router.call(to, &DeleteGroupsRequest { groups_names: vec![group], coordinator_epoch }, deadline).await?;
+        }
+        _ => return Err(Error::Internal("the command is not a client request")),
+    }
+    Ok(Reply::Done)
+}
+
+/// Lists the groups in one partition of the offsets topic.
+pub(super) async fn list(
+    router: &Router,
+    to: NodeId,
+    partition: u32,
+    deadline: MonotonicTime,
+) -> Result<Vec<GroupSummary>> {
+    let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
+    response.groups.into_iter().map(messages::decode_summary).collect()
+}
+
+fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetFetchRequestTopic> {
+    indexes_by_topic(partitions)
+        .map(|(name, partition_indexes)| OffsetFetchRequestTopic { name, partition_indexes })
+        .collect()
+}
+
+fn offset_delete_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetDeleteRequestTopic> {
+    let mut topics = Vec::new();
+    for (name, indexes) in indexes_by_topic(partitions) {
+        let partitions = indexes.into_iter().map(|partition_index| OffsetDeleteRequestPartition { partition_index });
+        topics.push(OffsetDeleteRequestTopic { name, partitions: partitions.collect() });
+    }
+    topics
+}
+
+fn indexes_by_topic(partitions: Vec<TopicPartition>) -> impl Iterator<Item = (String, Vec<u32>)> {
+    group_by_topic(partitions.into_iter().map(|name| (name.topic, name.partition)))
+}

@@ -1,0 +1,118 @@
+//! The group coordinator as Kafka clients use it. Clients find the coordinator themselves, so nothing is forwarded or
+//! retried here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{GroupCoordinator, GroupRequest};
+use crate::error::{Error, Result};
+use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
+use crate::log::manager::local_topics::{LocalTopics, Target};
+use crate::types::{ProducerId, TopicId};
+
+/// The timeout for the controller to confirm an election. After it, the client gets `NOT_COORDINATOR`.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Handles the requests of Kafka clients for the groups that this node coordinates.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientRequests<'a>(pub(super) &'a GroupCoordinator);
+
+impl ClientRequests<'_> {
+    /// Runs a command that writes no offsets.
+    ///
+    /// A client can learn of this node's election before the node starts to load the shard. It then gets
+    /// [`Error::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
+    pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
+        self.0.env.check_open()?;
+        let request = GroupRequest::from(command);
+        let group = request.group().to_owned();
+        let result = self.0.handle(request).await;
+        if let Err(Error::NotCoordinator { partition }) = &result
+            && self.0.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
+        {
+            return Err(Error::CoordinatorLoading { group });
+        }
+        result
+    }
+
+    /// Submits a non-transactional commit whose offsets belong to the topics `topic_ids`. The returned future waits for
+    /// the result. Commits that are submitted before it is polled share their writes.
+    pub(crate) fn commit(
+        self,
+        command: Command,
+        topic_ids: Vec<TopicId>,
+    ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
+        self.0.env.check_open()?;
+        let request = GroupRequest { topic_ids, ..command.into() };
+        let runtime = Arc::clone(&self.0.runtime);
+        let group = request.group().to_owned();
+        let responder = self.0.submit(request)?;
+        Ok(async move { runtime.complete(runtime.local_context(&group)?, &responder).await })
+    }
+
+    /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
+    ///
+    /// Before KIP-890, a marker does not bump the producer epoch, so it does not fence a commit that follows it. No
+    /// marker would ever end such a commit. It is therefore verified again if a marker arrived in the meantime.
+    pub(crate) async fn commit_in_transaction<F: Future<Output = Result<()>>>(
+        self,
+        producer: ProducerId,
+        command: Command,
+        topic_ids: Vec<TopicId>,
+        verify: impl Fn() -> F,
+    ) -> Result<Reply> {
+        self.0.env.check_open()?;
+        let request = GroupRequest { topic_ids, ..command.into() };
+        let context = self.0.runtime.local_context(request.group())?;
+        loop {
+            let (epoch, seen_markers) = {
+                let context = context.lock();
+                let driver = &context.inner.driver;
+                if !driver.is_standalone() && !driver.is_loaded() {
+                    return Err(driver.unavailable_error());
+                }
+                let epoch = if driver.is_standalone() { None } else { Some(driver.coordinator_epoch()) };
+                (epoch, context.markers.count())
+            };
+            verify().await?;
+            let verified_at = Some((producer, seen_markers));
+            let attempt = GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() };
+            match self.0.submit_to_shard(context, attempt) {
+                Ok((responder, _)) => return self.0.runtime.complete(context, &responder).await,
+                Err(Error::ConcurrentTransactions) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Runs a request of the classic protocol. A join or sync waits for the other members.
+    pub(crate) async fn classic(self, group: &str, mut request: ClassicRequest) -> Result<ClassicReply> {
+        let context = self.0.runtime.local_context(group)?;
+        loop {
+            let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
+            // The command may have been queued behind a marker, and have run later without waking anyone.
+            self.0.with_context(context, self.0.env.now(), |_| {});
+            let Reply::Classic(reply) = reply? else { return Err(Error::Internal("expected a classic reply")) };
+            let ClassicReply::Waiting(ticket) = *reply else { return Ok(*reply) };
+            let is_waiting = || {
+                self.0.env.check_open().is_ok()
+                    && context.lock().inner.driver.shard().is_some_and(|shard| shard.is_waiting(group, &ticket))
+            };
+            self.0.classic_progress.until(|| if is_waiting() { None } else { Some(()) }).await;
+            request = ClassicRequest::Resume(ticket);
+        }
+    }
+
+    /// Returns the groups of all partitions that this node leads.
+    pub(crate) async fn list(self, topics: &LocalTopics) -> Result<Vec<GroupSummary>> {
+        self.0.env.check_open()?;
+        let Ok(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(Vec::new()) };
+        let mut groups = Vec::new();
+        for (index, route) in (0..).zip(&topic.routes) {
+            if matches!(route.target(), Target::Local(_)) {
+                groups.extend(self.0.list(index).await?);
+            }
+        }
+        Ok(groups)
+    }
+}

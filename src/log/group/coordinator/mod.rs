@@ -1,0 +1,467 @@
+//! The group coordinator: offset commits and fetches, heartbeats, admin calls and transaction markers.
+//!
+//! Each partition of `__consumer_offsets` has one state machine (a shard), kept in a mutex-protected `GroupContext`.
+//! Each request is submitted to the shard that owns the group, and its reply is released once it is committed.
+//!
+//! When a standalone log opens, all previous members leave: holding the directory lock proves that the local ones are gone.
+//! Kafka clients may still be running, and join again. Static members of KIP-848 groups leave temporarily, as if they
+//! had been closed. In a cluster, a new coordinator instead gives every member a full session timeout to reconnect.
+
+#[cfg(feature = "wire")]
+mod clients;
+mod context;
+mod local_members;
+
+use std::fmt;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use self::context::{GroupContext, ShardMetadata};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::GroupConfig;
+use crate::error::{Error, Result};
+use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shard_index};
+use crate::log::coordinator::shard_driver::{Input, Responder};
+use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::log::group::state_machine::{
+    Command, GroupCoordinatorShard, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails,
+    MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply, TopicsSnapshot,
+};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::log::state_machine::ProducerIdentity;
+use crate::partition::Partition;
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
+use crate::util::mutants;
+use crate::util::sync::{Mutex, Notify};
+
+pub(crate) use local_members::{LocalMember, LocalMemberId, LocalMembers};
+
+/// The heartbeat interval during a rebalance in a cluster. It is short, because members on other nodes learn of
+/// assignment changes only from heartbeat responses.
+const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Manages the consumer groups and committed offsets stored in `__consumer_offsets`.
+pub(crate) struct GroupCoordinator {
+    env: Arc<Environment>,
+    runtime: Arc<CoordinatorRuntime<GroupContext>>,
+    shard_metadata: ShardMetadata,
+    members: LocalMembers,
+    /// Fires when a join or sync of a classic group may have stopped waiting.
+    classic_progress: Notify,
+    /// Verifies transactional offset commits. It is set only in a cluster, where a commit can arrive long after its
+    /// transaction has ended.
+    txn_verifier: OnceLock<Weak<dyn TransactionVerifier>>,
+}
+
+impl GroupCoordinator {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        metadata: Arc<MetadataCache>,
+        topics: Arc<LocalTopics>,
+        controller: Arc<ControllerClient>,
+        config: GroupConfig,
+    ) -> Self {
+        let runtime = CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), topics, controller);
+        let shard_metadata = ShardMetadata::new(config, metadata);
+        Self {
+            env,
+            runtime,
+            shard_metadata,
+            members: LocalMembers::new(scheduler),
+            classic_progress: Notify::default(),
+            txn_verifier: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn set_txn_verifier(&self, verifier: Weak<dyn TransactionVerifier>) {
+        self.txn_verifier.get_or_init(|| verifier);
+    }
+
+    pub(crate) fn runtime(&self) -> &CoordinatorRuntime<GroupContext> {
+        &self.runtime
+    }
+
+    pub(crate) const fn members(&self) -> &LocalMembers {
+        &self.members
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn for_clients(&self) -> clients::ClientRequests<'_> {
+        clients::ClientRequests(self)
+    }
+
+    /// Releases the joins and syncs that are waiting. The log must be marked as closed.
+    pub(crate) fn close(&self) {
+        self.classic_progress.notify();
+    }
+
+    /// In a cluster, starts one task per shard once the offsets topic exists. In a standalone log, loads all non-empty
+    /// shards and makes the members from the previous run leave.
+    pub(crate) fn start(self: &Arc<Self>) {
+        if self.env.cluster().is_some() {
+            let this = Arc::clone(self);
+            self.runtime.start_shards(move |context| {
+                let now = this.env.now();
+                this.with_context(context, now, |context| {
+                    context.update_metadata(&this.shard_metadata, now);
+                });
+            });
+            return;
+        }
+        let now = self.env.now();
+        for context in self.runtime.contexts_if_topic_exists() {
+            let mut guard = context.lock();
+            if !guard.inner.driver.needs_load() {
+                continue;
+            }
+            guard.ensure_ready(&self.shard_metadata, now);
+            for heartbeat in guard.inner.driver.shard().map(leave_requests).unwrap_or_default() {
+                guard.inner.submit_detached(now, Command::Heartbeat(Box::new(heartbeat)));
+            }
+            drop(guard);
+            self.runtime.schedule_context(context);
+        }
+    }
+
+    /// Submits a request and waits until its reply is committed. A non-transactional write is submitted before the
+    /// future first yields, so such writes keep their arrival order.
+    pub(crate) async fn handle(&self, request: GroupRequest) -> Result<Reply> {
+        let context = self.runtime.local_context(request.group())?;
+        self.verify_transaction(&request).await?;
+        let group = request.group().to_owned();
+        let received_at = self.env.clock().monotonic();
+        // A fetch of specific partitions comes from a consumer, which must not resume from the offsets of a replaced
+        // coordinator, so confirm the leadership first. A fetch of all offsets skips this step, because it is used for
+        // monitoring, which tolerates outdated offsets.
+        if self.env.cluster().is_some() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. })
+        {
+            self.runtime.confirm_leadership(context, received_at).await?;
+        }
+        let (responder, _) = self.submit_to_shard(context, request)?;
+        match self.runtime.complete(context, &responder).await? {
+            Reply::Heartbeat(response) if self.env.cluster().is_some() => {
+                self.limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
+            }
+            reply => Ok(reply),
+        }
+    }
+
+    /// For a transactional offset commit, adds the group's offsets partition to the transaction (KIP-890). If the
+    /// transaction ends before the offsets are written, its marker bumps the producer epoch and the write is rejected.
+    async fn verify_transaction(&self, request: &GroupRequest) -> Result<()> {
+        let Command::CommitOffsets { group, producer: Some(producer), .. } = &request.command else { return Ok(()) };
+        let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
+        let deadline = self.env.api_deadline();
+        let topic = self.runtime.state_topic(deadline).await?;
+        let index = shard_index(group, topic.routes.len());
+        let partition = (topic.id, TopicPartition::from((OFFSETS_TOPIC, index)));
+        let transactional_id = request.transactional_id.as_deref().unwrap_or_default();
+        verifier.verify(transactional_id, *producer, &[partition], deadline).await
+    }
+
+    /// Shortens the session timeout in a heartbeat response, so that the member stops using its partitions before a
+    /// successor of this coordinator can remove it from the group.
+    ///
+    /// A heartbeat that writes nothing does not prove that this node is still the leader. However, any successor was
+    /// elected after this node's leadership was last confirmed, and waits a full session timeout before it removes a
+    /// member. The session is therefore limited to end one session timeout after that confirmation.
+    ///
+    /// Fails if the limited session would already have ended. Also shortens the heartbeat interval to fit the new
+    /// timeout. During a rebalance, the interval is at most `FAST_HEARTBEAT_INTERVAL`.
+    fn limit_session_timeout(
+        &self,
+        context: &GroupContext,
+        group: &str,
+        received_at: MonotonicTime,
+        mut response: HeartbeatResponse,
+    ) -> Result<HeartbeatResponse> {
+        let driver = &context.inner.driver;
+        // The incarnation is the shard's load time. It differs if the shard was reloaded after it built `response`.
+        let shard = driver.shard().filter(|shard| shard.incarnation() == response.incarnation);
+        let confirmed_at = context.leadership_confirmed_at(received_at);
+        let (Some(shard), Some(confirmed_at)) = (shard, confirmed_at) else {
+            return Err(driver.unavailable_error());
+        };
+        let session_end = confirmed_at.after(self.shard_metadata.config.session_timeout);
+        let limit = session_end.since(received_at);
+        if limit.is_zero() {
+            return Err(driver.unavailable_error());
+        }
+        let interval = if shard.is_stable(group) { limit / 3 } else { Duration::ZERO };
+        response.heartbeat_interval = response.heartbeat_interval.min(interval.max(FAST_HEARTBEAT_INTERVAL));
+        response.session_timeout = response.session_timeout.min(limit);
+        Ok(response)
+    }
+
+    /// Submits a request, and leaves its completion to the scheduler. Also works during shutdown.
+    pub(crate) fn submit(&self, request: GroupRequest) -> Result<Responder<Reply>> {
+        let context = self.runtime.local_context(request.group())?;
+        let (responder, deadline) = self.submit_to_shard(context, request)?;
+        self.runtime.schedule(deadline);
+        Ok(responder)
+    }
+
+    /// Returns the groups in one partition of the offsets topic.
+    pub(crate) async fn list(&self, partition: u32) -> Result<Vec<GroupSummary>> {
+        let context = self.runtime.context_at(partition)?;
+        let is_unused = {
+            let driver = &context.lock().inner.driver;
+            driver.is_standalone() && !driver.is_loaded() && !driver.needs_load()
+        };
+        if is_unused {
+            return Ok(Vec::new());
+        }
+        let (responder, _) = self.submit_to_shard(context, Command::List.into())?;
+        self.runtime.complete(context, &responder).await?.into_groups()
+    }
+
+    pub(crate) fn loaded_group_count(&self) -> usize {
+        let contexts = self.runtime.contexts_if_initialized().iter();
+        contexts.filter_map(|context| context.lock().inner.driver.shard().map(GroupCoordinatorShard::group_count)).sum()
+    }
+
+    /// Returns an error for each corrupt record or range that was skipped while loading the shards.
+    pub(crate) fn load_errors(&self) -> Vec<Error> {
+        let contexts = self.runtime.contexts_if_initialized().iter();
+        contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
+    }
+
+    /// Returns the log end offset of the partition that stores `group`, if this node coordinates it.
+    pub(crate) fn log_end_offset(&self, group: &str) -> Option<Offset> {
+        self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)
+    }
+
+    /// Submits a request, and returns its responder and the context's next deadline.
+    ///
+    /// The topic ids are checked under the context lock, against the metadata that the shard has. If a topic is being
+    /// recreated, a commit for the old topic is therefore either rejected, or removed with that topic's other offsets.
+    fn submit_to_shard(
+        &self,
+        context: &Mutex<GroupContext>,
+        request: GroupRequest,
+    ) -> Result<(Responder<Reply>, Option<MonotonicTime>)> {
+        let responder = Responder::new(Completion::new());
+        let now = self.env.now();
+        let mut validation = Ok(());
+        let deadline = self.with_context(context, now, |context| {
+            let topics = context.ensure_ready(&self.shard_metadata, now);
+            validation = request.check_conditions(context, &topics);
+            if validation.is_ok() {
+                context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
+            }
+        });
+        if let Err(error) = validation {
+            self.runtime.schedule(deadline);
+            return Err(error);
+        }
+        Ok((responder, deadline))
+    }
+
+    /// Durably deletes all committed offsets for a deleted topic of a standalone log.
+    ///
+    /// This must finish before the name is reused. In a standalone log, offset records contain no topic ids, so a
+    /// reload would attribute the old offsets to the new topic.
+    pub(crate) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
+        for context in self.runtime.contexts_if_initialized() {
+            let mut has_offsets = context.lock().may_have_offsets_for(topic);
+            while has_offsets && !mutants::is_enabled(mutants::OFFSETS_OUTLIVE_TOPIC) {
+                let delete = Command::DeleteTopicOffsets { topic: topic.to_owned() };
+                let (responder, _) = self.submit_to_shard(context, delete.into())?;
+                self.runtime.drive_and_schedule(context, &responder);
+                responder.wait()?;
+                has_offsets = context.lock().has_offsets_for(topic);
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs the pending writes of the group's shard on this thread, until `completion` has a value. Only for a
+    /// standalone log.
+    pub(crate) fn wait_for_reply<T>(&self, group: &str, completion: &Completion<T>) {
+        if let Some(context) = self.runtime.context_for(group) {
+            self.runtime.drive_and_schedule(context, completion);
+        }
+    }
+
+    /// Submits a marker to the group shard that owns the partition. Returns `None` if no group shard owns it.
+    pub(crate) fn submit_marker(
+        &self,
+        name: &TopicPartition,
+        marker: TxnMarkerEntry,
+        now: ClockReading,
+    ) -> Option<MarkerResponder> {
+        if name.topic != OFFSETS_TOPIC {
+            return None;
+        }
+        let context = self.runtime.contexts_if_topic_exists().get(name.partition as usize)?;
+        let responder = Arc::new(Completion::new());
+        // Do not use `with_context`. It notifies the local members of changes, which must wait because the caller holds
+        // the lock of a transaction coordinator shard.
+        context.lock().step(&self.shard_metadata, now, Input::Marker(marker, Arc::clone(&responder)));
+        self.runtime.schedule_context(context);
+        Some(responder)
+    }
+
+    /// Waits for the result of [`Self::submit_marker`].
+    pub(crate) fn wait_for_marker(&self, name: &TopicPartition, responder: &MarkerResponder) {
+        if let Some(context) = self.runtime.contexts_if_initialized().get(name.partition as usize) {
+            self.runtime.drive_and_schedule(context, responder);
+        }
+    }
+
+    /// Returns `true` if the shards must be given newer topic metadata.
+    pub(crate) fn has_stale_metadata(&self) -> bool {
+        !self.runtime.contexts_if_initialized().is_empty() && self.shard_metadata.is_stale()
+    }
+
+    /// Updates the metadata of all shards, completes their finished writes and fires their expired timers.
+    pub(crate) fn advance(&self, now: ClockReading) {
+        for context in self.runtime.contexts_if_initialized() {
+            let deadline = self.with_context(context, now, |context| context.advance(&self.shard_metadata, now));
+            self.runtime.schedule(deadline);
+        }
+    }
+
+    /// Runs `operation` on the locked context, then notifies the local members of any groups that changed. Returns the
+    /// context's next deadline.
+    fn with_context(
+        &self,
+        context: &Mutex<GroupContext>,
+        now: ClockReading,
+        operation: impl FnOnce(&mut GroupContext),
+    ) -> Option<MonotonicTime> {
+        let mut context = context.lock();
+        operation(&mut context);
+        let changed_groups = context.take_changed_groups();
+        let wakes_waiters = context.take_wake_up();
+        let deadline = context.deadline(now);
+        drop(context);
+
+        if wakes_waiters {
+            self.classic_progress.notify();
+        }
+        self.members.expedite_heartbeats(&changed_groups, now.monotonic);
+        deadline
+    }
+}
+
+impl fmt::Debug for GroupCoordinator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupCoordinator").finish_non_exhaustive()
+    }
+}
+
+/// Gives the group coordinator access to the transaction coordinators.
+pub(crate) trait TransactionVerifier: Send + Sync {
+    /// Verifies that the producer's transaction has not ended. As in KIP-890, this also adds `partitions` to the
+    /// transaction, so that they receive its marker.
+    fn verify<'a>(
+        &'a self,
+        transactional_id: &'a str,
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<()>>;
+}
+
+/// A command, and the conditions under which the coordinator accepts it.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupRequest {
+    pub(crate) command: Command,
+    /// The expected topic id for each of [`Self::new_offsets`].
+    pub(crate) topic_ids: Vec<TopicId>,
+    /// Set if the offsets are part of a transaction.
+    pub(crate) transactional_id: Option<String>,
+    /// The leader epoch that the sender expects. Without this check, an abandoned attempt could arrive after this node
+    /// was elected again, and overwrite what another coordinator accepted in between.
+    pub(crate) coordinator_epoch: Option<LeaderEpoch>,
+    /// A producer, and the number of markers that the shard had received when its transaction was verified. The request
+    /// fails with [`Error::ConcurrentTransactions`] if a later marker may belong to that producer.
+    pub(crate) verified_at: Option<(ProducerId, u64)>,
+}
+
+impl GroupRequest {
+    /// Returns the group id, which is empty if the command concerns a whole shard.
+    pub(crate) fn group(&self) -> &str {
+        match &self.command {
+            Command::Heartbeat(heartbeat) => &heartbeat.group,
+            Command::ClientHeartbeat(heartbeat) => &heartbeat.group,
+            Command::Classic { group, .. }
+            | Command::PendingOffsets { group }
+            | Command::CheckFetcher { group, .. }
+            | Command::CommitOffsets { group, .. }
+            | Command::FetchOffsets { group, .. }
+            | Command::ResetOffsets { group, .. }
+            | Command::DeleteOffsets { group, .. }
+            | Command::DeleteGroup { group }
+            | Command::Describe { group } => group,
+            _ => "",
+        }
+    }
+
+    /// Returns the offsets that the command writes.
+    pub(crate) fn new_offsets(&self) -> &[(TopicPartition, OffsetAndMetadata)] {
+        match &self.command {
+            Command::CommitOffsets { offsets, .. } | Command::ResetOffsets { offsets, .. } => offsets,
+            _ => &[],
+        }
+    }
+
+    /// Fails with [`Error::UnknownTopic`] unless every topic has the expected id.
+    pub(crate) fn check_topic_ids(&self, current_id: impl Fn(&str) -> Option<TopicId>) -> Result<()> {
+        for ((partition, _), expected_id) in self.new_offsets().iter().zip(&self.topic_ids) {
+            if current_id(&partition.topic) != Some(*expected_id) {
+                return Err(Error::UnknownTopic { name: partition.topic.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the shard meets all conditions of the request. `topics` is the metadata that the shard has.
+    fn check_conditions(&self, context: &GroupContext, topics: &TopicsSnapshot) -> Result<()> {
+        let driver = &context.inner.driver;
+        if self.coordinator_epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
+            return Err(driver.unavailable_error());
+        }
+        if let Some((producer, marker_count)) = self.verified_at
+            && context.markers.has_since(producer, marker_count)
+        {
+            return Err(Error::ConcurrentTransactions);
+        }
+        self.check_topic_ids(|name| topics.id(name))
+    }
+}
+
+impl From<Command> for GroupRequest {
+    fn from(command: Command) -> Self {
+        Self { command, topic_ids: Vec::new(), transactional_id: None, coordinator_epoch: None, verified_at: None }
+    }
+}
+
+impl From<HeartbeatRequest> for GroupRequest {
+    fn from(heartbeat: HeartbeatRequest) -> Self {
+        Command::Heartbeat(Box::new(heartbeat)).into()
+    }
+}
+
+/// Returns a leave request for every member in the shard.
+fn leave_requests(shard: &GroupCoordinatorShard) -> Vec<HeartbeatRequest> {
+    let leave = |(group, member): (&String, &String)| HeartbeatRequest {
+        group: group.clone(),
+        member_id: member.clone(),
+        intent: HeartbeatIntent::LeaveTemporarily,
+        details: MemberDetails::default(),
+        report: MemberReport::default(),
+    };
+    shard.members().map(leave).collect()
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests;

@@ -1,0 +1,6 @@
+//! Consumer groups: their state machine, the coordinator that runs it, and the client that reaches the coordinator.
+
+pub(crate) mod client;
+pub(crate) mod coordinator;
+pub(crate) mod messages;
+pub(crate) mod state_machine;

@@ -1,0 +1,209 @@
+//! Handles commands that commit, fetch, reset and delete offsets, and that delete groups.
+
+use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
+use super::offsets::{OffsetAndMetadata, OffsetCommit};
+use super::protocol::MemberIdentity;
+use super::state::{GroupCoordinatorShard, GroupEntry};
+use super::validation::check_group_id;
+use super::{CommandResult, Event, MAX_OFFSET_METADATA_BYTES, Reply};
+use crate::clock::ClockReading;
+use crate::error::{Error, MembershipProblem, Result};
+use crate::types::{Offset, TopicPartition, check_topic_name};
+use crate::util::mutants;
+
+/// Maximum size of one commit. Its records must fit in a batch together with other records.
+const MAX_COMMIT_BYTES: usize = 512 * 1024;
+/// Upper bound on the size of an offset record, excluding its strings.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
+pub(super) fn commit(
+    state: &mut GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    member: Option<&MemberIdentity>,
+    is_transactional: bool,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> CommandResult {
+    check_group_id(group)?;
+    match state.transient.classic.get_mut(group) {
+        Some(classic) => classic.check_commit(member, is_transactional, state.transient.clock.elapsed())?,
+        None => check_committer(group, state.group(group), member)?,
+    }
+    check_offsets(group, &offsets)?;
+    Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+pub(super) fn reset(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> CommandResult {
+    check_group_id(group)?;
+    check_empty(state, group)?;
+    check_offsets(group, &offsets)?;
+    Ok((commit_events(state, now, group, offsets), Reply::Done))
+}
+
+pub(super) fn fetch(
+    state: &GroupCoordinatorShard,
+    group: &str,
+    partitions: Option<Vec<TopicPartition>>,
+    require_stable: bool,
+) -> CommandResult {
+    let Some(entry) = state.group(group) else { return Ok((Vec::new(), Reply::Offsets(Vec::new()))) };
+    let offsets = &entry.offsets;
+    let partitions = partitions.unwrap_or_else(|| offsets.partitions().cloned().collect());
+    if require_stable {
+        check_stable(group, entry, &partitions)?;
+    }
+    let mut fetched = Vec::new();
+    for partition in partitions {
+        let Some(committed) = offsets.get(&partition) else { continue };
+        if committed.value.is_cleared {
+            continue;
+        }
+        let topic_id = state.topic_id(&partition.topic);
+        let is_current = !state.transient.uses_topic_ids || topic_id.is_some_and(|id| committed.applies_to(id));
+        if is_current {
+            fetched.push((partition, OffsetCommit { topic_id, ..committed.clone() }));
+        }
+    }
+    Ok((Vec::new(), Reply::Offsets(fetched)))
+}
+
+/// Checks the member that fetches offsets. As in Kafka, only a group that uses KIP-848 does this.
+pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: &MemberIdentity) -> CommandResult {
+    if let Some(entry) = state.group(group)
+        && !entry.consumer_group.has_no_records()
+    {
+        check_committer(group, Some(entry), Some(member))?;
+    }
+    Ok((Vec::new(), Reply::Done))
+}
+
+pub(super) fn delete_offsets(
+    state: &mut GroupCoordinatorShard,
+    group: &str,
+    partitions: &[TopicPartition],
+) -> CommandResult {
+    let classic = state.transient.classic.get(group);
+    let entry = match state.group(group) {
+        Some(entry) => entry.clone(),
+        // A classic group has no record until its first rebalance ends.
+        None if classic.is_some() => GroupEntry::default(),
+        None => return Err(Error::UnknownGroup { group: group.to_owned() }),
+    };
+    let subscribed = match classic {
+        Some(classic) => classic.subscribed_topics().ok_or_else(|| Error::GroupNotEmpty { group: group.to_owned() })?,
+        None => entry.consumer_group.subscribed_topics(state.transient.resolver.as_mut()),
+    };
+    if let Some(partition) = partitions.iter().find(|partition| subscribed.contains(&partition.topic)) {
+        return Err(Error::GroupSubscribedToTopic { group: group.to_owned(), topic: partition.topic.clone() });
+    }
+    check_stable(group, &entry, partitions)?;
+    let existing = partitions.iter().filter(|partition| entry.offsets.get(partition).is_some());
+    let events = existing.map(|partition| offset_tombstone(group, partition)).collect();
+    Ok((events, Reply::Done))
+}
+
+pub(super) fn delete_group(state: &GroupCoordinatorShard, group: &str) -> CommandResult {
+    check_empty(state, group)?;
+    let Some(entry) = state.group(group) else { return Err(Error::UnknownGroup { group: group.to_owned() }) };
+    let partitions: Vec<_> = entry.offsets.partitions().cloned().collect();
+    check_stable(group, entry, &partitions)?;
+    let mut events: Vec<_> = partitions.iter().map(|partition| offset_tombstone(group, partition)).collect();
+    events.extend(entry.tombstones(group));
+    Ok((events, Reply::Done))
+}
+
+pub(super) fn offset_tombstone(group: &str, partition: &TopicPartition) -> Event {
+    Event::OffsetCommit { group: group.to_owned(), partition: partition.clone(), committed: None }
+}
+
+fn commit_events(
+    state: &GroupCoordinatorShard,
+    now: ClockReading,
+    group: &str,
+    offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+) -> Vec<Event> {
+    let mut events = Vec::with_capacity(offsets.len());
+    for (partition, offset) in offsets {
+        // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
+        let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
+        let offset = OffsetAndMetadata { leader_epoch, ..offset };
+        let topic_id = state.topic_id(&partition.topic);
+        let committed = OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id };
+        events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
+    }
+    events
+}
+
+/// Checks that the committer is a member at its current epoch. A commit without a member identity is accepted only if
+/// the group has no members.
+fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&MemberIdentity>) -> Result<()> {
+    let Some(identity) = identity else {
+        if entry.is_some_and(|entry| entry.consumer_group.has_members()) {
+            return Err(Error::UnknownMemberId {
+                group: group.to_owned(),
+                member: String::new(),
+                reason: MembershipProblem::NotSubscribed,
+            });
+        }
+        return Ok(());
+    };
+    let MemberIdentity { member_id, instance_id, epoch } = identity;
+    let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
+    if mutants::is_enabled(mutants::FENCED_MEMBER_COMMITS) {
+        return Ok(());
+    }
+    let member = unfenced_member(group, member_id, instance_id.as_deref(), &entry.consumer_group)?;
+    match member.current.as_ref().and_then(super::CurrentAssignment::epoch) {
+        None => Err(unknown_member_error(group, member_id)),
+        Some(current) if current == *epoch => Ok(()),
+        Some(current) if *epoch < current => {
+            Err(Error::StaleMemberEpoch { group: group.to_owned(), member: member_id.clone(), epoch: epoch.0 })
+        }
+        Some(_) => Err(fenced_epoch_error(group, member_id, *epoch)),
+    }
+}
+
+/// Checks that each entry of `offsets` is valid, and that all of them fit in one batch.
+pub(crate) fn check_offsets(group: &str, offsets: &[(TopicPartition, OffsetAndMetadata)]) -> Result<()> {
+    let mut bytes = 0_usize;
+    for (partition, offset) in offsets {
+        let TopicPartition { topic, partition: index } = partition;
+        check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
+        let size = offset.metadata.len();
+        if size > MAX_OFFSET_METADATA_BYTES {
+            let partition = partition.clone();
+            return Err(Error::OffsetMetadataTooLarge { partition, size, limit: MAX_OFFSET_METADATA_BYTES });
+        }
+        if offset.offset > Offset::MAX || i32::try_from(*index).is_err() {
+            return Err(Error::InvalidRecord("offset must be below 2^63 and partition index below 2^31"));
+        }
+        bytes += group.len() + topic.len() + size + RECORD_OVERHEAD_BYTES;
+    }
+    if bytes > MAX_COMMIT_BYTES {
+        return Err(Error::RecordTooLarge {
+            size: bytes as u64,
+            limit: MAX_COMMIT_BYTES as u64,
+            container: "an offset commit",
+        });
+    }
+    Ok(())
+}
+
+fn check_empty(state: &GroupCoordinatorShard, group: &str) -> Result<()> {
+    if state.has_members(group) { Err(Error::GroupNotEmpty { group: group.to_owned() }) } else { Ok(()) }
+}
+
+/// Fails if any of `partitions` has a pending transactional offset.
+fn check_stable(group: &str, entry: &GroupEntry, partitions: &[TopicPartition]) -> Result<()> {
+    for partition in partitions {
+        if entry.offsets.is_pending(partition) {
+            return Err(Error::UnstableOffsetCommit { group: group.to_owned(), partition: partition.clone() });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,337 @@
+//! Consumer groups: membership, partition assignment and committed offsets.
+//!
+//! [`GroupCoordinatorShard`] is a [`StateMachine`] over one partition of `__consumer_offsets`, and manages all groups
+//! that hash to that partition. [`MemberStateMachine`] is the client side. They use the protocol of KIP-848: the
+//! coordinator computes a target assignment and reconciles each member to it independently.
+//!
+//! # Epochs
+//!
+//! The group epoch increases when the members, subscriptions or subscribed topics change. A target assignment is
+//! computed for one group epoch. A member's epoch is that of the target it has been reconciled to. During
+//! reconciliation, a member moves through these phases:
+//!
+//! ```text
+//!  Stable ── nothing to revoke, all partitions free ──► Stable, at the target epoch
+//!  Stable ── partitions to revoke ──► Unrevoked ── no longer owned ──► continues as from Stable
+//!  Stable ── partitions held by others ──► Unreleased, at the target epoch ── freed ──► Stable
+//! ```
+//!
+//! # Exclusive ownership
+//!
+//! A partition is given to a member only if no other member has it assigned or pending revocation. A partition is
+//! released when its member's heartbeats stop reporting it, or when that member leaves or exceeds the session or
+//! rebalance timeout.
+//!
+//! The network can delay, duplicate and reorder heartbeats, and the coordinator can be reloaded. Each reload starts a
+//! new `Incarnation`. To rule out stale heartbeats, a heartbeat releases partitions only if two conditions hold: its
+//! sequence number is the member's highest so far, and the member has already received a response from the current
+//! incarnation.
+//!
+//! # Leases
+//!
+//! A member may read for one session timeout from when its last successful heartbeat was *sent*. This period is its
+//! lease. The coordinator measures the session from when that heartbeat *arrived*, so a member has always stopped
+//! reading by the time it is removed. A disconnected member resumes reading after a successful heartbeat, which shows
+//! that its partitions were not reassigned.
+//!
+//! # Time
+//!
+//! Session and rebalance timeouts use a clock that advances by at most one second between two commands, so groups
+//! survive the suspension of the process. Members expire only on [`Command::Tick`], which must be handled after all
+//! commands that have already arrived.
+//!
+//! # Static membership
+//!
+//! Members with an instance id keep their partitions across a restart. [`HeartbeatIntent::LeaveTemporarily`] reserves
+//! the assignment for one session timeout, and the next member to join with that instance id takes the assignment over.
+//! If the previous member has not left, it is fenced and the new member takes over only its target assignment. The
+//! partitions move once the fenced member leaves or its session expires.
+//!
+//! # Offsets
+//!
+//! A commit must carry the member's current epoch. Non-members can commit only while the group is empty. Transactional
+//! commits stay pending until [`StateMachine::end_transaction`]. Offsets never expire for a subscribed topic, during a
+//! rebalance, or while the group has pending transactional offsets.
+//!
+//! In a cluster, a coordinator can miss the deletion of a topic. Each offset therefore stores its topic id, and is
+//! ignored and deleted if the topic now has another id. A stored topic id that the coordinator does not know always
+//! belongs to a deleted topic, never to a new one, because a coordinator's metadata is never older than that of the
+//! coordinators before it.
+//!
+//! Unknown records are skipped and stay in the log.
+//!
+//! # Kafka clients
+//!
+//! Kafka's KIP-848 clients send a [`ClientHeartbeat`], and can share a group with this crate's members. Its other
+//! clients use the protocol in [`classic`]. A group can change its protocol only while it is empty, and keeps its
+//! offsets when it does.
+//!
+//! # Invariants
+//!
+//! - Within a group, a partition is in at most one current assignment.
+//! - Epochs never decrease.
+//! - A rejected command changes nothing.
+//! - The replayed state depends only on the latest record of each key.
+
+mod assign;
+mod classic;
+mod classic_commands;
+mod codec;
+mod commits;
+mod consumer_group;
+mod decide;
+mod expire;
+mod heartbeat;
+mod member;
+mod offsets;
+mod partition_set;
+mod protocol;
+mod reconcile;
+mod staged_group;
+mod state;
+mod stepped_clock;
+mod sweep;
+mod topics;
+mod validation;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::GroupConfig;
+use crate::error::{Error, Result};
+use crate::log::state_machine::{
+    CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
+};
+use crate::record::control::TransactionResult;
+use crate::types::{Offset, TopicPartition};
+
+#[cfg_attr(not(feature = "wire"), allow(unused_imports))]
+pub(crate) use classic::{
+    ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
+    Protocol, SyncRequest,
+};
+pub(crate) use commits::check_offsets;
+pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
+pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
+pub(crate) use partition_set::PartitionSet;
+pub use protocol::{Assignor, GroupProtocol, GroupState, TransactionOffsets};
+pub(crate) use protocol::{
+    ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
+    Incarnation, MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase,
+    Subscription, TxnOffsetsStatus,
+};
+pub(crate) use reconcile::CurrentAssignment;
+pub(crate) use state::GroupCoordinatorShard;
+pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
+pub(crate) use validation::{check_details, check_group_id, check_timeout};
+
+/// The internal topic that stores group metadata and committed offsets.
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
+/// Partition count of a new offsets topic (Kafka's `offsets.topic.num.partitions`).
+pub(crate) const OFFSETS_PARTITIONS: u32 = 50;
+
+/// Maximum size of a committed offset's metadata (Kafka's `offset.metadata.max.bytes`).
+pub(crate) const MAX_OFFSET_METADATA_BYTES: usize = 4096;
+
+/// Interval between checks for expired offsets (Kafka's `offsets.retention.check.interval.ms`).
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Limits the records written by one [`Command::Tick`], [`Command::UpdateTopics`] or [`Command::Expire`]. Any remaining
+/// work is rescheduled immediately.
+const MAX_RECORDS_PER_COMMAND: usize = 1000;
+
+/// A request to the group coordinator.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Command {
+    /// Handles a member's heartbeat. Returns [`Reply::Heartbeat`] or [`Reply::Left`].
+    Heartbeat(Box<HeartbeatRequest>),
+    /// Like [`Self::Heartbeat`], for a Kafka client.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    ClientHeartbeat(Box<ClientHeartbeat>),
+    /// Handles a request of the classic protocol. Returns [`Reply::Classic`].
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    Classic { group: String, request: Box<ClassicRequest> },
+    /// Commits offsets.
+    CommitOffsets {
+        group: String,
+        /// The committing member. `None` is accepted only if the group is empty.
+        member: Option<MemberIdentity>,
+        offsets: Vec<(TopicPartition, OffsetAndMetadata)>,
+        /// If set, the offsets take effect when this producer's transaction commits.
+        producer: Option<ProducerIdentity>,
+    },
+    /// Fetches committed offsets. Returns [`Reply::Offsets`], omitting partitions that have none.
+    FetchOffsets {
+        group: String,
+        /// `None` selects all partitions.
+        partitions: Option<Vec<TopicPartition>>,
+        /// Whether to fail if a selected partition has a pending transactional offset.
+        require_stable: bool,
+    },
+    /// Lists the partitions that have a pending transactional offset. Returns [`Reply::Partitions`].
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    PendingOffsets { group: String },
+    /// Fails if the group uses KIP-848, and `member` is not one of its members at its current epoch.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    CheckFetcher { group: String, member: MemberIdentity },
+    /// Overwrites offsets of an empty group.
+    ResetOffsets { group: String, offsets: Vec<(TopicPartition, OffsetAndMetadata)> },
+    /// Deletes offsets of topics that no member subscribes to.
+    DeleteOffsets { group: String, partitions: Vec<TopicPartition> },
+    /// Deletes an empty group and its offsets.
+    DeleteGroup { group: String },
+    /// Describes a group. Returns [`Reply::Description`].
+    Describe { group: String },
+    /// Lists all groups. Returns [`Reply::Groups`].
+    List,
+    /// Replaces the topic metadata. It is not persisted, so it must be sent after every load and every change. Members
+    /// cannot join or renew their sessions until it has been sent.
+    ///
+    /// Deletes the offsets of deleted and recreated topics, and bumps the epoch of each group whose subscribed
+    /// partitions changed.
+    UpdateTopics(Arc<TopicsSnapshot>),
+    /// Deletes every group's offsets for a topic that no longer exists.
+    DeleteTopicOffsets { topic: String },
+    /// Sets the configuration of all groups. It is not persisted, so it must be sent after every load. The session
+    /// timeout must be the same on every node that can lead the partition.
+    Configure(GroupConfig),
+    /// Removes members that exceeded their session or rebalance timeout, and continues the unfinished work of
+    /// [`Command::UpdateTopics`] and [`Command::DeleteTopicOffsets`].
+    Tick,
+    /// Deletes expired offsets, and groups that have neither members nor offsets.
+    Expire,
+}
+
+/// The response to a successful [`Command`].
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Reply {
+    /// The member's epoch, assignment and timeouts.
+    Heartbeat(HeartbeatResponse),
+    /// The member has left the group.
+    Left,
+    Classic(Box<ClassicReply>),
+    Partitions(Vec<TopicPartition>),
+    /// Committed offsets by partition.
+    Offsets(CommittedOffsets),
+    /// The state of one group.
+    Description(Box<GroupSnapshot>),
+    /// All groups, sorted by id.
+    Groups(Vec<GroupSummary>),
+    /// The command has no result to return.
+    Done,
+}
+
+const UNEXPECTED_REPLY: Error = Error::Internal("the group coordinator's reply does not match the request");
+
+impl Reply {
+    pub(crate) fn into_heartbeat(self) -> Result<HeartbeatResponse> {
+        if let Self::Heartbeat(heartbeat) = self { Ok(heartbeat) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_offsets(self) -> Result<CommittedOffsets> {
+        if let Self::Offsets(offsets) = self { Ok(offsets) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_description(self) -> Result<GroupSnapshot> {
+        if let Self::Description(description) = self { Ok(*description) } else { Err(UNEXPECTED_REPLY) }
+    }
+
+    pub(crate) fn into_groups(self) -> Result<Vec<GroupSummary>> {
+        if let Self::Groups(groups) = self { Ok(groups) } else { Err(UNEXPECTED_REPLY) }
+    }
+}
+
+/// The events that a command produces and its response, or the reason it was rejected.
+type CommandResult = Result<(Vec<Event>, Reply)>;
+
+/// A state change, stored as one record. A `None` value is a tombstone.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Event {
+    /// A committed offset (key types 0 and 1).
+    OffsetCommit { group: String, partition: TopicPartition, committed: Option<OffsetCommit> },
+    /// A classic group (key type 2).
+    ClassicGroup { group: String, record: Option<Arc<ClassicGroupRecord>> },
+    /// The group epoch (key type 3).
+    GroupEpoch { group: String, epoch: Option<Epoch> },
+    /// A member's details and subscription (key type 5).
+    MemberMetadata { group: String, member_id: String, details: Option<Arc<MemberDetails>> },
+    /// The group epoch that the target assignment was computed for (key type 6).
+    TargetEpoch { group: String, epoch: Option<Epoch> },
+    /// A member's target assignment (key type 7).
+    TargetAssignment { group: String, member_id: String, partitions: Option<PartitionSet> },
+    /// A member's current assignment (key type 8).
+    CurrentAssignment { group: String, member_id: String, current: Option<CurrentAssignment> },
+    /// A tombstone for the subscribed topic metadata (key type 4), which only Kafka writes.
+    PartitionMetadataTombstone { group: String },
+}
+
+/// A command that the coordinator asks the node to submit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Submit [`Command::Tick`], after all commands that have already arrived.
+    Tick,
+    /// Submit [`Command::Expire`].
+    Expire,
+}
+
+impl StateMachine for GroupCoordinatorShard {
+    type Command = Command;
+    type Event = Event;
+    type Reply = Result<Reply>;
+    type Action = Action;
+
+    fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        self.transient.clock.step(now.monotonic);
+        // If the wall clock has jumped, the true time is uncertain. Use the earliest possible time to check for expiry,
+        // and the latest possible time as the commit timestamp, so that no offset expires early.
+        let bounds = self.transient.jump_detector.observe(now);
+        let wall = if matches!(command, Command::Expire) { bounds.earliest } else { bounds.latest };
+        let now = ClockReading { wall, ..now };
+        let producer = match &command {
+            Command::CommitOffsets { producer, .. } => *producer,
+            _ => None,
+        };
+        match decide::decide(self, now, command) {
+            Ok((events, reply)) => Decision { events, producer, reply: Ok(reply) },
+            Err(error) => Decision::reply(Err(error)),
+        }
+    }
+
+    fn apply(&mut self, context: EventContext, event: &Event) {
+        self.apply_event(context, event);
+    }
+
+    fn end_transaction(&mut self, marker_offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
+        self.complete_transaction(marker_offset, producer, result);
+    }
+
+    fn on_loaded(&mut self, now: ClockReading) {
+        self.start_sessions(now);
+    }
+
+    fn actions(&self, now: ClockReading) -> Vec<Action> {
+        self.due_actions(now)
+    }
+
+    fn deadline(&self) -> Option<MonotonicTime> {
+        self.next_action_time()
+    }
+}
+
+impl CoordinatorShard for GroupCoordinatorShard {
+    /// Corrupt records can be skipped, because losing an offset commit only makes the group resume from an earlier one.
+    const SKIPS_CORRUPT_RECORDS: bool = true;
+
+    fn encode(event: &Event) -> CoordinatorRecord {
+        codec::encode(event)
+    }
+
+    fn decode(key: &[u8], value: Option<&[u8]>) -> std::result::Result<Option<Event>, String> {
+        codec::decode(key, value)
+    }
+}
+
+#[cfg(test)]
+mod tests;

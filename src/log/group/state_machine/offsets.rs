@@ -1,0 +1,177 @@
+//! A group's committed offsets and pending transactional offsets.
+//!
+//! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
+//! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::log::state_machine::EventContext;
+use crate::record::control::TransactionResult;
+use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
+
+/// An offset to commit for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OffsetAndMetadata {
+    /// The offset of the next record to read.
+    pub(crate) offset: Offset,
+    /// The leader epoch of the last consumed record.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// Application metadata, at most [`MAX_OFFSET_METADATA_BYTES`](super::MAX_OFFSET_METADATA_BYTES) bytes.
+    pub(crate) metadata: String,
+    /// Whether a Kafka client committed a negative offset, which leaves the partition without one. `offset` is then
+    /// zero. Unlike a tombstone, such a commit can be part of a transaction. Fetches omit it.
+    pub(crate) is_cleared: bool,
+}
+
+impl OffsetAndMetadata {
+    /// Converts from Kafka's representation, in which `offset` can be negative.
+    pub(crate) fn from_kafka(offset: i64, leader_epoch: Option<LeaderEpoch>, metadata: String) -> Self {
+        let offset = Offset::from_i64(offset);
+        Self { offset: offset.unwrap_or_default(), leader_epoch, metadata, is_cleared: offset.is_none() }
+    }
+
+    /// Returns the offset in Kafka's representation.
+    pub(crate) const fn kafka_offset(&self) -> i64 {
+        if self.is_cleared { -1 } else { self.offset.to_i64() }
+    }
+}
+
+/// A committed offset as stored in the offsets topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OffsetCommit {
+    pub(crate) value: OffsetAndMetadata,
+    pub(crate) commit_timestamp: Timestamp,
+    /// An explicit expiry time set by an old Kafka client. An offset with this field has no leader epoch, because no
+    /// record version stores both.
+    pub(crate) expire_timestamp: Option<Timestamp>,
+    /// The id of the topic at the time of the commit. Only clusters use this field, to recognize offsets of a topic
+    /// that was deleted and recreated.
+    pub(crate) topic_id: Option<TopicId>,
+}
+
+impl OffsetCommit {
+    /// Returns `false` if the offset was committed for another topic with the same name.
+    pub(crate) fn applies_to(&self, topic: TopicId) -> bool {
+        match self.topic_id {
+            Some(id) => id == topic,
+            None => true,
+        }
+    }
+}
+
+pub(crate) type CommittedOffsets = Vec<(TopicPartition, OffsetCommit)>;
+
+/// An offset commit and the location of its record in the offsets topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct OffsetEntry {
+    record_offset: Offset,
+    committed: OffsetCommit,
+}
+
+/// The committed and pending offsets of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct OffsetStore {
+    committed: BTreeMap<TopicPartition, OffsetEntry>,
+    pending: BTreeMap<ProducerId, BTreeMap<TopicPartition, OffsetEntry>>,
+}
+
+impl OffsetStore {
+    pub(super) fn is_empty(&self) -> bool {
+        self.committed.is_empty() && self.pending.is_empty()
+    }
+
+    pub(super) fn get(&self, partition: &TopicPartition) -> Option<&OffsetCommit> {
+        self.committed.get(partition).map(|entry| &entry.committed)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&TopicPartition, &OffsetCommit)> {
+        self.committed.iter().map(|(partition, entry)| (partition, &entry.committed))
+    }
+
+    /// Returns the partitions that have a committed or pending offset.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
+        let pending = self.pending.values().flat_map(BTreeMap::keys);
+        let partitions: BTreeSet<_> = self.committed.keys().chain(pending).collect();
+        partitions.into_iter()
+    }
+
+    /// Returns the partitions that have a pending offset.
+    pub(super) fn pending_partitions(&self) -> Vec<TopicPartition> {
+        let partitions: BTreeSet<_> = self.pending.values().flat_map(BTreeMap::keys).collect();
+        partitions.into_iter().cloned().collect()
+    }
+
+    /// Returns the committed and pending offsets for `partition`.
+    pub(super) fn all_for(&self, partition: &TopicPartition) -> impl Iterator<Item = &OffsetCommit> {
+        let maps = self.pending.values().chain([&self.committed]);
+        maps.filter_map(move |offsets| Some(&offsets.get(partition)?.committed))
+    }
+
+    /// Returns whether any open transaction has pending offsets.
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    pub(super) fn has_pending_from(&self, producer: ProducerId) -> bool {
+        self.pending.contains_key(&producer)
+    }
+
+    /// Returns whether an open transaction has a pending offset for `partition`.
+    pub(super) fn is_pending(&self, partition: &TopicPartition) -> bool {
+        self.pending.values().any(|offsets| offsets.contains_key(partition))
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        context: EventContext,
+        partition: &TopicPartition,
+        committed: Option<&OffsetCommit>,
+    ) {
+        let Some(committed) = committed else {
+            self.committed.remove(partition);
+            self.drop_pending(partition);
+            return;
+        };
+        let entry = OffsetEntry { record_offset: context.offset, committed: committed.clone() };
+        let offsets = match context.producer {
+            Some(producer) => self.pending.entry(producer.id).or_default(),
+            None => &mut self.committed,
+        };
+        offsets.insert(partition.clone(), entry);
+    }
+
+    /// Commits or discards the producer's pending offsets that were written before `marker_offset`.
+    pub(super) fn end_transaction(&mut self, producer: ProducerId, marker_offset: Offset, result: TransactionResult) {
+        let Some(offsets) = self.pending.get_mut(&producer) else { return };
+        let (completed, still_pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            std::mem::take(offsets).into_iter().partition(|(_, entry)| entry.record_offset < marker_offset);
+        *offsets = still_pending;
+        if offsets.is_empty() {
+            self.pending.remove(&producer);
+        }
+        if result == TransactionResult::Committed {
+            for (partition, entry) in completed {
+                self.commit_if_newer(partition, entry);
+            }
+        }
+    }
+
+    fn commit_if_newer(&mut self, partition: TopicPartition, entry: OffsetEntry) {
+        let is_newer = match self.committed.get(&partition) {
+            Some(current) => current.record_offset < entry.record_offset,
+            None => true,
+        };
+        if is_newer {
+            self.committed.insert(partition, entry);
+        }
+    }
+
+    /// Discards the pending offsets for `partition`, so that an earlier transactional commit cannot restore a deleted
+    /// offset.
+    fn drop_pending(&mut self, partition: &TopicPartition) {
+        self.pending.retain(|_, offsets| {
+            offsets.remove(partition);
+            !offsets.is_empty()
+        });
+    }
+}

@@ -1,0 +1,303 @@
+//! The group coordinator's state. The groups are replayed from the log, and change only when this module applies an
+//! event or a transaction marker. Timers, topic metadata and configuration are transient, which means that they are not
+//! persisted.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Event;
+use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicGroups, Ticket};
+use super::consumer_group::ConsumerGroup;
+use super::offsets::{OffsetCommit, OffsetStore};
+use super::protocol::{GroupState, Incarnation};
+use super::stepped_clock::SteppedClock;
+use super::topics::TopicResolver;
+use crate::clock::{ClockReading, JumpDetector, MonotonicTime};
+use crate::config::GroupConfig;
+use crate::log::state_machine::{EventContext, ProducerIdentity};
+use crate::record::control::TransactionResult;
+use crate::types::{Offset, ProducerId, TopicId, TopicPartition};
+
+/// Coordinates the groups of one `__consumer_offsets` partition.
+#[derive(Debug, Default)]
+pub(crate) struct GroupCoordinatorShard {
+    groups: BTreeMap<String, GroupEntry>,
+    /// The groups in which each producer has pending transactional offsets.
+    open_transactions: BTreeMap<ProducerId, BTreeSet<String>>,
+    pub(super) transient: TransientState,
+}
+
+/// The persisted membership and offsets of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct GroupEntry {
+    pub(super) consumer_group: ConsumerGroup,
+    pub(super) classic: Option<Arc<ClassicGroupRecord>>,
+    pub(super) offsets: OffsetStore,
+}
+
+impl GroupEntry {
+    /// Returns the tombstones that delete an empty group, excluding those for its offsets.
+    pub(super) fn tombstones(&self, group: &str) -> Vec<Event> {
+        let mut events = self.consumer_group.tombstones(group);
+        if let Some(tombstone) = self.classic_tombstone(group) {
+            events.push(tombstone);
+        }
+        events
+    }
+
+    /// Returns the classic record, unless the group also has members of the other protocol. A group has both if
+    /// the record's tombstone was in a corrupt batch that the load skipped.
+    pub(super) fn current_classic(&self) -> Option<&ClassicGroupRecord> {
+        if self.consumer_group.has_members() {
+            return None;
+        }
+        self.classic.as_deref()
+    }
+
+    pub(super) fn classic_tombstone(&self, group: &str) -> Option<Event> {
+        if self.classic.is_some() { Some(Event::ClassicGroup { group: group.to_owned(), record: None }) } else { None }
+    }
+
+    fn has_no_records(&self) -> bool {
+        self.consumer_group.has_no_records() && self.classic.is_none() && self.offsets.is_empty()
+    }
+}
+
+/// Coordinator state that is not persisted.
+#[derive(Debug, Default)]
+pub(super) struct TransientState {
+    pub(super) config: GroupConfig,
+    /// Measures timeouts. It skips time during which the process was suspended or stalled.
+    pub(super) clock: SteppedClock,
+    /// Detects jumps of the wall clock, so that they do not make offsets expire early.
+    pub(super) jump_detector: JumpDetector,
+    /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
+    pub(super) incarnation: Incarnation,
+    /// Keyed by group id, then member id.
+    pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
+    pub(super) classic: ClassicGroups,
+    /// Members that recently left or were removed, with the time on `clock` until which their delayed joins are
+    /// rejected. The key combines the group id and the member id.
+    pub(super) departed: BTreeMap<String, Duration>,
+    /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
+    pub(super) resolver: Option<TopicResolver>,
+    /// Whether offsets are stored with their topic ids and checked against them.
+    pub(super) uses_topic_ids: bool,
+    /// Deleted topics whose offsets have yet to be removed.
+    pub(super) deleted_topics: BTreeSet<String>,
+    /// Whether a sweep is unfinished. A sweep updates the groups and their offsets after a change of the topic
+    /// metadata.
+    pub(super) needs_sweep: bool,
+    /// Groups whose membership or assignments changed since the last call to `take_changed_groups`.
+    changed_groups: BTreeSet<String>,
+    /// Time of the next check for expired members.
+    pub(super) next_tick: MonotonicTime,
+    /// Time of the next check for expired offsets.
+    pub(super) next_expiry: MonotonicTime,
+}
+
+/// A member's session state. Deadlines are measured on the coordinator's [`SteppedClock`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct MemberTimers {
+    /// The highest heartbeat sequence number seen by this incarnation, or 0 if none.
+    pub(super) last_sequence: u64,
+    pub(super) session_timeout: Duration,
+    pub(super) session_deadline: Duration,
+    /// Set while the member has partitions pending revocation.
+    pub(super) revocation_deadline: Option<Duration>,
+}
+
+impl MemberTimers {
+    /// Returns whether the member has missed its session deadline or its revocation deadline.
+    pub(super) fn is_expired(&self, elapsed: Duration) -> bool {
+        self.session_deadline <= elapsed || self.revocation_deadline.is_some_and(|deadline| deadline <= elapsed)
+    }
+}
+
+impl GroupCoordinatorShard {
+    pub(super) fn group(&self, group: &str) -> Option<&GroupEntry> {
+        self.groups.get(group)
+    }
+
+    pub(super) fn groups(&self) -> impl Iterator<Item = (&String, &GroupEntry)> {
+        self.groups.iter()
+    }
+
+    /// Returns the group if it uses the classic protocol. Also works if the sessions have not been started.
+    pub(super) fn classic_group(&self, group: &str) -> Option<Cow<'_, ClassicGroup>> {
+        if let Some(classic) = self.transient.classic.get(group) {
+            return Some(Cow::Borrowed(classic));
+        }
+        let record = self.group(group)?.current_classic()?;
+        Some(Cow::Owned(ClassicGroup::new(group, record, Duration::ZERO)))
+    }
+
+    /// Returns whether a group has members of either protocol.
+    pub(super) fn has_members(&self, group: &str) -> bool {
+        self.transient.classic.get(group).is_some()
+            || self.group(group).is_some_and(|entry| entry.consumer_group.has_members())
+    }
+
+    /// Returns `true` while the request that returned `ticket` has to wait for other members.
+    #[cfg_attr(not(feature = "wire"), allow(dead_code))]
+    pub(crate) fn is_waiting(&self, group: &str, ticket: &Ticket) -> bool {
+        self.transient.classic.is_waiting(group, ticket)
+    }
+
+    /// Returns `true` if the result of [`Self::is_waiting`] may have changed since the last call.
+    pub(crate) fn take_wake_up(&mut self) -> bool {
+        self.transient.classic.take_wake_up()
+    }
+
+    pub(crate) const fn incarnation(&self) -> Incarnation {
+        self.transient.incarnation
+    }
+
+    pub(crate) fn group_count(&self) -> usize {
+        self.groups.len()
+    }
+
+    pub(crate) fn is_stable(&self, group: &str) -> bool {
+        self.group(group).is_some_and(|entry| entry.consumer_group.state() == GroupState::Stable)
+    }
+
+    /// Makes the coordinator store the topic id with each new offset, and ignore offsets whose topic id is outdated.
+    /// Must be called before the first command.
+    pub(crate) const fn use_topic_ids(&mut self) {
+        self.transient.uses_topic_ids = true;
+    }
+
+    /// Returns the current id of a topic, if topic ids are in use.
+    pub(super) fn topic_id(&self, name: &str) -> Option<TopicId> {
+        if !self.transient.uses_topic_ids {
+            return None;
+        }
+        let resolver = self.transient.resolver.as_ref()?;
+        resolver.topics().id(name)
+    }
+
+    /// Returns the groups that changed since the last call, so that the caller can expedite their members' heartbeats.
+    pub(crate) fn take_changed_groups(&mut self) -> BTreeSet<String> {
+        std::mem::take(&mut self.transient.changed_groups)
+    }
+
+    /// Iterates over all members as `(group id, member id)`.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &String)> {
+        let members = self.groups.iter().flat_map(|(group_id, group)| {
+            group.consumer_group.members().map(move |(member_id, _)| (group_id, member_id))
+        });
+        members.chain(self.transient.classic.members())
+    }
+
+    /// Iterates over the committed offsets of all groups.
+    pub(crate) fn committed_offsets(&self) -> impl Iterator<Item = (&str, &TopicPartition, &OffsetCommit)> {
+        self.groups.iter().flat_map(|(group_id, group)| {
+            group.offsets.iter().map(move |(partition, committed)| (group_id.as_str(), partition, committed))
+        })
+    }
+
+    /// Returns whether any group has a committed or pending offset for `topic`.
+    pub(crate) fn has_offsets_for_topic(&self, topic: &str) -> bool {
+        self.groups.values().any(|group| group.offsets.partitions().any(|partition| partition.topic == topic))
+    }
+
+    pub(super) fn apply_event(&mut self, context: EventContext, event: &Event) {
+        let group_id = event.group_id();
+        let group = self.groups.entry(group_id.clone()).or_default();
+        match event {
+            Event::OffsetCommit { partition, committed, .. } => {
+                group.offsets.apply(context, partition, committed.as_ref());
+                if committed.is_some()
+                    && let Some(producer) = context.producer
+                {
+                    self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
+                }
+            }
+            Event::ClassicGroup { record, .. } => group.classic.clone_from(record),
+            other => {
+                group.consumer_group.apply(context.offset, context.timestamp, other);
+                self.transient.changed_groups.insert(group_id.clone());
+            }
+        }
+        self.remove_if_unused(group_id);
+    }
+
+    /// Applies a transaction marker to the producer's pending offsets in all groups.
+    pub(super) fn complete_transaction(
+        &mut self,
+        marker_offset: Offset,
+        producer: ProducerIdentity,
+        result: TransactionResult,
+    ) {
+        let Some(group_ids) = self.open_transactions.remove(&producer.id) else { return };
+        for group_id in group_ids {
+            if let Some(group) = self.groups.get_mut(&group_id) {
+                group.offsets.end_transaction(producer.id, marker_offset, result);
+                if group.offsets.has_pending_from(producer.id) {
+                    self.open_transactions.entry(producer.id).or_default().insert(group_id.clone());
+                }
+            }
+            self.remove_if_unused(&group_id);
+        }
+    }
+
+    fn remove_if_unused(&mut self, group_id: &str) {
+        if self.groups.get(group_id).is_some_and(GroupEntry::has_no_records) {
+            self.groups.remove(group_id);
+        }
+    }
+
+    /// Compares the replayed state, ignoring transient state.
+    #[cfg(test)]
+    pub(super) fn has_same_groups(&self, other: &Self) -> bool {
+        self.groups == other.groups
+    }
+
+    /// Starts a new incarnation after replay, giving every member a fresh session.
+    pub(super) fn start_sessions(&mut self, now: ClockReading) {
+        let transient = &mut self.transient;
+        transient.clock = SteppedClock::new(now.monotonic);
+        transient.jump_detector.observe(now);
+        transient.incarnation = Incarnation(now);
+        transient.next_tick = now.monotonic;
+        transient.next_expiry = now.monotonic;
+        let session_timeout = transient.config.session_timeout;
+        transient.timers.clear();
+        let records = self.groups.iter().filter_map(|(id, group)| Some((id, group.current_classic()?)));
+        transient.classic = ClassicGroups::load(records);
+        for (group_id, group) in &self.groups {
+            for (member_id, member) in group.consumer_group.members() {
+                let revocation_timeout = match &member.details {
+                    Some(details) => details.rebalance_timeout.max(session_timeout),
+                    None => session_timeout,
+                };
+                // The clock starts at zero, so each deadline equals its timeout.
+                let revocation_deadline = if member.is_revoking() { Some(revocation_timeout) } else { None };
+                let timers = MemberTimers {
+                    last_sequence: 0,
+                    session_timeout,
+                    session_deadline: session_timeout,
+                    revocation_deadline,
+                };
+                transient.timers.entry(group_id.clone()).or_default().insert(member_id.clone(), timers);
+            }
+        }
+    }
+}
+
+impl Event {
+    pub(super) const fn group_id(&self) -> &String {
+        match self {
+            Self::OffsetCommit { group, .. }
+            | Self::GroupEpoch { group, .. }
+            | Self::MemberMetadata { group, .. }
+            | Self::TargetEpoch { group, .. }
+            | Self::TargetAssignment { group, .. }
+            | Self::CurrentAssignment { group, .. }
+            | Self::ClassicGroup { group, .. }
+            | Self::PartitionMetadataTombstone { group } => group,
+        }
+    }
+}

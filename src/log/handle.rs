@@ -1,0 +1,1513 @@
+//! [`Log`], the main entry point: administration, and builders for producers, consumers and readers.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::cluster::conversion::convert_to_cluster;
+use crate::cluster::membership::{MemberOptions, QuorumProtocol};
+use crate::cluster::replica_manager::ReplicationFactory;
+use crate::cluster::replication::{Replication, ReplicationContext};
+use crate::cluster::transport::Transport;
+use crate::config::{
+    CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig,
+};
+use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
+use crate::error::{CloseReason, Error, Result};
+use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
+use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
+use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
+use crate::log::metadata::state_machine::{self, Command, Reply, is_internal};
+use crate::log::node::Node;
+use crate::log::startup::{NodeOptions, format_voter};
+use crate::partition::{CompactionReport, Partition, RecoveryReport};
+use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
+use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::tools::backup::{BackupOptions, BackupReport, backup};
+use crate::tools::kafka_export::{ExportOptions, ExportProgress, ExportReport, export_to_kafka};
+use crate::tools::kafka_import::{ImportProgress, ImportReport, import_from_kafka};
+use crate::tools::read_only::stored_log::StoredLog;
+use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
+use crate::util::random::Random;
+use crate::util::sync::ProcessLocal;
+
+use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
+use super::admin::stats::LogStats;
+use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescription};
+use crate::cluster::admin::description::{self, ClusterDescription, DataLoss};
+use crate::cluster::admin::quorum;
+use crate::cluster::admin::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
+use crate::tools::read_only::log::ReadOnlyLog;
+
+/// A set of partitioned topics stored in one directory.
+///
+/// Only one process can have the directory open at a time. A `Log` is cheap to clone and can be used from any thread.
+/// Dropping the last clone closes it.
+///
+/// A log is standalone unless [`LogBuilder::cluster`] makes it a node of a [cluster](crate::guide::clusters). Its
+/// clients then reach the partitions on all nodes.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use taffrail::{Log, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// # let path = directory.path().join("data");
+/// let log = Log::open(&path)?;
+/// log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
+///
+/// let producer = log.producer().open()?;
+/// let metadata = producer.send("orders", Record::new("placed").key("customer-7"))?.wait()?;
+/// println!("written to partition {} at offset {}", metadata.partition, metadata.offset);
+///
+/// let mut reader = log.reader().topics(["orders"]).open()?;
+/// for record in &reader.poll(Duration::from_secs(1))? {
+///     println!("{} {:?}", record.offset(), record.value_str());
+/// }
+/// log.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Log {
+    inner: Arc<ProcessLocal<LogInner>>,
+}
+
+/// State shared by all clones of a [`Log`]. Dropping it closes the node.
+#[derive(Debug)]
+struct LogInner {
+    node: Arc<Node>,
+    /// The storage that the application supplied. The node wraps it in a layer that releases the [disk
+    /// reserve](LogBuilder::disk_reserve_bytes) when a disk is full. Backups bypass that layer, so that a full backup
+    /// disk cannot use up the reserve.
+    storage: Arc<dyn Storage>,
+    monitors: Arc<MonitorRegistry>,
+    #[cfg(feature = "wire")]
+    client_address: Option<(String, u16)>,
+}
+
+impl Drop for LogInner {
+    fn drop(&mut self) {
+        // The node logs any error. Callers that need the error use `Log::close`.
+        let _ = self.node.close_with(CloseReason::LogDropped);
+    }
+}
+
+/// Builder for a [`Log`] with custom storage, clock or configuration.
+///
+/// # Examples
+///
+/// ```
+/// use std::sync::Arc;
+/// use taffrail::clock::ManualClock;
+/// use taffrail::storage::MemoryStorage;
+/// use taffrail::{Log, Timestamp};
+/// let log = Log::builder("data")
+///     .storage(Arc::new(MemoryStorage::new(7)))
+///     .clock(Arc::new(ManualClock::at(Timestamp(0))))
+///     .background_threads(false)
+///     .open()?;
+/// log.tick();
+/// log.close()?;
+/// # Ok::<(), taffrail::Error>(())
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct LogBuilder {
+    directory: PathBuf,
+    storage: Option<Arc<dyn Storage>>,
+    clock: Arc<dyn Clock>,
+    background_threads: bool,
+    cluster_id: Option<String>,
+    cleaner: CleanerConfig,
+    corruption_policy: CorruptionPolicy,
+    disk_quota: Option<DiskQuota>,
+    disk_reserve_bytes: u64,
+    journal: JournalConfig,
+    groups: GroupConfig,
+    seed: Option<u64>,
+    cluster: Option<(NodeId, ClusterConfig)>,
+    transport: Option<Arc<dyn Transport>>,
+    rack: Option<String>,
+    client_address: Option<(String, u16)>,
+    client_only: bool,
+    replication: ReplicationFactory,
+    quorum: QuorumProtocol,
+}
+
+impl LogBuilder {
+    /// Sets the storage backend. Defaults to the local file system, [`FileStorage::new`].
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = Some(storage);
+        self
+    }
+
+    /// Sets the time source. Defaults to [`SystemClock`].
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// Sets whether the log runs flushing, timers, retention and compaction on background threads. Defaults to `true`.
+    /// A standalone log has five such threads. A cluster and lag monitors start
+    /// [more](crate::guide::architecture#the-node).
+    ///
+    /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
+    /// scheduled tasks while they wait.
+    pub const fn background_threads(mut self, enabled: bool) -> Self {
+        self.background_threads = enabled;
+        self
+    }
+
+    /// Sets the expected cluster id (`cluster.id` in Kafka's `meta.properties`).
+    ///
+    /// An existing directory must have this id, and a new one is initialized with it. By default any existing id is
+    /// accepted, and a new directory gets a random one.
+    #[doc(alias = "cluster.id")]
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.cluster_id = Some(id.into());
+        self
+    }
+
+    /// Sets what a partition does if durable data is corrupt or missing. Defaults to [`CorruptionPolicy::Offline`].
+    ///
+    /// The internal topics always tolerate corruption. A node of a cluster ignores this setting, and restores the data
+    /// from other replicas.
+    pub const fn corruption_policy(mut self, policy: CorruptionPolicy) -> Self {
+        self.corruption_policy = policy;
+        self
+    }
+
+    /// Sets the memory and I/O limits for compaction. Defaults to [`CleanerConfig::new`].
+    pub const fn cleaner(mut self, cleaner: CleanerConfig) -> Self {
+        self.cleaner = cleaner;
+        self
+    }
+
+    /// Limits the total size of the records in this directory. Default: unlimited.
+    pub const fn disk_quota(mut self, quota: DiskQuota) -> Self {
+        self.disk_quota = Some(quota);
+        self
+    }
+
+    /// Sets the disk space, in bytes, that the log sets aside in `reserve.taffrail`. Default: 4 MiB. 0 disables the
+    /// reserve. Kafka has no equivalent.
+    ///
+    /// On a full disk, the log uses this space to commit offsets, and to reconfigure and delete topics. Appends that
+    /// need space fail until the reserve is back at its full size. See the [runbook](crate::guide::runbook#disk-full).
+    pub const fn disk_reserve_bytes(mut self, bytes: u64) -> Self {
+        self.disk_reserve_bytes = bytes;
+        self
+    }
+
+    /// Configures the journal, which lets many partitions share one fsync. Default: [`JournalConfig::new`].
+    pub const fn journal(mut self, journal: JournalConfig) -> Self {
+        self.journal = journal;
+        self
+    }
+
+    /// Sets the configuration for all consumer groups, such as the session timeout and offset retention. Defaults to
+    /// [`GroupConfig::new`].
+    pub const fn groups(mut self, groups: GroupConfig) -> Self {
+        self.groups = groups;
+        self
+    }
+
+    /// Seeds all random choices, such as topic ids and the partitions of records without a key, to make tests
+    /// reproducible. Defaults to a random seed.
+    pub const fn seed(mut self, seed: u64) -> Self {
+        self.seed = Some(seed);
+        self
+    }
+
+    /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
+    ///
+    /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
+    ///
+    /// [`open`](Self::open) returns without waiting for the controller; use [`Log::wait_for_nodes`] for that. If the
+    /// cluster rejects the node, `wait_for_nodes` and all later calls return the reason.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::cluster::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let root = directory.path();
+    /// let network = InProcessNetwork::new();
+    /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
+    /// Log::format(root.join("1"), NodeId(1), &cluster)?;
+    ///
+    /// let open = |id: NodeId| {
+    ///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), network.join(id)).open()
+    /// };
+    /// let (first, second) = (open(NodeId(1))?, open(NodeId(2))?);
+    /// first.wait_for_nodes(2, Duration::from_secs(30))?;
+    /// second.create_topic("orders", TopicConfig::new().partitions(4).replication_factor(2))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[doc(alias = "node.id")]
+    pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
+        self.cluster = Some((node_id, config));
+        self.transport = Some(Arc::new(transport));
+        self
+    }
+
+    /// Sets the rack or availability zone of a node in a cluster (Kafka: `broker.rack`). The replicas of a new
+    /// partition are spread over as many racks as possible. By default a node has no rack.
+    #[doc(alias = "broker.rack")]
+    pub fn rack(mut self, rack: impl Into<String>) -> Self {
+        self.rack = Some(rack.into());
+        self
+    }
+
+    /// Sets the host and port at which Kafka clients reach this node's [`Server`](crate::wire::Server) (Kafka:
+    /// `advertised.listeners`). In a cluster, the other nodes learn the address when this node registers. By default a
+    /// node has no address, and Kafka clients cannot use the partitions that it leads.
+    #[cfg(feature = "wire")]
+    #[doc(alias = "advertised.listeners")]
+    pub fn advertised_address(mut self, host: impl Into<String>, port: u16) -> Self {
+        self.client_address = Some((host.into(), port));
+        self
+    }
+
+    /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
+    /// to `false`.
+    pub const fn client_only(mut self, enabled: bool) -> Self {
+        self.client_only = enabled;
+        self
+    }
+
+    /// Sets the replication protocol of a node in a cluster. Defaults to
+    /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same protocol.
+    ///
+    /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
+    /// call into the log.
+    ///
+    /// The node logs and ignores impossible decisions by the protocol, such as a high watermark beyond the log end
+    /// offset. On a leader, such a decision also fails the writes that are waiting to be committed.
+    pub fn replication(
+        mut self,
+        factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
+    ) -> Self {
+        self.replication = ReplicationFactory(Arc::new(factory));
+        self
+    }
+
+    /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
+    /// otherwise to [`SingleNodeQuorum`](crate::log::metadata::quorum::SingleNodeQuorum). All voters must use the same protocol.
+    ///
+    /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
+    /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
+    pub fn quorum<F>(mut self, factory: F) -> Self
+    where
+        F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
+    {
+        self.quorum = QuorumProtocol(Some(Arc::new(factory)));
+        self
+    }
+
+    /// Like [`Log::format`], but uses this builder's storage, clock, seed and quorum.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::format`].
+    pub fn format(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        self.quorum.validate(node_id, cluster)?;
+        format_voter(&self.into_options(), node_id, cluster)
+    }
+
+    /// Like [`Log::convert_to_cluster`], but uses this builder's storage, clock and seed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::convert_to_cluster`].
+    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        convert_to_cluster(self.into_options(), node_id, cluster)
+    }
+
+    /// Creates a standalone log from a copy of `source`, the log directory of a stopped Kafka broker (`log.dirs`).
+    ///
+    /// The log gets the broker's records, topic ids, partition counts, topic settings, committed offsets and
+    /// transactions, and never reuses its producer ids. It also gets the broker's cluster id, unless this builder sets
+    /// one. `source` is only read, and the new log is left closed. `on_progress` is called at least once per MiB.
+    ///
+    /// Check the report before you delete the source. The [runbook](crate::guide::runbook#import) explains it.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::Log;
+    ///
+    /// let report = Log::builder("data").import_from_kafka("/var/lib/kafka", |progress| {
+    ///     eprint!("\r{} of {} bytes", progress.copied_bytes, progress.total_bytes);
+    /// })?;
+    /// assert!(report.has_all_records(), "{report:#?}");
+    /// let log = Log::open("data")?;
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// An unfinished import cannot be opened as a log. Call this method again to start it over.
+    ///
+    /// - [`Error::InvalidLogDir`] if `source` has no metadata log or changes during the import, or if this builder's
+    ///   directory is inside `source` or contains anything but an unfinished import.
+    /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
+    /// - [`Error::Locked`] if another import into the directory is running.
+    /// - [`Error::InvalidConfig`] if [`cluster`](Self::cluster) was called.
+    /// - [`Error::Io`] if a file cannot be read or written.
+    pub fn import_from_kafka(
+        mut self,
+        source: impl AsRef<Path>,
+        mut on_progress: impl FnMut(ImportProgress),
+    ) -> Result<ImportReport> {
+        // Reading a mapped file would crash the process if a running broker truncated it.
+        if self.storage.is_none() {
+            self.storage = Some(Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
+        }
+        import_from_kafka(&self.into_options(), source.as_ref(), &mut on_progress)
+    }
+
+    /// Copies this closed log into `target`, the log directory of a new Kafka broker (`log.dirs`).
+    ///
+    /// `target` must have been formatted with `kafka-storage.sh format`, for a node that is both a broker and the only
+    /// controller. When that node first starts, it has the log's records at their offsets, and its topic ids, topic
+    /// settings, committed offsets and transactional ids. It never reuses the log's producer ids or leader epochs. An
+    /// open transaction is aborted in the copy, unless its coordinator had already decided to commit it.
+    ///
+    /// The log is locked but not changed. It is verified before anything is written, and is therefore read twice.
+    /// `on_progress` is called during the second read, about once per MiB. The directory can also be a backup, or a
+    /// node of a cluster. See [Moving to Kafka](crate::guide::moving_to_kafka).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::{Log, admin::ExportOptions, types::NodeId};
+    ///
+    /// let options = ExportOptions::new().followers([NodeId(2), NodeId(3)]);
+    /// let report = Log::builder("data").export_to_kafka("/var/lib/kafka", &options, |_| {})?;
+    /// println!("exported {:?}", report.topics);
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// These errors leave `target` unchanged:
+    ///
+    /// - [`Error::Locked`] if the log is open, or another export to `target` is running.
+    /// - [`Error::InvalidLogDir`] if `target` is not newly formatted, or if this directory is not a log or may lack
+    ///   committed records.
+    /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
+    /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
+    /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
+    /// - [`Error::PolicyViolation`] if a producer id or leader epoch is close to its maximum.
+    ///
+    /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Call
+    /// this method again to start it over.
+    pub fn export_to_kafka(
+        self,
+        target: impl AsRef<Path>,
+        options: &ExportOptions,
+        mut on_progress: impl FnMut(ExportProgress),
+    ) -> Result<ExportReport> {
+        export_to_kafka(&self.into_options(), target.as_ref(), options, &mut on_progress)
+    }
+
+    /// Opens the log, creating the directory if it does not exist.
+    ///
+    /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
+    ///
+    /// Topics that are in the directory but not in the cluster metadata, such as those copied from a Kafka broker, are
+    /// *imported*: they are added to the metadata. Their original settings are unknown, so an imported topic retains
+    /// all records until [`Log::set_topic_config`] is called for it.
+    ///
+    /// A node in a cluster imports nothing. Instead, it moves such partitions to directories whose names end in
+    /// `-stray`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
+    /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
+    /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
+    ///   [`LogBuilder::import_from_kafka`].
+    /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
+    ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
+    /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
+    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
+    /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
+    /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
+    ///   corrupt.
+    /// - [`Error::Io`] if a file operation fails.
+    pub fn open(self) -> Result<Log> {
+        #[cfg(feature = "wire")]
+        let client_address = self.client_address.clone();
+        let options = self.into_options();
+        let storage = Arc::clone(&options.storage);
+        let node = Node::open(options)?;
+        let inner = LogInner {
+            node,
+            storage,
+            monitors: Arc::default(),
+            #[cfg(feature = "wire")]
+            client_address,
+        };
+        Ok(Log { inner: Arc::new(ProcessLocal::new(inner)) })
+    }
+
+    /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Log::open_read_only`].
+    pub fn open_read_only(self) -> Result<ReadOnlyLog> {
+        let NodeOptions { storage, directory, clock, .. } = self.into_options();
+        Ok(ReadOnlyLog::new(StoredLog::open(storage, &directory)?, clock))
+    }
+
+    fn into_options(self) -> NodeOptions {
+        NodeOptions {
+            directory: self.directory,
+            storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
+            clock: self.clock,
+            background_threads: self.background_threads,
+            cluster_id: self.cluster_id,
+            cleaner: self.cleaner,
+            corruption_policy: self.corruption_policy,
+            disk_quota: self.disk_quota,
+            disk_reserve_bytes: self.disk_reserve_bytes,
+            journal: self.journal,
+            groups: self.groups,
+            seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
+            member: self.cluster.map(|(node_id, config)| MemberOptions {
+                node_id,
+                config,
+                rack: self.rack,
+                client_only: self.client_only,
+                client_address: self.client_address,
+                replication: self.replication,
+                quorum: self.quorum,
+            }),
+            transport: self.transport,
+        }
+    }
+}
+
+impl Log {
+    /// Opens the log in `directory` with default settings, creating it if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`LogBuilder::open`].
+    pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
+        Self::builder(directory).open()
+    }
+
+    /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
+    ///
+    /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
+    /// starts once all of them are running. Opening never formats a directory, so that voters that have lost their
+    /// disks cannot silently start an empty cluster. Do not format a node that joins or rejoins an existing cluster.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
+    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
+    ///   voters, or if it has several voters and the `raft` feature is disabled.
+    /// - [`Error::Locked`] if the directory is open.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
+    pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).format(node_id, cluster)
+    }
+
+    /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
+    ///
+    /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
+    /// be the only voter in `cluster`, and all other nodes start with an empty directory.
+    ///
+    /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
+    /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::cluster::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("data");
+    /// let standalone = Log::open(&path)?;
+    /// standalone.create_topic("orders", TopicConfig::new())?;
+    /// standalone.close()?;
+    ///
+    /// let (id, network) = (NodeId(1), InProcessNetwork::new());
+    /// let cluster = ClusterConfig::new("shop", [id]);
+    /// Log::convert_to_cluster(&path, id, &cluster)?;
+    /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
+    /// node.wait_for_nodes(1, Duration::from_secs(30))?;
+    /// assert_eq!(node.list_topics(), ["orders"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
+    ///   a setting that clusters do not support. The log stays standalone.
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
+    ///   call with the same arguments.
+    /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.
+    pub fn convert_to_cluster(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).convert_to_cluster(node_id, cluster)
+    }
+
+    /// Returns a builder for opening the log with custom storage, clock or configuration.
+    pub fn builder(directory: impl AsRef<Path>) -> LogBuilder {
+        LogBuilder {
+            directory: directory.as_ref().to_owned(),
+            storage: None,
+            clock: Arc::new(SystemClock),
+            background_threads: true,
+            cluster_id: None,
+            cleaner: CleanerConfig::new(),
+            corruption_policy: CorruptionPolicy::default(),
+            disk_quota: None,
+            disk_reserve_bytes: DEFAULT_RESERVE_BYTES,
+            journal: JournalConfig::new(),
+            groups: GroupConfig::new(),
+            seed: None,
+            cluster: None,
+            transport: None,
+            rack: None,
+            client_address: None,
+            client_only: false,
+            replication: ReplicationFactory::default(),
+            quorum: QuorumProtocol::default(),
+        }
+    }
+
+    pub(crate) fn node(&self) -> &Arc<Node> {
+        &self.inner.node
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) fn client_address(&self) -> Option<&(String, u16)> {
+        self.inner.client_address.as_ref()
+    }
+
+    /// Returns a builder for a producer. One producer can be shared between threads and can write to all topics.
+    pub fn producer(&self) -> ProducerBuilder {
+        ProducerBuilder::new(Arc::clone(self.node()))
+    }
+
+    /// Returns a builder for a transactional producer, whose records become visible atomically.
+    ///
+    /// `id` is Kafka's `transactional.id`. Opening the producer fences any earlier producer with the same id.
+    #[doc(alias = "transactional.id")]
+    pub fn transactional_producer(&self, id: impl Into<String>) -> TransactionalProducerBuilder {
+        TransactionalProducerBuilder::new(Arc::clone(self.node()), id.into())
+    }
+
+    /// Returns a builder for a reader, which consumes records without a consumer group.
+    ///
+    /// The application stores the reader's offsets itself. A reader is used by one thread at a time.
+    pub fn reader(&self) -> ReaderBuilder {
+        ReaderBuilder::new(Arc::clone(self.node()))
+    }
+
+    /// Returns a builder for a consumer in `group` (Kafka's `group.id`).
+    ///
+    /// The members of a group divide the partitions among themselves and commit their offsets to the log. A consumer is
+    /// used by one thread at a time.
+    #[doc(alias = "group.id")]
+    pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
+        ConsumerBuilder::new(Arc::clone(self.node()), group.into())
+    }
+
+    /// Returns a group's lag, its consume rate, and the time until retention deletes its unread records.
+    ///
+    /// Rates and the estimates based on them are available only while a [monitor](Log::monitor) is running.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # let log = taffrail::Log::open("data")?;
+    /// for lag in log.lag("billing")?.partitions {
+    ///     println!("{}: {} records behind, {:?} until deletion", lag.partition, lag.records, lag.time_to_deletion);
+    /// }
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
+    /// storage error if the committed offsets cannot be loaded.
+    /// In a cluster, returns a [retriable](crate::ErrorKind::Retriable) error if the group's coordinator or a
+    /// partition's leader stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    pub fn lag(&self, group: &str) -> Result<GroupLag> {
+        group_lag(self.node(), &self.inner.monitors, group)
+    }
+
+    /// Returns a builder for a background monitor that raises an alert before retention deletes unread records.
+    ///
+    /// A partition is monitored for a group only after the group has committed an offset for it.
+    pub fn monitor(&self) -> LagMonitorBuilder {
+        LagMonitorBuilder::new(Arc::clone(self.node()), Arc::clone(&self.inner.monitors))
+    }
+
+    /// Creates a topic and returns its id. The topic is durable when this returns.
+    ///
+    /// The name must consist of 1 to 249 ASCII letters, digits, dots, underscores and hyphens.
+    ///
+    /// # Errors
+    ///
+    /// The topic is not created after these errors:
+    ///
+    /// - [`Error::TopicExists`] or [`Error::TopicNameCollision`] if the name is in use.
+    /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
+    /// - [`Error::InvalidReplicationFactor`] if the cluster has too few nodes.
+    /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
+    /// - [`Error::Closed`] if the log is closed.
+    ///
+    /// The topic may exist after these errors:
+    ///
+    /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
+    /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`].
+    pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
+        let id = self.node().env().new_topic_id();
+        let command = Command::CreateTopic { name: name.to_owned(), id, config };
+        self.node().admin().execute(name, command)?;
+        Ok(id)
+    }
+
+    /// Creates a topic unless it already exists.
+    ///
+    /// An existing topic is not changed. Its partition count must match `config`, because the count determines the
+    /// partition of each key; other differences are only reported. If you call this at every startup, update the count
+    /// in `config` after using [`Log::add_partitions`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
+    /// [`Log::create_topic`] for the other errors.
+    pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
+        let id = self.node().env().new_topic_id();
+        let command = Command::EnsureTopic { name: name.to_owned(), id, config };
+        match self.node().admin().execute(name, command)? {
+            Reply::AlreadyExists { differences, .. } => Ok(EnsureTopicResult { created: false, differences }),
+            _ => Ok(EnsureTopicResult { created: true, differences: Vec::new() }),
+        }
+    }
+
+    /// Deletes a topic and all its records.
+    ///
+    /// Existing handles to its partitions return [`Error::Closed`] afterwards. Records that were already fetched stay
+    /// valid until they are dropped. In a cluster, other nodes delete their replicas when they learn of the change.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::InvalidName`] if it is an internal topic.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
+    ///   which case removing its files is retried automatically.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    pub fn delete_topic(&self, name: &str) -> Result<()> {
+        self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
+        Ok(())
+    }
+
+    /// Returns the recovery report of each partition with corrupt or missing data. The list is empty if all partitions
+    /// are intact. A problem is listed, even after a restart, until it is repaired or
+    /// [acknowledged](Partition::acknowledge_corruption).
+    ///
+    /// In a cluster, covers only the replicas that this node has opened so far. Corrupt offset commits are reported by
+    /// [`Log::group_load_errors`].
+    #[must_use]
+    pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
+        let topics = self.node().local_topics().snapshot();
+        let partitions = topics.values().flat_map(|topic| topic.local_partitions());
+        let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
+        reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
+    }
+
+    /// Returns the partitions that had no directory when [`Log::open`] imported their topic, that is, found the topic
+    /// on disk and added it to the metadata. These partitions start empty.
+    ///
+    /// Later opens do not report them again. The partition count is inferred from the highest-numbered directory, so
+    /// missing partitions above it cannot be detected, except in internal topics. [`LogBuilder::import_from_kafka`]
+    /// does not have that limit, and returns its own report.
+    #[must_use]
+    pub fn absent_partitions(&self) -> Vec<TopicPartition> {
+        self.node().absent_partitions()
+    }
+
+    /// Increases a topic's partition count to `total`.
+    ///
+    /// This changes the mapping from keys to partitions. Existing records are not moved, so old and new records with
+    /// the same key may be in different partitions, with no ordering between them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::InvalidPartitions`] if it already has
+    /// at least `total` partitions. See [`Log::create_topic`] for the other errors.
+    pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
+        let command = Command::AddPartitions { name: name.to_owned(), total };
+        match self.node().admin().execute(name, command)? {
+            Reply::PartitionsAdded { previous_count } => Ok(PartitionsAdded { previous_count, new_count: total }),
+            _ => Ok(PartitionsAdded { previous_count: total, new_count: total }),
+        }
+    }
+
+    /// Replaces a topic's entire configuration.
+    ///
+    /// To change one setting, start with the configuration from [`Log::describe_topic`]. This overwrites any change
+    /// that another thread, node or Kafka client makes between the two calls. Segment and index settings apply from the
+    /// next segment. A topic that was imported from existing directories retains all records until this call configures
+    /// it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::Retention;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// log.create_topic("orders", TopicConfig::new().partitions(4))?;
+    /// let config = log.describe_topic("orders")?.config;
+    /// log.set_topic_config("orders", config.retention(Retention::forever().age(Duration::from_secs(86_400))))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` changes the replication factor.
+    /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
+        self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config })?;
+        Ok(())
+    }
+
+    /// Returns a topic's configuration and partition statistics.
+    ///
+    /// In a cluster, this waits up to two seconds for the leaders. Partitions whose leader has not responded by then
+    /// are listed in [`TopicDescription::unavailable`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::Closed`] if the log is closed.
+    pub fn describe_topic(&self, name: &str) -> Result<TopicDescription> {
+        topics::describe_topic(self.node(), name)
+    }
+
+    /// Returns the replicas, ISR and leader of each partition of a topic, according to this node's metadata. Unlike
+    /// [`Log::describe_topic`], this never waits for another node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] if this node does not know the topic, or [`Error::Closed`] if the log is closed.
+    pub fn partition_states(&self, topic: &str) -> Result<Vec<PartitionState>> {
+        let topic = self.node().local_topics().get(topic)?;
+        Ok(topic.routes.iter().map(|route| route.state.clone()).collect())
+    }
+
+    /// Returns the sorted names of all topics, excluding [internal topics](Log::list_internal_topics).
+    ///
+    /// In a cluster, this uses the node's own metadata, which may be out of date and is empty until it has registered.
+    #[must_use]
+    pub fn list_topics(&self) -> Vec<String> {
+        self.topic_names_matching(|name| !is_internal(name))
+    }
+
+    /// Returns the sorted names of the existing internal topics: `__consumer_offsets` and `__transaction_state`.
+    ///
+    /// They are created on first use and cannot be deleted. Use [`Log::set_topic_config`] to change their durability.
+    #[must_use]
+    pub fn list_internal_topics(&self) -> Vec<String> {
+        self.topic_names_matching(is_internal)
+    }
+
+    fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
+        let image = self.node().metadata().image();
+        image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
+    }
+
+    /// Returns a handle for appending to, reading or exporting a partition directly.
+    ///
+    /// The log controls the partition's lifetime and configuration, so [`Partition::close`] and
+    /// [`Partition::set_config`] return [`Error::PolicyViolation`]. In a cluster, the handle refers to this node's
+    /// replica, which may be a follower.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no open
+    /// replica of the partition.
+    pub fn partition(&self, topic: &str, partition: u32) -> Result<Partition> {
+        let find = || self.node().local_topics().get(topic)?.partition(partition).cloned();
+        match find() {
+            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) => {
+                self.node().sync_metadata();
+                find()
+            }
+            result => result,
+        }
+    }
+
+    /// Recovers a partition that was poisoned by a failed write or sync.
+    ///
+    /// In a cluster this does nothing, because a poisoned replica is recovered automatically.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Log::partition`] and [`Partition::reopen`].
+    pub fn reopen_partition(&self, topic: &str, partition: u32) -> Result<()> {
+        let partition = self.partition(topic, partition)?;
+        if partition.is_replicated() { Ok(()) } else { partition.reopen() }
+    }
+
+    /// Compacts a partition immediately, regardless of its dirty ratio, and returns a report.
+    ///
+    /// The log also compacts automatically, starting with the dirtiest partition. The active segment is never
+    /// compacted; call [`Partition::roll`] first to include its records. In a cluster, this compacts only this node's
+    /// replica.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
+    pub fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
+        self.node().log_manager().cleaner().compact(topic, partition)
+    }
+
+    /// Returns all groups that have members or unexpired committed offsets, sorted by name.
+    ///
+    /// In a cluster, this asks every coordinator. Like the other calls for groups, it returns a retriable error if one
+    /// stays unavailable for [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
+    #[doc(alias = "listGroups")]
+    pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
+        let listings = self.node().groups().list()?.into_iter();
+        Ok(listings.map(|listing| GroupListing { name: listing.group, state: listing.state }).collect())
+    }
+
+    /// Returns a group's state, members and committed offsets.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::{Log, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
+    /// # log.producer().open()?.send("orders", Record::new("placed").partition(2))?.wait()?;
+    /// let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
+    /// consumer.poll(Duration::from_secs(1))?;
+    /// consumer.commit()?;
+    /// let group = log.describe_group("billing")?;
+    /// assert_eq!(group.members[0].assigned.len(), 4);
+    /// let entry = group.offsets.iter().find(|entry| entry.partition.partition == 2);
+    /// assert_eq!(entry.map(|entry| entry.committed.offset.0), Some(1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownGroup`] if the group does not exist, [`Error::Closed`] if the log is closed, or a
+    /// storage error if `__consumer_offsets` cannot be loaded.
+    /// In a cluster, returns a retriable error if the group's coordinator stays unavailable for
+    /// [`ClusterConfig::api_timeout()`].
+    #[doc(alias = "describeConsumerGroups")]
+    pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
+        groups::describe(self.node(), name)
+    }
+
+    /// Resets the committed offsets of a group that has no members, and returns the new offsets.
+    ///
+    /// `selector` is a topic (`"orders"`), one partition (`("orders", 2)`), or [`PartitionSelector::All`] for every
+    /// partition with a committed offset. Selecting a topic or partition creates the group if it does not exist.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use taffrail::admin::OffsetResetTarget;
+    /// use taffrail::consumer::PartitionSelector;
+    /// use taffrail::{Log, Offset, Record, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = Log::open(directory.path().join("data"))?;
+    /// # log.ensure_topic("orders", TopicConfig::new())?;
+    /// # let producer = log.producer().open()?;
+    /// # for _ in 0..10 { producer.send("orders", Record::new("placed"))?.wait()?; }
+    /// log.reset_group_offsets("billing", "orders", OffsetResetTarget::Latest)?;
+    /// let offsets = log.reset_group_offsets("billing", PartitionSelector::All, OffsetResetTarget::Shift(-4))?;
+    /// assert_eq!(offsets[0].1, Offset(6));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// No offset is changed after these errors:
+    ///
+    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
+    /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
+    /// - [`Error::InvalidName`] if the group id is invalid.
+    /// - Any error from [`Partition::offset_for_timestamp`].
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "kafka-consumer-groups --reset-offsets")]
+    pub fn reset_group_offsets<'a>(
+        &self,
+        name: &str,
+        selector: impl Into<PartitionSelector<'a>>,
+        target: OffsetResetTarget,
+    ) -> Result<Vec<(TopicPartition, Offset)>> {
+        groups::reset_offsets(self.node(), name, selector.into(), target)
+    }
+
+    /// Deletes a group's committed offsets for `partitions` (KIP-496). Partitions without one are ignored.
+    ///
+    /// # Errors
+    ///
+    /// No offset is deleted after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "deleteConsumerGroupOffsets")]
+    pub fn delete_group_offsets(
+        &self,
+        name: &str,
+        partitions: impl IntoIterator<Item = (impl Into<String>, u32)>,
+    ) -> Result<()> {
+        let partitions = partitions.into_iter();
+        let partitions =
+            partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
+        self.node().groups().delete_offsets(name, partitions)
+    }
+
+    /// Removes the static member with the given [`instance_id`](crate::consumer::ConsumerBuilder::instance_id) from a
+    /// group, so that its partitions are reassigned without waiting for its session to time out (KIP-345).
+    ///
+    /// Stop the member first. If it is still running, it can no longer commit, but it keeps reading until its next
+    /// heartbeat, while other members may already own its partitions. It then joins the group again.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::UnknownInstanceId`] if it has no member with this instance id.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "removeMembersFromConsumerGroup")]
+    pub fn remove_static_member(&self, group: &str, instance_id: &str) -> Result<()> {
+        self.node().groups().remove_static_member(group, instance_id)
+    }
+
+    /// Deletes a group and its committed offsets.
+    ///
+    /// # Errors
+    ///
+    /// The group is unchanged after these errors:
+    ///
+    /// - [`Error::UnknownGroup`] if the group does not exist.
+    /// - [`Error::GroupNotEmpty`] if it has members.
+    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    ///
+    /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
+    /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
+    /// [`ClusterConfig::api_timeout()`]. The outcome is then unknown.
+    #[doc(alias = "deleteConsumerGroups")]
+    pub fn delete_group(&self, name: &str) -> Result<()> {
+        self.node().groups().delete_group(name)
+    }
+
+    /// Returns an error for each corrupt record or range that was skipped while loading `__consumer_offsets`.
+    /// In a cluster, covers only the partitions that this node leads.
+    ///
+    /// A group that lost a commit this way resumes from an earlier commit, or from its configured start offset. If the
+    /// skipped record was the tombstone for an offset in a deleted topic, a new topic with the same name inherits that
+    /// offset.
+    ///
+    /// Records truncated during recovery are reported by [`Log::recovery_problems`] instead.
+    #[must_use]
+    pub fn group_load_errors(&self) -> Vec<Error> {
+        self.node().groups().local_coordinator().load_errors()
+    }
+
+    /// Returns the errors of background work, which has no caller to return them to. A healthy log has none.
+    ///
+    /// This covers retention, compaction, checkpoints, snapshots, the journal, syncs that no caller waits for, the
+    /// deletion of topics, the coordinators, and replicas that this node cannot open. An error stays listed while its
+    /// cause lasts, and for about 15 seconds afterwards.
+    ///
+    /// Two errors can outlast their cause. A standalone log retries a snapshot of its metadata only with the next
+    /// change to the metadata, and a failed replay of the journal disables the journal until the log is opened again.
+    ///
+    /// If a background thread panics, the log fails. The list then starts with [`Error::Internal`], which other calls
+    /// return too. Close the log and open it again.
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// # let log = taffrail::Log::open(directory.path())?;
+    /// for error in log.background_errors() {
+    ///     eprintln!("the log needs attention: {error}");
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn background_errors(&self) -> Vec<Error> {
+        self.node().env().current_errors()
+    }
+
+    /// Returns statistics summed over the partitions on this node. This reads from disk only if the groups are not
+    /// loaded yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    pub fn stats(&self) -> Result<LogStats> {
+        LogStats::collect(self.node(), &self.inner.monitors)
+    }
+
+    /// Runs the background tasks whose deadline has passed, on the calling thread.
+    ///
+    /// If [background threads](LogBuilder::background_threads) are disabled, call this every few milliseconds.
+    pub fn tick(&self) {
+        self.node().scheduler().tick();
+    }
+
+    /// Returns the time on the log's [`Clock`] at which [`Self::tick`] next has work, or `None` if the log is closed.
+    ///
+    /// The time may be in the past. Using the log or one of its clients can make it earlier. In a cluster, also call
+    /// `tick` whenever a frame has arrived on the [`Transport`].
+    #[must_use]
+    pub fn next_tick(&self) -> Option<MonotonicTime> {
+        if self.node().check_open().is_err() {
+            return None;
+        }
+        self.node().scheduler().next_tick()
+    }
+
+    /// Returns the id of the cluster that this log belongs to.
+    #[must_use]
+    pub fn cluster_id(&self) -> String {
+        match self.node().env().cluster() {
+            Some(cluster) => cluster.id.clone(),
+            None => self.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Returns the nodes of the cluster and its unhealthy partitions. A standalone log is described as one node.
+    ///
+    /// This uses the node's own metadata, so it works while the controller is down. The metadata may be slightly out of
+    /// date, and is empty until the node has registered.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    #[doc(alias = "describeCluster")]
+    pub fn describe_cluster(&self) -> Result<ClusterDescription> {
+        self.node().check_open()?;
+        Ok(description::describe(self.node()))
+    }
+
+    /// Brings an offline partition back by electing a replica that is not in sync. **This can lose committed records.**
+    ///
+    /// Among the replicas on active nodes, the one with the most recent records is elected. A replica that does not
+    /// respond within [`ClusterConfig::session_timeout()`] is skipped. Returns the offsets that may be lost, or `None`
+    /// if the partition has a leader and no such election was needed.
+    ///
+    /// Equivalent to Kafka's `electLeaders` with `ElectionType.UNCLEAN`. The
+    /// [guide](crate::guide::clusters#unclean-elections) describes the consequences.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
+        let id = self.node().find_topic(topic, Some(partition))?.id;
+        let Some(member) = self.node().controller().cluster() else { return Ok(None) };
+        let was_elected = member.elect_unclean_leader((id, partition))?;
+        if !was_elected {
+            return Ok(None);
+        }
+        let image = self.node().metadata().image();
+        Ok(image.topic_by_id(id).and_then(|topic| DataLoss::find(topic, partition)))
+    }
+
+    /// Removes `loss` from [`ClusterDescription::possible_loss`] on all nodes. A follower that has
+    /// [refused to truncate](crate::guide::clusters#if-too-many-replicas-lose-data) the lost records then does so, and
+    /// keeps the old segments as `*.kept` files.
+    ///
+    /// Does nothing if the partition has had another loss since, so that no loss is dismissed unseen.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Ok(()) };
+        member.acknowledge_loss((loss.topic_id, loss.partition.partition), loss.leader_epoch)
+    }
+
+    /// Moves the leadership of each partition to its first replica, if that replica is in sync (KIP-183). Returns the
+    /// number of partitions whose leader changed.
+    ///
+    /// Call this after a restarted node has caught up, to spread the leaders evenly again.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Closed`] if the log is closed.
+    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
+    ///   does not respond within [`ClusterConfig::api_timeout()`].
+    #[doc(alias = "electLeaders")]
+    pub fn elect_preferred_leaders(&self) -> Result<usize> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Ok(0) };
+        match member.execute_blocking(Command::ElectPreferredLeaders)? {
+            Reply::LeadersElected { count } => Ok(count),
+            _ => Ok(0),
+        }
+    }
+
+    /// Makes a running node a voter (KIP-853). Does nothing if it already is one.
+    ///
+    /// The node first copies the metadata log as a learner, and the call returns once it has been promoted. The node
+    /// and the existing voters need the `raft` feature. See [Voters](crate::guide::clusters#voters).
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidVoterChange`] if the node is not active, the quorum cannot change its voters, or the log is
+    ///   standalone.
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
+    ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
+    ///   it.
+    /// - [`Error::Closed`] if the log is closed.
+    #[doc(alias = "addRaftVoter")]
+    pub fn add_voter(&self, node: NodeId) -> Result<()> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Err(quorum::standalone_error(node)) };
+        member.add_voter(node)
+    }
+
+    /// Removes a voter or learner from the quorum (KIP-853). Does nothing if the node is neither.
+    ///
+    /// The node may be down. It stays in the cluster and keeps its replicas. If it is the active controller, another
+    /// voter takes over first.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
+    ///   no node has ever had this id, or the log is standalone.
+    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
+    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
+    ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
+    /// - [`Error::Closed`] if the log is closed.
+    #[doc(alias = "removeRaftVoter")]
+    pub fn remove_voter(&self, node: NodeId) -> Result<()> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Err(quorum::standalone_error(node)) };
+        member.remove_voter(node)
+    }
+
+    /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
+    /// node and [client-only](LogBuilder::client_only) nodes.
+    ///
+    /// Call this before using a new cluster, because the default replication factor depends on the number of nodes.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::WaitTimedOut`] if `timeout` passes first. A standalone log returns it at once if `count` exceeds 1.
+    /// - [`Error::DuplicateNodeId`] if another node stays registered with this node's id for two session timeouts.
+    /// - [`Error::InconsistentClusterId`] if the controller belongs to another cluster.
+    /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
+    /// - [`Error::Closed`] if the log is closed.
+    pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
+        self.node().check_open()?;
+        match self.node().controller().cluster() {
+            Some(member) => member.wait_for_nodes(count, timeout),
+            None if count <= 1 => Ok(()),
+            None => Err(Error::WaitTimedOut { condition: format!("{count} nodes: the log is standalone") }),
+        }
+    }
+
+    /// Shuts the log down cleanly.
+    ///
+    /// This flushes all producers, syncs the partitions, writes the checkpoints and the clean-shutdown file, and
+    /// unlocks the directory. All handles return [`Error::Closed`] afterwards. Dropping the last clone of the `Log`
+    /// does the same, but only logs errors.
+    ///
+    /// A node of a cluster first waits up to [`ClusterConfig::shutdown_timeout()`] for its clients' pending requests.
+    /// It then waits up to one heartbeat interval for the controller to move its partition leaderships to other nodes.
+    /// With several voters, the second wait lasts up to two election timeouts if that is longer. If the node is the
+    /// active controller, it also hands that role over to another voter.
+    ///
+    /// A wait that times out is not an error, so call [`Producer::close`](crate::Producer::close) first to learn
+    /// whether all records were acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from closing a partition or writing a file. The log is still closed, and the next open
+    /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
+    pub fn close(self) -> Result<()> {
+        self.node().close()
+    }
+}
+
+/// Moving replicas between the nodes of a cluster. See [Growing and shrinking](crate::guide::scaling).
+///
+/// These methods work on any node, and are safe to repeat. Besides the errors that they list, they return
+/// [`Error::Closed`] if the log is closed, and [`Error::RequestTimedOut`], [`Error::TimedOut`] or
+/// [`Error::QuorumUnavailable`] if they need the controller and it does not respond within
+/// [`ClusterConfig::api_timeout()`]. A standalone log has no reassignments, and rejects plans and changes with
+/// [`Error::InvalidReassignment`].
+impl Log {
+    /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
+    ///
+    /// Each partition stays available. Once its new replicas are in sync, the old ones are deleted, and the first
+    /// replica of the target becomes the leader if it is in sync. A partition that is already moving gets the plan's
+    /// target and throttle.
+    ///
+    /// # Errors
+    ///
+    /// If one target is rejected, no partition is changed.
+    ///
+    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice,
+    ///   or adds a node that is unknown, client-only or cordoned.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
+    /// - [`Error::InvalidConfig`] if the throttle is zero.
+    #[doc(alias = "alterPartitionReassignments")]
+    pub fn reassign(&self, plan: &ReassignmentPlan) -> Result<()> {
+        plan.start(self.node())
+    }
+
+    /// Returns the running reassignments and their progress, sorted by partition. If the controller is unavailable, the
+    /// list reflects this node's latest metadata.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    #[doc(alias = "listPartitionReassignments")]
+    pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
+        reassignment::list(self.node())
+    }
+
+    /// Blocks until no reassignment is running in the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if `timeout` passes first. The reassignments continue.
+    pub fn wait_for_reassignments(&self, timeout: Duration) -> Result<()> {
+        self.node().check_open()?;
+        let Some(member) = self.node().controller().cluster() else { return Ok(()) };
+        member.wait_for_reassignments(timeout)
+    }
+
+    /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not
+    /// moving.
+    ///
+    /// # Errors
+    ///
+    /// If one partition is rejected, none is changed.
+    ///
+    /// - [`Error::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all of
+    ///   them, and fewer than `min_insync_replicas` of the original replicas are in sync.
+    /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
+    pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
+        let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
+        reassignment::execute(self.node(), Command::AlterReassignments { targets, throttle: None })
+    }
+
+    /// Computes a plan that spreads each partition over the racks, and evens out the numbers of replicas and preferred
+    /// leaders on the nodes that are active and not cordoned. Partition sizes and traffic are not considered.
+    ///
+    /// Internal topics get up to three replicas. Other topics keep their replication factor.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log is standalone or closed, or if the controller does not respond.
+    pub fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(state_machine::plan_rebalance(&image), None))
+    }
+
+    /// Starts the plan of [`Self::plan_rebalance`] without a throttle, elects the preferred leaders, and returns the
+    /// plan.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_rebalance`] and [`Self::reassign`].
+    pub fn rebalance(&self) -> Result<ReassignmentPlan> {
+        let plan = self.plan_rebalance()?;
+        self.reassign(&plan)?;
+        self.elect_preferred_leaders()?;
+        Ok(plan)
+    }
+
+    /// Computes a plan that changes the replication factor of `topic` to `replicas`, spreading each partition over the
+    /// racks.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidReplicationFactor`] if too few nodes can receive replicas.
+    /// - [`Error::UnknownTopic`] if the topic does not exist.
+    pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(state_machine::plan_replication_factor(&image, topic, replicas)?, None))
+    }
+
+    /// Starts the plan of [`Self::plan_replication_factor`] without a throttle, and returns it.
+    ///
+    /// An increased factor appears in the topic's configuration once all partitions have reached it. If the factor was
+    /// below three and is now three or more, a `min_insync_replicas` of 1 becomes 2 at the same time. This matches the
+    /// default for a new topic.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_replication_factor`] and [`Self::reassign`].
+    pub fn set_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
+        let plan = self.plan_replication_factor(topic, replicas)?;
+        self.reassign(&plan)?;
+        Ok(plan)
+    }
+
+    /// Computes a plan that moves all replicas off `node`, which may be down. Starting the plan also
+    /// [cordons](Self::cordon_node) the node, and moves any replicas that it has received in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered, or if too few nodes would be left for the
+    /// replication factor of a topic.
+    pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
+        let image = reassignment::latest_image(self.node())?;
+        Ok(ReassignmentPlan::computed(state_machine::plan_drain(&image, node)?, Some(node)))
+    }
+
+    /// Starts the plan of [`Self::plan_drain`] without a throttle, and returns it. The node receives no new replicas
+    /// until [`Self::uncordon_node`] is called.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::plan_drain`] and [`Self::reassign`].
+    pub fn drain_node(&self, node: NodeId) -> Result<ReassignmentPlan> {
+        let plan = self.plan_drain(node)?;
+        self.reassign(&plan)?;
+        Ok(plan)
+    }
+
+    /// Stops placing new replicas on `node`, even after it restarts (KIP-1066). It keeps the replicas that it has, but
+    /// no longer counts towards the default replication factor.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    pub fn cordon_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::CordonNode { node, is_cordoned: true })
+    }
+
+    /// Lets a cordoned or drained node receive replicas again. Call [`Self::rebalance`] to move existing ones to it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::CordonNode { node, is_cordoned: false })
+    }
+
+    /// Removes a node that was drained and closed. Its id can be used again only with an empty directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidReassignment`] if the node is active, holds replicas, is a voter, or never registered.
+    #[doc(alias = "unregisterBroker")]
+    pub fn unregister_node(&self, node: NodeId) -> Result<()> {
+        reassignment::execute(self.node(), Command::UnregisterNode { node })
+    }
+}
+
+/// Read-only access and backups.
+impl Log {
+    /// Opens a log for reading, without locking or changing it. This works on a read-only file system, and while
+    /// another process has the log open.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or an unfinished backup or import.
+    /// - [`Error::Io`] if it does not exist or cannot be read.
+    pub fn open_read_only(directory: impl AsRef<Path>) -> Result<ReadOnlyLog> {
+        Self::builder(directory).open_read_only()
+    }
+
+    /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
+    ///
+    /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
+    /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
+    /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
+    ///
+    /// To restore a backup, copy it and pass the copy to [`Log::open`].
+    ///
+    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
+    /// [runbook](crate::guide::runbook#backup-and-restore).
+    ///
+    /// # Errors
+    ///
+    /// After an error, `directory` holds either the earlier backup or the new one.
+    ///
+    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
+    ///   it is a backup of another log.
+    /// - [`Error::PolicyViolation`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
+    /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
+    /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
+    ///   [acknowledged](Partition::acknowledge_corruption).
+    /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
+    /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
+    pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.backup_with(directory, &BackupOptions::new())
+    }
+
+    /// Like [`backup`](Self::backup), with options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`backup`](Self::backup).
+    pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+        let node = self.node();
+        node.check_open()?;
+        let files = StoredLog::open(Arc::clone(&self.inner.storage), node.directory())?;
+        backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
+    }
+}

@@ -1,0 +1,76 @@
+//! Replays the journal that an unclean shutdown left in a log directory.
+//!
+//! A *marker* here is a file in a partition's directory, which shows that the journal may hold data of that partition.
+//! It is unrelated to transaction markers.
+
+use std::path::Path;
+
+use super::disk_reserve::DiskReserve;
+use super::log_dir::LogDir;
+use crate::error::Result;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::partition::SYNC_FAILED_FILE;
+use crate::partition::journal::{JournalContents, LogMarkers, remove_files};
+use crate::storage::Storage;
+use crate::storage::directory::sync_directory;
+use crate::util::trace;
+
+/// Restores the segments of all partitions from the journal, and removes it. No partition with a marker may be open.
+/// With a `scheduler`, the partitions are restored in parallel.
+///
+/// After an error the journal is kept, and each partition that still has a marker repeats the replay when it is opened.
+pub(crate) fn replay_journal(
+    log_dir: &LogDir,
+    reserve: Option<&DiskReserve>,
+    scheduler: Option<&Scheduler>,
+) -> Result<()> {
+    let storage = &*log_dir.storage;
+    let directory = &log_dir.directory;
+    let Some(LogMarkers { markers, unmarked, error }) = LogMarkers::find(storage, directory)? else { return Ok(()) };
+    let contents = JournalContents::read(storage, directory, &markers)?;
+    for_each(scheduler, &markers, |marker| {
+        let replay = |storage: &dyn Storage| contents.replay(storage, marker, &|_| None);
+        let result = match reserve {
+            Some(reserve) => reserve.run_recovery(replay),
+            None => replay(storage),
+        };
+        if result.is_err() {
+            mark_failed_sync(storage, &marker.directory);
+        }
+        result
+    })?;
+    if let Some(error) = error {
+        return Err(error);
+    }
+    // The previous process may have removed a marker without syncing its directory. If a power loss brought that marker
+    // back, the journal would look lost.
+    for_each(scheduler, &unmarked, |partition| {
+        let result = sync_directory(storage, partition);
+        if result.is_err() {
+            mark_failed_sync(storage, partition);
+        }
+        result
+    })?;
+    trace::info(directory, || format!("replayed the journal into {} partitions", markers.len()));
+    remove_files(storage, directory)
+}
+
+/// Runs `operation` on every item, even after a failure, and returns the first error.
+fn for_each<T: Sync>(
+    scheduler: Option<&Scheduler>,
+    items: &[T],
+    operation: impl Fn(&T) -> Result<()> + Sync,
+) -> Result<()> {
+    let results = match scheduler {
+        Some(scheduler) => scheduler.parallel_map(items, operation),
+        None => items.iter().map(operation).collect(),
+    };
+    results.into_iter().collect()
+}
+
+/// Records a failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be lost
+/// too, and repeating the replay cannot restore those.
+fn mark_failed_sync(storage: &dyn Storage, partition: &Path) {
+    // The file may exist already, and the caller reports the failure in any case.
+    let _ = storage.create(&partition.join(SYNC_FAILED_FILE), 0);
+}

@@ -1,0 +1,149 @@
+//! Selects partitions for compaction and throttles the work.
+//!
+//! The cleaner compacts the dirtiest partition in steps, and finishes it before selecting another. With an I/O limit,
+//! it pauses after each step. If no partition needs compaction, it waits for the configured backoff. If compaction
+//! fails, the partition stores the error. Depending on the error, the partition is then skipped for a while or until it
+//! is reopened.
+
+use std::sync::Arc;
+
+use super::local_topics::{LocalTopics, Topic, Topics};
+use super::metrics::report_compaction_metrics;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::CleanerConfig;
+use crate::error::{Error, Result};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::scheduler::Worker;
+use crate::partition::{CompactionReport, CompactionStatus, DirtyRatio, Partition};
+use crate::types::TopicId;
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// The maximum number of bytes of I/O in one compaction step.
+const MAX_STEP_BYTES: u64 = 4 << 20;
+/// With an I/O limit, each second's budget is divided into this many steps.
+const STEPS_PER_SECOND: u64 = 20;
+/// The smallest I/O budget of a step, however low the I/O limit is.
+const MIN_STEP_BYTES: u64 = 64 << 10;
+
+/// Schedules compaction across all partitions, like Kafka's `LogCleaner`.
+pub(crate) struct LogCleaner {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    config: CleanerConfig,
+    state: Mutex<CleanerState>,
+}
+
+#[derive(Debug)]
+struct CleanerState {
+    /// The topic id and index of the partition being compacted.
+    in_progress: Option<(TopicId, u32)>,
+    next_run: MonotonicTime,
+}
+
+impl LogCleaner {
+    pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, config: CleanerConfig) -> Self {
+        let now = env.clock().monotonic();
+        Self { env, topics, config, state: Mutex::new(CleanerState { in_progress: None, next_run: now }) }
+    }
+
+    pub(crate) const fn config(&self) -> CleanerConfig {
+        self.config
+    }
+
+    /// Compacts a partition immediately, regardless of its dirty ratio.
+    pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
+        let local_topic = self.topics.get(topic)?;
+        let report = local_topic.partition(partition)?.compact_all(self.env.now())?;
+        report_compaction_metrics(topic, &report);
+        Ok(report)
+    }
+
+    fn step_bytes(&self) -> u64 {
+        match self.config.max_io_bytes_per_second {
+            Some(rate) => (rate / STEPS_PER_SECOND).clamp(MIN_STEP_BYTES, MAX_STEP_BYTES),
+            None => MAX_STEP_BYTES,
+        }
+    }
+
+    /// Returns the earliest time for the next step after `bytes` of I/O.
+    fn throttled_until(&self, now: MonotonicTime, bytes: u64) -> MonotonicTime {
+        let Some(rate) = self.config.max_io_bytes_per_second else { return now };
+        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
+        MonotonicTime(now.0.saturating_add(u64::try_from(nanos).unwrap_or(u64::MAX)))
+    }
+}
+
+impl Worker for LogCleaner {
+    fn thread_name(&self) -> &'static str {
+        "taffrail-cleaner"
+    }
+
+    fn next_run(&self) -> MonotonicTime {
+        self.state.lock().next_run
+    }
+
+    /// Runs one compaction step, unless the cleaner is throttled or backing off.
+    fn run(&self, now: ClockReading) {
+        // Skip the step if another thread is already compacting.
+        let Some(mut state) = self.state.try_lock() else { return };
+        if now.monotonic < state.next_run {
+            return;
+        }
+        let topics = self.topics.snapshot();
+        let in_progress = state.in_progress.take();
+        let resumed = in_progress.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
+        let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
+        let Some(SelectedPartition { topic, index, partition }) = selected else {
+            state.next_run = now.monotonic.after(self.config.backoff);
+            return;
+        };
+        match partition.compact(now, self.step_bytes()) {
+            Ok(CompactionStatus::InProgress { bytes }) => {
+                state.in_progress = Some((topic.id, index));
+                state.next_run = self.throttled_until(now.monotonic, bytes);
+            }
+            // `next_run` is unchanged, so the next partition is selected without delay.
+            Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
+            Ok(CompactionStatus::Idle) | Err(Error::Poisoned { .. } | Error::Closed { .. }) => {}
+            Err(error) => trace::warn(self.env.directory(), || {
+                format!("failed to compact partition {index} of topic {}: {error}", topic.name)
+            }),
+        }
+    }
+}
+
+/// The partition that the next compaction step works on.
+struct SelectedPartition<'t> {
+    topic: &'t Topic,
+    index: u32,
+    partition: &'t Partition,
+}
+
+/// Returns a partition if this node still has it.
+fn find_partition(topics: &Topics, topic_id: TopicId, index: u32) -> Option<SelectedPartition<'_>> {
+    let topic = topics.values().find(|topic| topic.id == topic_id)?;
+    let partition = topic.partition(index).ok()?;
+    Some(SelectedPartition { topic, index, partition })
+}
+
+/// Returns the partition with the highest dirty ratio among those that need compaction. The first one wins a tie.
+fn dirtiest_partition(topics: &Topics, now: ClockReading) -> Option<SelectedPartition<'_>> {
+    let mut dirtiest = None;
+    let mut highest_ratio: Option<DirtyRatio> = None;
+    for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.compacts()) {
+        for partition in topic.local_partitions() {
+            // On failure, the partition records the error itself.
+            let Ok(Some(ratio)) = partition.dirty_ratio(now) else { continue };
+            let is_dirtiest = match highest_ratio {
+                Some(highest) => ratio.exceeds(highest),
+                None => true,
+            };
+            if is_dirtiest {
+                highest_ratio = Some(ratio);
+                dirtiest = Some(SelectedPartition { topic, index: partition.name().partition, partition });
+            }
+        }
+    }
+    dirtiest
+}

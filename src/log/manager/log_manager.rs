@@ -1,0 +1,711 @@
+//! Creates, opens, reconfigures and deletes local partitions to match the cluster metadata.
+//!
+//! Every operation is idempotent, so the next call resumes after a crash or an error at any point. *Publishing* a topic
+//! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
+//! In a cluster, the `ReplicaLoader` decides what to publish.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use super::disk_reserve::DiskReserve;
+use super::flush_queue::{FlushQueue, PartitionFlusher};
+use super::journal_replay::replay_journal;
+use super::local_topics::{LocalTopics, Route, Topic, Topics};
+use super::log_cleaner::LogCleaner;
+use super::log_dir::{LogDir, METADATA_DIR};
+use super::metrics::LogMetrics;
+use super::space_reclaimer::SpaceReclaimer;
+use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::partition::journal::Journal;
+use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
+use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::directory::file_exists;
+use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::trace;
+
+/// The error for each topic whose partitions could not be updated to match the metadata, by topic name.
+pub(crate) type TopicErrors = BTreeMap<String, Error>;
+
+/// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
+///
+/// After startup, callers must hold the admin lock (see `ControllerClient::exclusively`) to call a method that changes
+/// the directory.
+pub(crate) struct LogManager {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    log_dir: LogDir,
+    checkpoints: Arc<OffsetCheckpoints>,
+    /// The metadata log. The controller opens this partition, but it is checkpointed and closed with the others. Unset
+    /// on a node that is not a member of the metadata quorum.
+    metadata_partition: OnceLock<Partition>,
+    /// Whether a partition that is not published may need recovery.
+    needs_recovery: AtomicBool,
+    topics: Arc<LocalTopics>,
+    flush_queue: Arc<FlushQueue>,
+    journal: Arc<Journal>,
+    /// The failure of the replay at startup, which keeps the journal disabled.
+    replay_error: OnceLock<Error>,
+    cleaner: Arc<LogCleaner>,
+    corruption_policy: CorruptionPolicy,
+    quota: Option<Arc<QuotaUsage>>,
+    reserve: Arc<DiskReserve>,
+    reclaimer: Arc<SpaceReclaimer>,
+    metrics: LogMetrics,
+}
+
+/// The settings and resources that apply to all partitions.
+pub(crate) struct LogManagerOptions {
+    pub(crate) cleaner: CleanerConfig,
+    pub(crate) corruption_policy: CorruptionPolicy,
+    pub(crate) journal: JournalConfig,
+    pub(crate) quota: Option<DiskQuota>,
+    pub(crate) reserve: Arc<DiskReserve>,
+}
+
+impl LogManager {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        log_dir: LogDir,
+        checkpoints: Arc<OffsetCheckpoints>,
+        metadata_partition: Option<Partition>,
+        options: LogManagerOptions,
+    ) -> Self {
+        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve } = options;
+        let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
+        let flush_queue = Arc::new(FlushQueue::new());
+        let journal = Arc::new_cyclic(|weak| {
+            let requester = flush_queue.checkpoint_requester(Weak::clone(weak));
+            Journal::new(Arc::clone(&log_dir.storage), &log_dir.directory, journal, env.next_seed(), requester)
+        });
+        let cleaner = Arc::new(LogCleaner::new(Arc::clone(&env), Arc::clone(&topics), cleaner));
+        let metrics = LogMetrics::new(Arc::clone(&topics));
+        let quota = quota.map(|quota| Arc::new(QuotaUsage::new(quota)));
+        let reclaimer = SpaceReclaimer::new(Arc::clone(&env), Arc::clone(&topics), quota.clone(), Arc::clone(&reserve));
+        Self {
+            env,
+            scheduler,
+            log_dir,
+            checkpoints,
+            metadata_partition: metadata_partition.map(OnceLock::from).unwrap_or_default(),
+            needs_recovery: AtomicBool::new(false),
+            topics,
+            flush_queue,
+            journal,
+            replay_error: OnceLock::new(),
+            cleaner,
+            corruption_policy,
+            quota,
+            reserve,
+            reclaimer: Arc::new(reclaimer),
+            metrics,
+        }
+    }
+
+    pub(crate) const fn log_dir(&self) -> &LogDir {
+        &self.log_dir
+    }
+
+    pub(crate) fn metadata_partition(&self) -> Option<&Partition> {
+        self.metadata_partition.get()
+    }
+
+    /// Sets the metadata log when this node joins the metadata quorum after startup.
+    pub(crate) fn set_metadata_partition(&self, partition: Partition) {
+        self.metadata_partition.get_or_init(|| partition);
+    }
+
+    pub(crate) const fn topics(&self) -> &Arc<LocalTopics> {
+        &self.topics
+    }
+
+    pub(crate) const fn flush_queue(&self) -> &Arc<FlushQueue> {
+        &self.flush_queue
+    }
+
+    pub(crate) const fn cleaner(&self) -> &Arc<LogCleaner> {
+        &self.cleaner
+    }
+
+    pub(crate) const fn metrics(&self) -> &LogMetrics {
+        &self.metrics
+    }
+
+    pub(crate) fn reserve(&self) -> &DiskReserve {
+        &self.reserve
+    }
+
+    pub(crate) fn reclaimer(&self) -> &SpaceReclaimer {
+        &self.reclaimer
+    }
+
+    /// Returns the configuration of a topic's partitions on this node.
+    pub(crate) fn partition_config(&self, metadata: &TopicImage) -> PartitionConfig {
+        let mut config = metadata.config.partition_config();
+        if let Some(usage) = &self.quota {
+            usage.quota().limit_segment_bytes(&mut config, metadata.config.partitions);
+        }
+        config
+    }
+
+    /// Returns the number of open files, if the storage backend reports it.
+    pub(crate) fn open_files(&self) -> Option<usize> {
+        self.log_dir.storage.open_file_count()
+    }
+
+    /// Replays and removes the journal of the previous run, which allows this run to use a new one. Call this before
+    /// opening any partition other than the metadata log.
+    pub(crate) fn start_journal(&self) {
+        let reserve = Some(&*self.reserve);
+        match replay_journal(&self.log_dir, reserve, Some(&self.scheduler)) {
+            Ok(()) => self.journal.enable(),
+            Err(error) => {
+                self.replay_error.get_or_init(|| error);
+                self.report_journal_errors();
+            }
+        }
+    }
+
+    /// Adds the reasons why the partitions cannot use the journal to the background errors.
+    pub(crate) fn report_journal_errors(&self) {
+        let errors = self.env.background_errors();
+        if let Some(error) = self.replay_error.get() {
+            errors.report("replay the journal, which stays disabled until the log is opened again", error);
+        }
+        if let Some(error) = self.journal.take_error() {
+            errors.report("write the journal", &error);
+        }
+    }
+
+    /// Checkpoints the recovered partitions, then deletes their own checkpoint and lock files. A partition has such
+    /// files if it was once opened on its own, outside a log.
+    pub(crate) fn finish_startup(&self) -> Result<()> {
+        let topics = self.topics.snapshot();
+        for partition in self.all_partitions(&topics) {
+            partition.stage_checkpoints()?;
+        }
+        if !self.all_partitions(&topics).any(Partition::has_standalone_files) {
+            // Maintenance saves the checkpoints once there is space.
+            skip_if_disk_full(self.checkpoints.save())?;
+            return Ok(());
+        }
+        self.checkpoints.save()?;
+        for partition in self.all_partitions(&topics) {
+            partition.remove_standalone_files()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn save_checkpoints(&self) -> Result<()> {
+        self.checkpoints.save()
+    }
+
+    /// Marks a topic of a standalone log as unavailable if one of its partitions is a link to a missing target. Call
+    /// this before opening the partitions.
+    ///
+    /// The topic stays unavailable even if the target returns, because only startup finds its hanging transactions and
+    /// its producer ids. Fails for an internal topic, whose coordinator would otherwise appear to have no state.
+    pub(crate) fn exclude_unreachable_topics(&self, image: &MetadataImage) -> Result<()> {
+        for name in self.log_dir.list_dangling_links()? {
+            let Some(topic) = image.topic(&name.topic) else { continue };
+            if name.partition >= topic.config.partitions {
+                continue;
+            }
+            let path = self.log_dir.path(&name.to_string());
+            let error = Error::InvalidLogDir { path, reason: LogDirProblem::DanglingLink };
+            if is_internal(&topic.name) {
+                return Err(error);
+            }
+            self.env.background_errors().report(&format!("open topic {}", topic.name), &error);
+            self.topics.mark_unavailable(&topic.name, topic.id, error);
+            self.set_needs_recovery(true);
+        }
+        Ok(())
+    }
+
+    /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
+    /// are unavailable.
+    pub(crate) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
+        for topic in image.topics() {
+            if let Err(error) = self.topics.check_available(&topic.name) {
+                failures.insert(topic.name.clone(), error);
+            }
+        }
+        let current = self.topics.snapshot();
+        let opened = self.open_missing_partitions(image, &current, failures);
+        let topics = build_topics(image, &current, opened, failures, &|topic| self.partition_config(topic));
+        let is_changed = topics.len() != current.len()
+            || topics.values().zip(current.values()).any(|(new, old)| !Arc::ptr_eq(new, old));
+        if is_changed {
+            self.topics.publish(topics);
+        }
+    }
+
+    /// Stops publishing a deleted topic and closes its partitions.
+    pub(crate) fn close_topic(&self, name: &str, id: TopicId) {
+        self.topics.forget_unavailable(id);
+        let mut topics = Topics::clone(&self.topics.snapshot());
+        let is_published = topics.get(name).is_some_and(|topic| topic.id == id);
+        if !is_published {
+            return;
+        }
+        let Some(topic) = topics.remove(name) else { return };
+        self.metrics.publish_topic_deletion(&topic, topics);
+        for partition in topic.local_partitions() {
+            // Errors do not matter, because the files are about to be deleted.
+            let _ = partition.close_with_reason(CloseReason::TopicDeleted);
+        }
+    }
+
+    /// Closes the partitions of a deleted topic and durably removes their directories.
+    pub(crate) fn remove_topic(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        self.close_topic(name, id);
+        let indexes: Vec<u32> = (0..partitions).collect();
+        let results = self.scheduler.parallel_map(&indexes, |index| self.remove_partition(name, id, *index));
+        for result in results {
+            result?;
+        }
+        self.log_dir.sync()?;
+        // Save the checkpoints now, so that a new topic with the same name cannot inherit the old entries.
+        self.checkpoints.save()
+    }
+
+    /// Removes the partition directories that are not open and satisfy `is_stray`. A directory that was copied in from
+    /// another log is moved to a `*-stray` directory instead. Continues after an error.
+    ///
+    /// A corrupt topic id is first corrected from `image`, so that it is not mistaken for that of another topic.
+    pub(crate) fn remove_strays(
+        &self,
+        image: &MetadataImage,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> Result<()> {
+        let topics = self.topics.snapshot();
+        let is_open =
+            |name: &TopicPartition| topics.get(&*name.topic).is_some_and(|topic| topic.replica(name.partition).is_ok());
+        let mut strays = Vec::new();
+        let mut result = Ok(());
+        for name in self.log_dir.list_partitions()? {
+            if is_open(&name) {
+                continue;
+            }
+            match self.read_corrected_topic_id(image, &name) {
+                Ok(Some(id)) if self.is_foreign(image, &name, id) => {
+                    // If this log has a topic of the same name, the foreign directory may have overwritten that topic's
+                    // replica. In that case, keep the checkpoint so that `is_suspect` detects the loss.
+                    if image.topic(&name.topic).is_none() {
+                        self.checkpoints.remove(&name);
+                    }
+                    let moved = self.set_aside(&name, id, &format!("the cluster does not know topic id {id}"));
+                    keep_first_error(&mut result, moved);
+                }
+                Ok(Some(id)) if is_stray(id, &name) => {
+                    self.checkpoints.remove(&name);
+                    strays.push((name, id));
+                }
+                Ok(None)
+                    if let Some(topic) = image.topic(&name.topic)
+                        && is_stray(topic.id, &name) =>
+                {
+                    match self.log_dir.is_unfinished_partition(&name) {
+                        // The replica was moved away after an attempt to create it had failed.
+                        Ok(true) => strays.push((name, topic.id)),
+                        Ok(false) => {
+                            let resolved = self.resolve_unknown_topic_id(image, &name, /* assigned */ None);
+                            keep_first_error(&mut result, resolved);
+                        }
+                        Err(error) => keep_first_error(&mut result, Err(error)),
+                    }
+                }
+                Ok(None) => {
+                    let resolved = self.resolve_unknown_topic_id(image, &name, image.topic(&name.topic));
+                    keep_first_error(&mut result, resolved);
+                }
+                Err(error @ Error::Io { .. }) => result = Err(error),
+                _ => {}
+            }
+        }
+        for name in self.log_dir.list_dangling_links()? {
+            // A link that never belonged to a replica is not this log's to remove.
+            let is_obsolete = match image.topic(&name.topic) {
+                Some(topic) => is_stray(topic.id, &name),
+                None => self.checkpoints.contains(&name) && name.to_string() != METADATA_DIR,
+            };
+            if is_obsolete {
+                self.checkpoints.remove(&name);
+                let removed = self.log_dir.remove_dangling_link(&name);
+                keep_first_error(&mut result, removed);
+            }
+        }
+        // Save the checkpoints before deleting, because after a crash, a checkpoint entry without a directory would
+        // look like a lost replica. Ignore a failure, because on a full disk the save can succeed only after the
+        // deletion.
+        let _ = self.checkpoints.save();
+        let removals = self.scheduler.parallel_map(&strays, |(name, id)| self.remove_stray(name, *id));
+        self.log_dir.sync()?;
+        self.checkpoints.save()?;
+        for removed in removals {
+            keep_first_error(&mut result, removed);
+        }
+        result
+    }
+
+    /// Reads a partition's topic id, after correcting it from `image` if it is corrupt.
+    fn read_corrected_topic_id(&self, image: &MetadataImage, name: &TopicPartition) -> Result<Option<TopicId>> {
+        if let Some(topic) = image.topic(&name.topic) {
+            self.log_dir.correct_topic_id(name, topic.id)?;
+        }
+        self.log_dir.read_topic_id(name)
+    }
+
+    fn remove_stray(&self, name: &TopicPartition, id: TopicId) -> Result<()> {
+        self.log_dir.empty_partition(name)?;
+        self.log_dir.remove_partition(name, id)?;
+        Ok(())
+    }
+
+    /// Handles a directory whose topic id is missing or corrupt. It may hold anything, so it is never deleted.
+    /// `assigned` is the topic of the same name, unless it has no such replica on this node.
+    ///
+    /// The directory is either that replica, or left over from a deleted topic of the same name. If it may be left over
+    /// and another node leads the partition, the replica is copied again. Otherwise the directory is kept as the
+    /// replica, because it may be the last copy.
+    fn resolve_unknown_topic_id(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        assigned: Option<&TopicImage>,
+    ) -> Result<()> {
+        let was_replica = self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name)?;
+        let set_aside = || self.set_aside(name, self.env.new_topic_id(), "the topic id is missing or corrupt");
+        let Some(topic) = assigned else {
+            if was_replica {
+                // A later replica of this name must not inherit the records.
+                set_aside()?;
+                self.checkpoints.remove(name);
+            }
+            return Ok(());
+        };
+        let leader = image.partition(topic.id, name.partition).and_then(|partition| partition.state.leader);
+        let has_other_leader = leader.is_some_and(|leader| leader != self.env.node_id());
+        if was_replica && has_other_leader && !image.recently_deleted().is_empty() {
+            // The checkpoint stays, so that `is_suspect` detects the loss.
+            set_aside()
+        } else {
+            self.log_dir.restore_topic_id(name, topic.id)
+        }
+    }
+
+    /// Moves a partition to a `*-stray` directory that is named after `id`, and logs the reason.
+    fn set_aside(&self, name: &TopicPartition, id: TopicId, reason: &str) -> Result<()> {
+        let target = self.log_dir.set_aside(name, id)?;
+        trace::warn(&self.log_dir.directory, || format!("{reason}; moved {name} to {}", target.display()));
+        Ok(())
+    }
+
+    /// Returns `true` if a partition directory was copied in from another log, rather than left by a deleted topic.
+    fn is_foreign(&self, image: &MetadataImage, name: &TopicPartition, id: TopicId) -> bool {
+        let was_deleted_long_ago = !image.remembers_all_deletions() && self.checkpoints.contains(name);
+        image.topic_by_id(id).is_none() && !image.recently_deleted().contains(&id) && !was_deleted_long_ago
+    }
+
+    /// Returns `true` if a replica that is about to be opened may have lost data. This applies only to a replica that
+    /// has a checkpoint, and so existed before. Such a replica is suspect if its topic id is missing or unreadable, or
+    /// if one of its syncs failed.
+    pub(crate) fn is_suspect(&self, request: &PartitionToOpen<'_>) -> bool {
+        let name = request.name();
+        if !self.checkpoints.contains(&name) {
+            return false;
+        }
+        let has_topic_id = matches!(self.log_dir.read_topic_id(&name), Ok(Some(_)));
+        if !has_topic_id {
+            return true;
+        }
+        let sync_failed_file = self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE);
+        // If the disk cannot tell, assume the worst.
+        file_exists(&*self.log_dir.storage, &sync_failed_file).unwrap_or(true)
+    }
+
+    /// Opens or creates replicas, and returns the results in order. New replicas are checkpointed, so that
+    /// [`Self::is_suspect`] notices if they disappear.
+    pub(crate) fn open_replicas(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
+        if requests.is_empty() {
+            return Vec::new();
+        }
+        let results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
+        let synced = self.log_dir.sync();
+        let checkpointed = match &synced {
+            Ok(()) => self.checkpoint_new_replicas(&results),
+            Err(error) => Err(error.clone()),
+        };
+        // A new replica is usable once it is checkpointed. An existing one needs only the directory sync.
+        let check_usable = |opened: Result<Partition>| -> Result<Partition> {
+            let partition = opened?;
+            if is_new_replica(&partition) {
+                checkpointed.clone()?;
+            } else {
+                synced.clone()?;
+            }
+            Ok(partition)
+        };
+        results.into_iter().map(check_usable).collect()
+    }
+
+    /// Saves the checkpoints if any of the replicas that were opened is new.
+    fn checkpoint_new_replicas(&self, opened: &[Result<Partition>]) -> Result<()> {
+        let mut has_new_replica = false;
+        for partition in opened.iter().flatten() {
+            if is_new_replica(partition) {
+                partition.stage_checkpoints()?;
+                has_new_replica = true;
+            }
+        }
+        if has_new_replica {
+            self.checkpoints.save()?;
+        }
+        Ok(())
+    }
+
+    /// Sets whether the directory has partitions that are not published and may need recovery. If so, closing the log
+    /// does not mark the shutdown as clean.
+    pub(crate) fn set_needs_recovery(&self, needs_recovery: bool) {
+        self.needs_recovery.store(needs_recovery, Ordering::Relaxed);
+    }
+
+    /// Poisons all partitions with `cause`, without accessing the disk.
+    pub(crate) fn fail_partitions(&self, cause: &Error) {
+        let topics = self.topics.snapshot();
+        for partition in self.all_partitions(&topics) {
+            partition.mark_log_failed(cause.clone());
+        }
+    }
+
+    /// Closes all partitions and unlocks the directory. Marks the shutdown as clean unless there was an error.
+    pub(crate) fn close(&self, reason: CloseReason) -> Result<()> {
+        let result = self.close_cleanly(reason);
+        self.scheduler.notify_listeners();
+        self.log_dir.unlock();
+        result
+    }
+
+    /// Closes all partitions, saves the checkpoints and marks the shutdown as clean. Stops at the first error.
+    fn close_cleanly(&self, reason: CloseReason) -> Result<()> {
+        self.close_partitions(reason)?;
+        // The records are durable, so a full disk only causes a recovery on the next open.
+        let is_saved = skip_if_disk_full(self.checkpoints.save())?;
+        if is_saved {
+            skip_if_disk_full(self.mark_clean_shutdown())?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::close`], but after a failed startup. The shutdown is clean only if the previous one was, because
+    /// some partitions may not have been recovered.
+    pub(crate) fn abort_startup(&self, was_clean: bool) {
+        let result = self.close_partitions(CloseReason::LogClosed).and_then(|()| self.checkpoints.save());
+        if result.is_ok() && !self.checkpoints.needs_recovery() {
+            self.log_dir.restore_clean_shutdown_file(was_clean);
+        }
+        self.log_dir.unlock();
+    }
+
+    /// Closes every partition, even if some fail, and then the journal.
+    fn close_partitions(&self, reason: CloseReason) -> Result<()> {
+        let topics = self.topics.snapshot();
+        let partitions: Vec<_> = self.all_partitions(&topics).collect();
+        let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
+        let are_all_closed = results.iter().all(Result::is_ok);
+        let journal_result = self.journal.close(are_all_closed);
+        for result in results {
+            result?;
+        }
+        journal_result
+    }
+
+    fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
+        topics.values().flat_map(|topic| topic.local_partitions()).chain(self.metadata_partition())
+    }
+
+    /// Writes the clean-shutdown file, unless a partition may need recovery on the next open or a background task has
+    /// panicked.
+    fn mark_clean_shutdown(&self) -> Result<()> {
+        // A panic may have interrupted a write.
+        let has_panicked = matches!(self.env.failure(), Some(Error::Internal(_)));
+        if self.checkpoints.needs_recovery() || has_panicked || self.needs_recovery.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            self.log_dir.write_clean_shutdown_file()
+        }
+    }
+
+    fn remove_partition(&self, topic: &str, id: TopicId, index: u32) -> Result<()> {
+        let name = TopicPartition { topic: topic.to_owned(), partition: index };
+        let is_removed = self.log_dir.remove_partition(&name, id)?;
+        if is_removed {
+            self.checkpoints.remove(&name);
+        }
+        Ok(())
+    }
+
+    /// Opens or creates the partitions that are in the metadata but not open yet.
+    fn open_missing_partitions(
+        &self,
+        image: &MetadataImage,
+        current: &Topics,
+        failures: &mut TopicErrors,
+    ) -> BTreeMap<String, Vec<Partition>> {
+        let mut missing = Vec::new();
+        // Skip a topic until the deletion of its predecessor with the same name has finished.
+        for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
+            let open_count = match published_topic(current, metadata) {
+                Some(existing) => existing.partition_count(),
+                None => 0,
+            };
+            for index in open_count..metadata.config.partitions {
+                missing.push(PartitionToOpen { metadata, index });
+            }
+        }
+        let mut opened: BTreeMap<String, Vec<Partition>> = BTreeMap::new();
+        if missing.is_empty() {
+            return opened;
+        }
+        let results = self.scheduler.parallel_map(&missing, |request| self.open_partition(request));
+        // One sync makes all new directory entries durable.
+        let synced = self.log_dir.sync();
+        for (request, result) in missing.iter().zip(results) {
+            let topic = request.metadata.name.clone();
+            match (result, synced.clone()) {
+                (Ok(partition), Ok(())) => opened.entry(topic).or_default().push(partition),
+                (Err(error), _) | (Ok(_), Err(error)) => {
+                    failures.entry(topic).or_insert(error);
+                }
+            }
+        }
+        // A checkpoint entry shows that the directory must exist. If it cannot be written now, maintenance writes it.
+        if let Err(error) = self.checkpoints.add_partitions(opened.values().flatten().map(Partition::name)) {
+            trace::warn(&self.log_dir.directory, || format!("failed to checkpoint new partitions: {error}"));
+        }
+        opened
+    }
+
+    fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
+        let name = request.name();
+        let flusher = PartitionFlusher::new(&self.flush_queue);
+        let context = LogContext {
+            checkpoints: Arc::clone(&self.checkpoints),
+            topic_id: request.metadata.id,
+            flush_listener: Some(Arc::clone(&flusher) as _),
+            fail_on_corruption: false,
+            replicated: self.env.cluster().is_some(),
+        };
+        // The coordinators decide for themselves which corrupt records they can skip.
+        let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };
+        let partition = Partition::builder(self.log_dir.path(&name.to_string()))
+            .config(self.partition_config(request.metadata))
+            .storage(Arc::clone(&self.log_dir.storage))
+            .clock(Arc::clone(self.env.clock()))
+            .clock_monitor(Arc::clone(self.env.clock_monitor()))
+            .cleaner(self.cleaner.config())
+            .corruption_policy(policy)
+            .in_log(context)
+            .open()?;
+        flusher.attach(&partition);
+        partition.set_journal(&self.journal);
+        partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
+        if let Some(usage) = &self.quota {
+            partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));
+        }
+        Ok(partition)
+    }
+}
+
+/// Identifies a partition to open or create by its topic's metadata and its index.
+pub(crate) struct PartitionToOpen<'c> {
+    pub(crate) metadata: &'c TopicImage,
+    pub(crate) index: u32,
+}
+
+impl PartitionToOpen<'_> {
+    pub(crate) const fn id(&self) -> (TopicId, u32) {
+        (self.metadata.id, self.index)
+    }
+
+    pub(crate) fn name(&self) -> TopicPartition {
+        TopicPartition { topic: self.metadata.name.clone(), partition: self.index }
+    }
+}
+
+/// Applies configuration changes and returns the topics to publish. A topic that failed keeps its previous version, if
+/// it has one.
+fn build_topics(
+    image: &MetadataImage,
+    current: &Topics,
+    mut opened: BTreeMap<String, Vec<Partition>>,
+    failures: &mut TopicErrors,
+    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
+) -> Topics {
+    let mut topics = Topics::new();
+    for metadata in image.topics() {
+        let name = &metadata.name;
+        let existing = published_topic(current, metadata);
+        let added = opened.remove(name).unwrap_or_default();
+        let mut routes = Vec::new();
+        if let Some(existing) = existing {
+            let is_unchanged = added.is_empty() && existing.config == metadata.config;
+            if !is_unchanged
+                && !failures.contains_key(name)
+                && let Err(error) = reconfigure_partitions(existing, metadata, partition_config)
+            {
+                failures.insert(name.clone(), error);
+            }
+            if is_unchanged || failures.contains_key(name) {
+                topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
+                continue;
+            }
+            routes.extend_from_slice(&existing.routes);
+        } else if failures.contains_key(name) {
+            continue;
+        }
+        routes.extend(added.into_iter().map(Route::standalone));
+        let name: Arc<str> = Arc::from(name.as_str());
+        let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), routes };
+        topics.insert(name, Arc::new(topic));
+    }
+    topics
+}
+
+/// Returns the published version of the topic that `metadata` describes, but not a deleted topic of the same name.
+fn published_topic<'t>(topics: &'t Topics, metadata: &TopicImage) -> Option<&'t Arc<Topic>> {
+    topics.get(metadata.name.as_str()).filter(|topic| topic.id == metadata.id)
+}
+
+/// Applies the configuration in `metadata` to the open partitions of `topic`, and returns the first error.
+fn reconfigure_partitions(
+    topic: &Topic,
+    metadata: &TopicImage,
+    partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
+) -> Result<()> {
+    let mut result = Ok(());
+    // Update every partition even if one fails, because the new retention settings are already committed.
+    for partition in topic.local_partitions() {
+        let applied = partition.apply_config(partition_config(metadata));
+        keep_first_error(&mut result, applied);
+    }
+    result
+}
+
+/// Returns `true` if a replica that was just opened is empty and has lost nothing.
+fn is_new_replica(partition: &Partition) -> bool {
+    partition.log_end_offset() == Offset::ZERO && partition.recovery().is_intact()
+}
+
+/// Stores `next` in `result`, unless that already holds an error.
+fn keep_first_error(result: &mut Result<()>, next: Result<()>) {
+    if result.is_ok() {
+        *result = next;
+    }
+}

@@ -1,0 +1,160 @@
+//! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
+//! disk reserve, report metrics and save checkpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::log_manager::LogManager;
+use super::retention::RetentionManager;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::scheduler::Worker;
+use crate::util::metrics;
+use crate::util::sync::Mutex;
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs each periodic job at its own interval.
+pub(crate) struct Maintenance {
+    env: Arc<Environment>,
+    controller: Arc<ControllerClient>,
+    log_manager: Arc<LogManager>,
+    retention: RetentionManager,
+    last_runs: Mutex<LastRuns>,
+}
+
+/// The time at which each job last ran.
+struct LastRuns {
+    maintenance: MonotonicTime,
+    checkpoint: MonotonicTime,
+    metrics: MonotonicTime,
+}
+
+impl LastRuns {
+    /// Returns the jobs whose interval has elapsed, and records that they run at `now`.
+    fn take_due_jobs(&mut self, now: MonotonicTime) -> DueJobs {
+        let due = DueJobs {
+            maintenance: now >= self.maintenance.after(MAINTENANCE_INTERVAL),
+            checkpoint: now >= self.checkpoint.after(CHECKPOINT_INTERVAL),
+            metrics: now >= self.metrics.after(METRICS_INTERVAL),
+        };
+        if due.maintenance {
+            self.maintenance = now;
+        }
+        if due.checkpoint {
+            self.checkpoint = now;
+        }
+        if due.metrics {
+            self.metrics = now;
+        }
+        due
+    }
+}
+
+/// Whether each job must run now.
+struct DueJobs {
+    maintenance: bool,
+    checkpoint: bool,
+    metrics: bool,
+}
+
+impl Maintenance {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        controller: Arc<ControllerClient>,
+        log_manager: Arc<LogManager>,
+        retention: RetentionManager,
+    ) -> Self {
+        let now = env.clock().monotonic();
+        let last_runs = Mutex::new(LastRuns { maintenance: now, checkpoint: now, metrics: now });
+        Self { env, controller, log_manager, retention, last_runs }
+    }
+
+    pub(crate) const fn retention(&self) -> &RetentionManager {
+        &self.retention
+    }
+
+    /// Runs the work that is repeated at every [`MAINTENANCE_INTERVAL`].
+    fn maintain(&self, now: ClockReading) {
+        let errors = self.env.background_errors();
+        // Apply pending configuration changes before retention deletes anything.
+        self.controller.reconcile();
+        self.retention.maintain_partitions(now, self.log_manager.reclaimer());
+        let reserve = self.log_manager.reserve();
+        if !reserve.is_complete()
+            && let Err(error) = self.run_if_open(|| reserve.refill())
+        {
+            errors.report("refill the disk reserve", &error);
+        }
+        if let Some(partition) = self.log_manager.metadata_partition()
+            && let Err(error) = partition.maintain(now)
+        {
+            errors.report("maintain the metadata log", &error);
+        }
+        self.log_manager.report_journal_errors();
+    }
+
+    /// Runs `operation` unless the node has closed or failed. Holds the admin lock, so that a concurrent shutdown
+    /// cannot unlock the directory meanwhile.
+    fn run_if_open(&self, operation: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.controller.exclusively(|| {
+            if self.env.check_open().is_err() {
+                return Ok(());
+            }
+            operation()
+        })
+    }
+
+    fn report_error_count(&self) {
+        let count = self.env.current_errors().len();
+        metrics::BACKGROUND_ERRORS.set(&[], metrics::to_f64(count as u64));
+    }
+}
+
+impl Worker for Maintenance {
+    fn thread_name(&self) -> &'static str {
+        "taffrail-maint"
+    }
+
+    fn next_run(&self) -> MonotonicTime {
+        self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL)
+    }
+
+    /// Always returns a full interval, so that the thread pauses even after a run that took longer than the interval.
+    fn sleep_duration(&self, _clock: &dyn Clock) -> Duration {
+        MAINTENANCE_INTERVAL
+    }
+
+    fn run(&self, now: ClockReading) {
+        let due = self.last_runs.lock().take_due_jobs(now.monotonic);
+        let errors = self.env.background_errors();
+        if due.maintenance {
+            self.maintain(now);
+        }
+        if due.metrics {
+            self.log_manager.metrics().report_topics();
+        }
+        if due.checkpoint
+            && let Err(error) = self.run_if_open(|| self.log_manager.save_checkpoints())
+        {
+            errors.report("write checkpoints", &error);
+        }
+        if due.maintenance {
+            errors.remove_expired(now.monotonic);
+            self.report_error_count();
+        }
+    }
+
+    /// Poisons the partitions of a standalone log, which wakes the threads that wait for them. In a cluster, the
+    /// replicas resign instead.
+    fn fail(&self, error: &Error) {
+        if self.env.cluster().is_none() {
+            self.log_manager.fail_partitions(error);
+        }
+        self.report_error_count();
+    }
+}

@@ -1,0 +1,16 @@
+//! Manages the log directory and its partitions: opening, flushing, compaction, retention and disk space.
+
+pub(crate) mod batch_file;
+pub(crate) mod disk_reserve;
+pub(crate) mod flush_queue;
+pub(crate) mod journal_replay;
+pub(crate) mod local_topics;
+pub(crate) mod log_cleaner;
+pub(crate) mod log_dir;
+pub(crate) mod log_manager;
+pub(crate) mod maintenance;
+pub(crate) mod metrics;
+pub(crate) mod retention;
+pub(crate) mod retention_loss;
+pub(crate) mod space_reclaimer;
+pub(crate) mod topic_import;

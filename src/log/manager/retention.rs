@@ -1,0 +1,360 @@
+//! Applies retention to the open partitions, subject to the retention holds of consumer groups.
+//!
+//! A *hold* keeps records until certain groups have read them, up to a size limit. This module supplies each partition
+//! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
+//! limit.
+//!
+//! In a cluster, leaders enforce the holds. Each maintenance pass ends by requesting the offsets for the next pass, so
+//! no pass waits for a coordinator. If a group's offsets have not arrived, its hold covers all records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
+use super::metrics::report_retention_metrics;
+use super::retention_loss::{LossHistory, PassLosses, RetentionLoss, RetentionLossQueue};
+use super::space_reclaimer::SpaceReclaimer;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::QuotaPolicy;
+use crate::error::{Error, Result};
+use crate::log::group::client::GroupClient;
+use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{Executor, Task};
+use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
+use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// The time for which a group's offsets remain usable after they were requested. Older offsets count as unknown,
+/// because the group's offsets may have been reset to an earlier position in the meantime.
+const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
+
+/// A request for a group's offsets.
+struct OffsetFetch {
+    task: Task<Result<CommittedOffsets>>,
+    expires_at: MonotonicTime,
+}
+
+/// A segment that may be deleted to enforce the disk quota, together with all older segments of its partition.
+struct QuotaCandidate<'t> {
+    topic: &'t Topic,
+    partition: &'t Partition,
+    newest_timestamp: Timestamp,
+    bytes: u64,
+    end_offset: Offset,
+}
+
+/// Runs retention, and notifies subscribers when it deletes records despite a hold.
+pub(crate) struct RetentionManager {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    groups: Arc<GroupClient>,
+    executor: Arc<Executor>,
+    offset_fetches: Mutex<BTreeMap<String, OffsetFetch>>,
+    loss_history: Arc<LossHistory>,
+    loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
+}
+
+impl RetentionManager {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        topics: Arc<LocalTopics>,
+        groups: Arc<GroupClient>,
+        executor: Arc<Executor>,
+        loss_history: Arc<LossHistory>,
+    ) -> Self {
+        Self {
+            env,
+            topics,
+            groups,
+            executor,
+            offset_fetches: Mutex::default(),
+            loss_history,
+            loss_subscribers: Mutex::new(Vec::new()),
+        }
+    }
+
+    /// Returns a queue that receives a [`RetentionLoss`] whenever a standalone log deletes records despite a hold.
+    /// Dropping the queue ends the subscription.
+    pub(crate) fn subscribe_to_losses(&self) -> Arc<RetentionLossQueue> {
+        let queue = Arc::new(RetentionLossQueue::default());
+        self.loss_subscribers.lock().push(Arc::downgrade(&queue));
+        queue
+    }
+
+    /// Runs retention and the other periodic work of every open partition. Then frees space by compaction if necessary,
+    /// and enforces the disk quota.
+    pub(crate) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer) {
+        let topics = self.topics.snapshot();
+        let held_groups = held_groups(&topics);
+        let group_offsets = self.take_offsets(&held_groups, now.monotonic);
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                self.maintain_partition(topic, partition, &group_offsets, now);
+            }
+        }
+        let excess_bytes = reclaimer.maintain(now);
+        if let Some(usage) = reclaimer.quota()
+            && usage.quota().policy == QuotaPolicy::DeleteOldest
+        {
+            let is_freed = self.delete_oldest(&topics, &group_offsets, excess_bytes, now.wall);
+            // If deleting could not bring the log within its disk quota, make appends fail instead.
+            usage.set_rejects_excess(!is_freed);
+        }
+        if self.env.cluster().is_some() {
+            self.request_offsets(&held_groups);
+            self.loss_history.retain_topics(|id| self.topics.get_by_id(id).is_ok());
+        }
+    }
+
+    fn maintain_partition(
+        &self,
+        topic: &Topic,
+        partition: &Partition,
+        group_offsets: &HeldGroupOffsets,
+        now: ClockReading,
+    ) {
+        let errors = self.env.background_errors();
+        // Report this first, because maintenance replaces the failed snapshot.
+        if let Some(error) = partition.snapshot_error() {
+            errors.report("store a producer snapshot", &error);
+        }
+        let progress = group_offsets.min_committed(topic, partition.name());
+        match partition.maintain_with_group_progress(now, progress) {
+            Ok(report) => {
+                report_retention_metrics(topic, &report.deleted_segments);
+                self.report_losses(group_offsets, topic, partition, &report.deleted_segments);
+            }
+            Err(Error::Closed { .. }) => {}
+            Err(error) => errors.report("maintain a partition", &error),
+        }
+        for error in partition.cleanup_errors() {
+            errors.report("free the space of a partition", &error);
+        }
+        // Called only for its side effect: it updates the partition's count of appended bytes. New bytes must be
+        // counted before compaction or retention removes them.
+        partition.append_totals();
+    }
+
+    /// Deletes the oldest segments of the whole log to free `bytes`. Returns `false` if it could not free that much.
+    fn delete_oldest(&self, topics: &Topics, group_offsets: &HeldGroupOffsets, bytes: u64, now: Timestamp) -> bool {
+        if bytes == 0 {
+            return true;
+        }
+        // A later candidate of a partition replaces the earlier one, because deleting it deletes both.
+        let mut last_by_partition = BTreeMap::new();
+        let mut planned_bytes = 0;
+        for candidate in self.quota_candidates(topics, bytes, now) {
+            if planned_bytes >= bytes {
+                break;
+            }
+            planned_bytes += candidate.bytes;
+            last_by_partition.insert(candidate.partition.name(), candidate);
+        }
+        let mut freed_bytes = 0;
+        for QuotaCandidate { topic, partition, end_offset, .. } in last_by_partition.into_values() {
+            match partition.delete_for_quota(end_offset) {
+                Ok(deleted) => {
+                    trace::warn(partition.path(), || {
+                        format!(
+                            "disk quota exceeded, deleted the records below offset {}",
+                            partition.log_start_offset()
+                        )
+                    });
+                    freed_bytes += deleted.iter().map(|segment| segment.bytes).sum::<u64>();
+                    report_retention_metrics(topic, &deleted);
+                    if topic.route(partition.name().partition).is_ok_and(is_leader) {
+                        self.report_losses(group_offsets, topic, partition, &deleted);
+                    }
+                }
+                Err(error) => self.env.background_errors().report("enforce the disk quota", &error),
+            }
+        }
+        freed_bytes >= bytes
+    }
+
+    /// Returns the segments of all partitions that may be deleted to free `bytes`, oldest first.
+    fn quota_candidates<'t>(&self, topics: &'t Topics, bytes: u64, now: Timestamp) -> Vec<QuotaCandidate<'t>> {
+        let mut candidates = Vec::new();
+        for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
+            for partition in topic.local_partitions() {
+                let segments = match partition.quota_candidates(bytes, now) {
+                    Ok(segments) => segments,
+                    Err(error) => {
+                        self.env.background_errors().report("enforce the disk quota", &error);
+                        continue;
+                    }
+                };
+                for (newest_timestamp, segment) in segments {
+                    candidates.push(QuotaCandidate {
+                        topic,
+                        partition,
+                        newest_timestamp,
+                        bytes: segment.bytes,
+                        end_offset: segment.end_offset,
+                    });
+                }
+            }
+        }
+        // The sort is stable, so the segments of each partition stay in order.
+        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
+        candidates
+    }
+
+    /// Returns the offsets that are available without waiting for another node.
+    fn take_offsets(&self, groups: &BTreeSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
+        if self.env.cluster().is_some() { self.take_arrived_offsets(now) } else { self.fetch_local_offsets(groups) }
+    }
+
+    /// Fetches the offsets from the coordinator of a standalone log.
+    fn fetch_local_offsets(&self, groups: &BTreeSet<&String>) -> HeldGroupOffsets {
+        let mut fetched = Vec::new();
+        for &group in groups {
+            if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
+                fetched.push((group.clone(), offsets));
+            }
+        }
+        fetched.into_iter().collect()
+    }
+
+    /// Removes the requests that have expired or finished, and returns the offsets of those that succeeded in time.
+    fn take_arrived_offsets(&self, now: MonotonicTime) -> HeldGroupOffsets {
+        let mut arrived = Vec::new();
+        let mut fetches = self.offset_fetches.lock();
+        fetches.retain(|_, fetch| now < fetch.expires_at);
+        fetches.retain(|group, fetch| {
+            let Some(result) = fetch.task.try_take() else { return true };
+            if let Ok(offsets) = result {
+                arrived.push((group.clone(), offsets));
+            }
+            false
+        });
+        arrived.into_iter().collect()
+    }
+
+    /// Requests the offsets of each group that has no request in progress.
+    fn request_offsets(&self, groups: &BTreeSet<&String>) {
+        let deadline = self.executor.now().after(MAX_OFFSET_AGE);
+        for &group in groups {
+            let mut fetches = self.offset_fetches.lock();
+            if fetches.contains_key(group) {
+                continue;
+            }
+            let client = Arc::clone(&self.groups);
+            let name = group.clone();
+            let task = self.executor.spawn(async move {
+                client.fetch_offsets_async(&name, None, /* require_stable */ false, deadline).await
+            });
+            fetches.insert(group.clone(), OffsetFetch { task, expires_at: deadline });
+        }
+    }
+
+    /// Reports any unread records in the deleted segments: to the subscribers in a standalone log, and to the loss
+    /// history in a cluster.
+    fn report_losses(
+        &self,
+        group_offsets: &HeldGroupOffsets,
+        topic: &Topic,
+        partition: &Partition,
+        deleted: &[DeletedSegment],
+    ) {
+        let unread = deleted.iter().filter(|deleted| deleted.is_unread() || deleted.reason == DeletionReason::Quota);
+        let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
+        if losses.is_empty() {
+            return;
+        }
+        if self.env.cluster().is_some() {
+            let merged = RetentionLossQueue::default();
+            for (key, loss) in &losses {
+                merged.merge(key, loss);
+            }
+            let by_group = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
+            let pass = PassLosses { time: self.executor.now(), by_group };
+            self.loss_history.push((topic.id, partition.name().partition), pass);
+            return;
+        }
+        let mut subscribers = self.loss_subscribers.lock();
+        subscribers.retain(|subscriber| subscriber.strong_count() > 0);
+        for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
+            for (key, loss) in &losses {
+                subscriber.merge(key, loss);
+            }
+        }
+    }
+}
+
+fn is_leader(route: &Route) -> bool {
+    matches!(route.target(), Target::Local(_))
+}
+
+/// Returns the groups that have a hold on a partition that this node leads.
+fn held_groups(topics: &Topics) -> BTreeSet<&String> {
+    let led = topics.values().filter(|topic| topic.routes.iter().any(is_leader));
+    led.flat_map(|topic| &topic.config.partition.retention.held_groups).collect()
+}
+
+/// The committed offsets of groups with retention holds. Omits the groups whose offsets could not be fetched.
+#[derive(Debug)]
+pub(crate) struct HeldGroupOffsets {
+    by_group: BTreeMap<String, BTreeMap<TopicPartition, OffsetCommit>>,
+}
+
+impl FromIterator<(String, CommittedOffsets)> for HeldGroupOffsets {
+    fn from_iter<I: IntoIterator<Item = (String, CommittedOffsets)>>(groups: I) -> Self {
+        let mut by_group = BTreeMap::new();
+        for (group, offsets) in groups {
+            let by_partition = offsets.into_iter().collect();
+            by_group.insert(group, by_partition);
+        }
+        Self { by_group }
+    }
+}
+
+impl HeldGroupOffsets {
+    fn committed_offset(&self, group: &str, topic: &Topic, partition: &TopicPartition) -> Option<Offset> {
+        let committed = self.by_group.get(group)?.get(partition)?;
+        if committed.applies_to(topic.id) { Some(committed.value.offset) } else { None }
+    }
+
+    /// Returns the lowest committed offset of the groups that hold the partition, or `None` if the topic has no holds.
+    /// `min_offset` is `None` if any of the groups has no known committed offset.
+    pub(crate) fn min_committed<'t>(&self, topic: &'t Topic, partition: &TopicPartition) -> Option<GroupProgress<'t>> {
+        let groups = &topic.config.partition.retention.held_groups;
+        if groups.is_empty() {
+            return None;
+        }
+        let mut min_offset = Offset(u64::MAX);
+        for group in groups {
+            let Some(committed) = self.committed_offset(group, topic, partition) else {
+                return Some(GroupProgress { groups, min_offset: None });
+            };
+            min_offset = min_offset.min(committed);
+        }
+        Some(GroupProgress { groups, min_offset: Some(min_offset) })
+    }
+
+    /// Returns the part of a deleted segment that each group with a hold had not consumed, keyed by partition and group
+    /// id.
+    fn losses(
+        &self,
+        topic: &Topic,
+        partition: &Partition,
+        deleted: &DeletedSegment,
+    ) -> Vec<((TopicPartition, String), RetentionLoss)> {
+        let mut losses = Vec::new();
+        for group in &topic.config.partition.retention.held_groups {
+            let committed = match self.committed_offset(group, topic, partition.name()) {
+                Some(committed) if committed <= partition.high_watermark() => committed,
+                _ => Offset::ZERO,
+            };
+            let offsets = committed.max(deleted.base_offset)..deleted.end_offset;
+            if !offsets.is_empty() {
+                let key = (partition.name().clone(), group.clone());
+                losses.push((key, RetentionLoss { offsets, bytes: deleted.bytes }));
+            }
+        }
+        losses
+    }
+}

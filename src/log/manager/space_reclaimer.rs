@@ -1,0 +1,289 @@
+//! Compacts partitions early when the log is short of space.
+//!
+//! The log cleaner compacts only sealed segments, so obsolete records in the active segments could fill the disk or the
+//! quota for good. When space is short, this module rolls those segments and compacts them, regardless of the dirty
+//! ratio and the cleaner's I/O limit. One such *pass* runs during maintenance, before any records are deleted for the
+//! quota. In a standalone log, an append that does not fit also runs one, and is then retried.
+//!
+//! A pass does not wait for `delete.retention.ms` to remove the markers of transactions that have no records left, or
+//! the tombstones of internal topics. This module counts them as dirty bytes, along with anything else in the clean
+//! segments that has expired.
+//!
+//! Compaction rewrites a whole partition, so a pass must be worth its cost:
+//!
+//! | Situation | Dirty bytes that start a pass |
+//! |---|---|
+//! | three quarters of the quota are used | a sixteenth of the quota |
+//! | the quota is exceeded | the same, or the excess |
+//! | the disk reserve is in use, or an append does not fit | the same, or [`MIN_DIRTY_BYTES`] |
+//!
+//! A partition counts only if its dirty bytes are at least a sixteenth of its clean bytes. The exception is the
+//! maintenance after a failed append, because even a small record can make a large one obsolete.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use super::disk_reserve::DiskReserve;
+use super::local_topics::LocalTopics;
+use super::metrics::report_compaction_metrics;
+use crate::clock::ClockReading;
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::runtime::environment::Environment;
+use crate::partition::{CompactionBacklog, CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
+use crate::types::TopicPartition;
+use crate::util::sync::Mutex;
+
+/// The fewest dirty bytes for which a pass runs on a full disk.
+const MIN_DIRTY_BYTES: u64 = 256 << 10;
+/// The I/O budget of one pass, which limits how long it delays an append or the other maintenance. The next pass or the
+/// log cleaner continues unfinished work.
+const PASS_BYTES: u64 = 256 << 20;
+/// The least that a finished round takes from the budget, to account for its syncs.
+const ROUND_BYTES: u64 = 1 << 20;
+
+/// Frees space by compaction.
+pub(crate) struct SpaceReclaimer {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    quota: Option<Arc<QuotaUsage>>,
+    reserve: Arc<DiskReserve>,
+    /// Whether an append has failed for lack of space since the last maintenance.
+    has_failed_append: AtomicBool,
+    /// The number of bytes that all passes have freed.
+    freed_bytes: AtomicU64,
+    /// Held during a pass.
+    pass_lock: Mutex<()>,
+}
+
+/// A partition with records that can be compacted now.
+struct Candidate {
+    partition: Partition,
+    dirty_bytes: u64,
+    needs_roll: bool,
+}
+
+/// The partitions that a pass has rolled, each with its dirty bytes before the pass.
+type RolledPartitions = BTreeMap<TopicPartition, u64>;
+
+/// Selects the partitions of a pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Those whose dirty bytes are at least a sixteenth of their clean bytes.
+    Worthwhile,
+    /// All that have dirty bytes.
+    All,
+}
+
+impl Scope {
+    fn includes(self, dirty_bytes: u64, clean_bytes: u64) -> bool {
+        match self {
+            Self::Worthwhile => dirty_bytes > 0 && dirty_bytes >= clean_bytes / 16,
+            Self::All => dirty_bytes > 0,
+        }
+    }
+}
+
+impl SpaceReclaimer {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        topics: Arc<LocalTopics>,
+        quota: Option<Arc<QuotaUsage>>,
+        reserve: Arc<DiskReserve>,
+    ) -> Self {
+        Self {
+            env,
+            topics,
+            quota,
+            reserve,
+            has_failed_append: AtomicBool::new(false),
+            freed_bytes: AtomicU64::new(0),
+            pass_lock: Mutex::new(()),
+        }
+    }
+
+    pub(crate) fn quota(&self) -> Option<&QuotaUsage> {
+        self.quota.as_deref()
+    }
+
+    /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
+    /// counting the records that are about to be compacted.
+    pub(crate) fn maintain(&self, now: ClockReading) -> u64 {
+        let _guard = self.pass_lock.lock();
+        let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
+        let Some(min_dirty_bytes) = self.min_dirty_bytes(has_failed_append) else { return 0 };
+        let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
+        let min_dirty_bytes = if has_failed_append && self.quota.is_some() { 1 } else { min_dirty_bytes };
+        let rolled = self.run_pass(now, scope, min_dirty_bytes);
+        let Some(usage) = self.quota() else { return 0 };
+        let excess_before = usage.excess_bytes();
+        if excess_before == 0 {
+            return 0;
+        }
+        let pending_bytes = self.pending_bytes(now, &rolled);
+        // Appends and the log cleaner change the sizes meanwhile. Neither must cause a deletion.
+        let excess = excess_before.min(usage.excess_bytes());
+        // Do not wait for compaction if it cannot keep up with the appends.
+        let max_pending_bytes = PASS_BYTES.max(usage.quota().max_bytes / 8);
+        excess.saturating_sub(pending_bytes.min(max_pending_bytes))
+    }
+
+    /// Returns the dirty bytes that start a pass, or `None` if there is enough space.
+    fn min_dirty_bytes(&self, has_failed_append: bool) -> Option<u64> {
+        let mut limits = Vec::new();
+        if has_failed_append || !self.reserve.is_complete() {
+            limits.push(MIN_DIRTY_BYTES);
+        }
+        if let Some(usage) = self.quota() {
+            let max_bytes = usage.quota().max_bytes;
+            if has_failed_append || !usage.has_room_for(max_bytes / 4) {
+                limits.push(max_bytes / 16);
+            }
+            let excess = usage.excess_bytes();
+            if excess > 0 {
+                limits.push(excess);
+            }
+        }
+        limits.into_iter().min()
+    }
+
+    /// Returns the dirty bytes that the next pass is expected to compact. `rolled` are the partitions that the last one
+    /// rolled. Their new sealed segments get until then to become cleanable, for example by the end of a transaction.
+    fn pending_bytes(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
+        let mut cleanable_bytes = 0;
+        let mut waiting_bytes = 0;
+        // Use one backlog per partition. Between two, a transaction could end, and neither would count its segment.
+        for (partition, backlog) in self.backlogs(now) {
+            if Scope::Worthwhile.includes(dirty_bytes(&backlog), backlog.clean_bytes) {
+                cleanable_bytes += dirty_bytes(&backlog);
+            }
+            if let Some(compacted_bytes) = rolled.get(partition.name()) {
+                waiting_bytes += backlog.blocked_bytes;
+                // Wait for the replicas to sync what the last pass has compacted, but not for one that stays behind.
+                waiting_bytes += backlog.unreplicated_bytes.min(*compacted_bytes);
+            }
+        }
+        let min_dirty_bytes = self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX);
+        let bytes = cleanable_bytes + waiting_bytes;
+        if bytes < min_dirty_bytes { waiting_bytes } else { bytes }
+    }
+
+    /// Returns the backlog of each partition that can be compacted.
+    fn backlogs(&self, now: ClockReading) -> Vec<(Partition, CompactionBacklog)> {
+        let mut backlogs = Vec::new();
+        for topic in self.topics.snapshot().values() {
+            for partition in topic.local_partitions() {
+                if let Some(backlog) = partition.compaction_backlog(now, early_removal(partition)) {
+                    backlogs.push((partition.clone(), backlog));
+                }
+            }
+        }
+        backlogs
+    }
+
+    /// Returns the partitions in `scope`, those with the most dirty bytes first.
+    fn candidates(&self, now: ClockReading, scope: Scope) -> Vec<Candidate> {
+        let mut candidates = Vec::new();
+        for (partition, backlog) in self.backlogs(now) {
+            let dirty_bytes = dirty_bytes(&backlog);
+            if scope.includes(dirty_bytes, backlog.clean_bytes) {
+                candidates.push(Candidate { partition, dirty_bytes, needs_roll: backlog.active_bytes > 0 });
+            }
+        }
+        candidates.sort_by_key(|candidate| Reverse(candidate.dirty_bytes));
+        candidates
+    }
+
+    /// Compacts partitions until fewer than `min_dirty_bytes` are left. Returns those that it rolled. The caller must
+    /// hold the pass lock.
+    fn run_pass(&self, now: ClockReading, scope: Scope, min_dirty_bytes: u64) -> RolledPartitions {
+        let candidates = self.candidates(now, scope);
+        let mut remaining_bytes: u64 = candidates.iter().map(|candidate| candidate.dirty_bytes).sum();
+        let mut budget = PASS_BYTES;
+        let mut rolled = RolledPartitions::new();
+        for Candidate { partition, dirty_bytes, needs_roll } in candidates {
+            if remaining_bytes < min_dirty_bytes || budget == 0 {
+                break;
+            }
+            remaining_bytes -= dirty_bytes;
+            if needs_roll {
+                match partition.roll() {
+                    Ok(()) => {
+                        rolled.insert(partition.name().clone(), dirty_bytes);
+                    }
+                    Err(error) => self.report(&error),
+                }
+            }
+            if let Err(error) = self.compact(&partition, now, scope, &mut budget) {
+                self.report(&error);
+            }
+        }
+        rolled
+    }
+
+    /// Compacts the cleanable segments of `partition`, and subtracts the I/O from `budget`. Markers and tombstones
+    /// take one more round than the records that they apply to.
+    fn compact(&self, partition: &Partition, now: ClockReading, scope: Scope, budget: &mut u64) -> Result<()> {
+        let early_removal = early_removal(partition);
+        while *budget > 0 {
+            let Some(backlog) = partition.compaction_backlog(now, early_removal) else { break };
+            if backlog.sealed_bytes == 0 && !scope.includes(backlog.expired_bytes, backlog.clean_bytes) {
+                break;
+            }
+            let bytes = match partition.force_compaction_step(now, early_removal)? {
+                CompactionStatus::Idle => break,
+                CompactionStatus::InProgress { bytes } => bytes,
+                CompactionStatus::Finished(report) => {
+                    report_compaction_metrics(&partition.name().topic, &report);
+                    let freed_bytes = report.bytes_before.saturating_sub(report.bytes_after);
+                    self.freed_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
+                    ROUND_BYTES
+                }
+            };
+            *budget = budget.saturating_sub(bytes);
+        }
+        Ok(())
+    }
+
+    fn report(&self, error: &Error) {
+        if !matches!(error, Error::Closed { .. }) {
+            self.env.background_errors().report("free space by compaction", error);
+        }
+    }
+}
+
+/// Returns the bytes that a pass can compact now.
+fn dirty_bytes(backlog: &CompactionBacklog) -> u64 {
+    backlog.expired_bytes + backlog.sealed_bytes + backlog.active_bytes
+}
+
+/// Returns what a pass removes early from `partition`. Consumers rely on the tombstones of other topics, whereas a
+/// coordinator always replays its partition from the start.
+fn early_removal(partition: &Partition) -> EarlyRemoval {
+    if is_internal(&partition.name().topic) { EarlyRemoval::MarkersAndTombstones } else { EarlyRemoval::Markers }
+}
+
+impl DiskFullHandler for SpaceReclaimer {
+    fn free_space(&self, bytes: u64, error: &Error) -> bool {
+        self.has_failed_append.store(true, Ordering::Relaxed);
+        // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
+        if self.env.cluster().is_some() {
+            return false;
+        }
+        let is_over_quota = matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded);
+        let fits_quota = || is_over_quota && self.quota().is_some_and(|usage| usage.has_room_for(bytes));
+        let freed_before = self.freed_bytes.load(Ordering::Relaxed);
+        let _guard = self.pass_lock.lock();
+        // Another thread may have freed space since the append failed.
+        if fits_quota() {
+            return true;
+        }
+        if let Some(min_dirty_bytes) = self.min_dirty_bytes(/* has_failed_append */ true) {
+            self.run_pass(self.env.now(), Scope::Worthwhile, min_dirty_bytes);
+        }
+        fits_quota() || self.freed_bytes.load(Ordering::Relaxed) > freed_before
+    }
+}

@@ -1,0 +1,130 @@
+//! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::batch_file::{base_offset, for_each_batch};
+use super::log_dir::LogDir;
+use crate::config::MAX_PARTITIONS;
+use crate::error::{Error, Result};
+use crate::log::metadata::internal_topics::internal_topic_config;
+use crate::log::metadata::state_machine::{MetadataImage, is_internal};
+use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
+use crate::log::state_machine::partition_for::partition_for;
+use crate::storage::directory::list;
+use crate::types::{TopicId, TopicPartition};
+
+/// Limits the search for an internal topic's partition count: at most this many partitions are assumed to follow the
+/// highest one that has a directory.
+const MAX_TRAILING_ABSENT: u32 = 1000;
+
+/// A topic with partition directories that are not in the cluster metadata.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TopicImport {
+    pub(crate) topic: String,
+    /// The topic id from `partition.metadata`, if any directory has one.
+    pub(crate) id: Option<TopicId>,
+    /// The partition count after the import.
+    pub(crate) partitions: u32,
+    /// The new partitions that have no directory.
+    pub(crate) absent: Vec<u32>,
+}
+
+/// Returns the topics to import from the log directory, ignoring directories that are pending deletion.
+///
+/// # Errors
+///
+/// Returns [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
+pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
+    let mut by_topic: BTreeMap<String, Vec<TopicPartition>> = BTreeMap::new();
+    let is_in_metadata = |name: &TopicPartition| {
+        image.topic(&name.topic).is_some_and(|existing| name.partition < existing.config.partitions)
+    };
+    for name in log_dir.list_partitions()?.into_iter().filter(|name| !is_in_metadata(name)) {
+        if log_dir.is_partition(&name)? && !is_pending_deletion(log_dir, image, &name)? {
+            by_topic.entry(name.topic.clone()).or_default().push(name);
+        }
+    }
+    by_topic.into_iter().map(|(topic, names)| plan_import(log_dir, image, topic, &names)).collect()
+}
+
+fn plan_import(
+    log_dir: &LogDir,
+    image: &MetadataImage,
+    topic: String,
+    names: &[TopicPartition],
+) -> Result<TopicImport> {
+    let existing = image.topic(&topic).map(|existing| existing.id);
+    let mut id = existing;
+    for name in names {
+        let found = log_dir.read_topic_id(name)?;
+        // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
+        if let Some(expected) = id
+            && found != id
+            && (found.is_some() || existing.is_some())
+        {
+            return Err(Error::InconsistentTopicId { path: log_dir.path(&name.to_string()), found, expected });
+        }
+        id = id.or(found);
+    }
+    let mut partitions = names.iter().map(|name| name.partition.saturating_add(1)).max().unwrap_or(1);
+    if is_internal(&topic) && existing.is_none() {
+        partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
+    }
+    let present: BTreeSet<_> = names.iter().map(|name| name.partition).collect();
+    let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
+    let absent = (first_new..partitions).filter(|index| !present.contains(index)).collect();
+    Ok(TopicImport { topic, id, partitions, absent })
+}
+
+/// Infers the original partition count of an internal topic: the count for which each group id or transactional id
+/// hashes to the partition that stores it. Prefers the default count, and then the lowest.
+///
+/// The directory names give only the lower bound `min_count`, because the last partitions may be on other brokers.
+fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {
+    let preferred = internal_topic_config(topic).partitions.max(min_count);
+    let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);
+    let mut candidates: Vec<_> = std::iter::once(preferred).chain(min_count..=max_count).collect();
+    for name in names {
+        for_each_id(log_dir, name, &mut |id| candidates.retain(|count| partition_for(id, *count) == name.partition))?;
+    }
+    Ok(candidates.first().copied().unwrap_or(preferred))
+}
+
+/// Calls `visit` with the group id or transactional id of each readable record in a partition of an internal topic.
+fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&str)) -> Result<()> {
+    let storage = &*log_dir.storage;
+    let directory = log_dir.path(&name.to_string());
+    for segment in list(storage, &directory)? {
+        let Some(base) = base_offset(&segment.name, ".log") else { continue };
+        let result = for_each_batch(storage, &directory.join(&segment.name), base, &mut |batch| {
+            if batch.header().is_control() {
+                return Ok(());
+            }
+            for record in batch.records() {
+                let mut key = MessageReader::new(record.key().unwrap_or_default(), Encoding::NonFlexible);
+                let Ok(_key_type) = key.i16("the key type") else { continue };
+                if let Ok(id) = key.string("the id") {
+                    visit(id);
+                }
+            }
+            Ok(())
+        });
+        // Corruption is reported when the partition is loaded.
+        if let Err(error @ Error::Io { .. }) = result {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` if the directory is left over from a deleted topic.
+fn is_pending_deletion(log_dir: &LogDir, image: &MetadataImage, name: &TopicPartition) -> Result<bool> {
+    let mut deletions = image.pending_deletions().iter().filter(|(_, deletion)| deletion.name == name.topic).peekable();
+    if deletions.peek().is_none() {
+        return Ok(false);
+    }
+    match log_dir.read_topic_id(name)? {
+        Some(topic_id) => Ok(deletions.any(|(id, _)| *id == topic_id)),
+        None => Ok(true),
+    }
+}

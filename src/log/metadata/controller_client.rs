@@ -1,0 +1,123 @@
+//! The node's access to the controller, wherever it runs.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::standalone_controller::StandaloneController;
+use crate::clock::MonotonicTime;
+use crate::cluster::membership::ClusterMember;
+use crate::config::TopicConfig;
+use crate::error::Result;
+use crate::log::metadata::state_machine::Command;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{Executor, race};
+
+/// The interval at which a leader checks whether follower fetches have confirmed that it is still the leader.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Sends commands to the controller. In a standalone log, its futures complete on the first poll.
+pub(crate) struct ControllerClient {
+    env: Arc<Environment>,
+    mode: ControllerMode,
+}
+
+/// The location of the controller.
+pub(crate) enum ControllerMode {
+    Standalone(Box<StandaloneController>),
+    Cluster(Arc<ClusterMember>),
+}
+
+impl ControllerClient {
+    pub(crate) const fn new(env: Arc<Environment>, mode: ControllerMode) -> Self {
+        Self { env, mode }
+    }
+
+    pub(crate) const fn mode(&self) -> &ControllerMode {
+        &self.mode
+    }
+
+    /// Returns the component that runs this node as a member of a cluster, or `None` if the log is standalone.
+    pub(crate) const fn cluster(&self) -> Option<&Arc<ClusterMember>> {
+        match &self.mode {
+            ControllerMode::Standalone(_) => None,
+            ControllerMode::Cluster(member) => Some(member),
+        }
+    }
+
+    /// Creates an internal topic unless it exists, and waits until this node knows it.
+    pub(crate) async fn ensure_internal_topic(
+        &self,
+        name: &str,
+        config: TopicConfig,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        let command = Command::EnsureInternalTopic { name: name.to_owned(), id: self.env.new_topic_id(), config };
+        match &self.mode {
+            ControllerMode::Standalone(controller) => controller.lock()?.execute_for_topic(name, command)?,
+            ControllerMode::Cluster(member) => member.execute(command, deadline).await?,
+        };
+        Ok(())
+    }
+
+    /// Waits until this node has applied all metadata that was committed before the call. Fails if the controller does
+    /// not respond within a few seconds, even if `deadline` has not passed yet.
+    pub(crate) async fn sync_metadata(&self, deadline: MonotonicTime) -> Result<()> {
+        match self.cluster() {
+            Some(member) => member.sync_metadata(deadline).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until this node can tell whether it still leads a partition, either from the controller's metadata or from
+    /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
+    /// because of `followers_decided` or `deadline`.
+    ///
+    /// `followers_decided` must return `true` once the followers' fetches have settled the question. The controller
+    /// usually responds before an idle follower's next fetch. The followers are needed in case the controller is down.
+    pub(crate) async fn wait_for_confirmation(
+        &self,
+        executor: &Executor,
+        deadline: MonotonicTime,
+        followers_decided: impl Fn() -> bool,
+    ) -> bool {
+        let by_followers = async {
+            while !followers_decided() && executor.now() < deadline {
+                executor.sleep(CONFIRMATION_INTERVAL).await;
+            }
+            false
+        };
+        let by_controller = async {
+            if self.sync_metadata(deadline).await.is_err() {
+                // Only the followers or the deadline can end the wait now.
+                pending::<()>().await;
+            }
+            true
+        };
+        race(by_followers, by_controller).await
+    }
+
+    /// Updates a standalone log's partitions to match the metadata, if an earlier update failed, and reports the
+    /// controller's background errors. Does nothing in a cluster, where [`ClusterMember`] does both by itself.
+    pub(crate) fn reconcile(&self) {
+        if let ControllerMode::Standalone(controller) = &self.mode
+            && let Ok(mut admin) = controller.lock()
+        {
+            for (topic, error) in admin.reconcile() {
+                self.env.background_errors().report(&format!("update the partitions of topic {topic}"), &error);
+            }
+            controller.report_snapshot_error();
+        }
+    }
+
+    /// Runs `operation` under the admin lock, which keeps other threads from creating or deleting partitions.
+    pub(crate) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+        match &self.mode {
+            ControllerMode::Standalone(controller) => {
+                let _admin_guard = controller.lock_even_if_closed();
+                operation()
+            }
+            ControllerMode::Cluster(member) => member.exclusively(operation),
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! On-disk storage for the metadata quorum's Raft log and snapshot.
+//!
+//! ```text
+//!   <log>/__taffrail_metadata-0/*.log                 Raft records, one batch per write
+//!   <log>/__taffrail_metadata-0/catalogue.taffrail    the latest snapshot, version 0:
+//!
+//!      byte  0  8  index of the last included entry
+//!            8  4  epoch of that entry
+//!           12  .. state machine snapshot
+//! ```
+//!
+//! A snapshot is made durable first. The remaining Raft log is then rewritten to a new segment with a *snapshot
+//! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted. If there is
+//! corruption in the middle of this partition, opening it fails, because truncating it would lose topics.
+//!
+//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its marker
+//! has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::feed::{MetadataFeed, Snapshot};
+use crate::clock::Clock;
+use crate::config::{Durability, PartitionConfig};
+use crate::error::{Error, Result};
+use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{EntryId, HardState, Persist, RaftLog, RaftLogLoader};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::state_machine::RaftStateMachine;
+use crate::partition::{
+    AppendTicket, LogContext, OffsetCheckpoints, Partition, PartitionSource, ReadLimit, ReadOptions,
+};
+use crate::record::batches::Batches;
+use crate::record::builder::{BatchBuilder, Record};
+use crate::record::header::set_leader_epoch;
+use crate::storage::checkpoint::{framed, partition_metadata, read_framed, write_framed};
+use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::util::field_reader::FieldReader;
+use crate::util::sync;
+
+pub(crate) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
+pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
+pub(crate) const SNAPSHOT_VERSION: u16 = 0;
+/// The size limit of a snapshot file. It is enough for 100,000 topics with long names and every setting.
+pub(crate) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
+/// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
+pub(crate) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
+const SEGMENT_BYTES: u32 = 16 << 20;
+/// The approximate batch size for rewriting the Raft log after a snapshot.
+const REWRITE_BATCH_BYTES: usize = 512 << 10;
+
+/// The partition and snapshot file that persist a [`RaftLog`].
+#[derive(Debug)]
+pub(crate) struct MetadataLog {
+    partition: Partition,
+    storage: Arc<dyn crate::storage::Storage>,
+    path: std::path::PathBuf,
+    clock: Arc<dyn Clock>,
+    builder: BatchBuilder,
+}
+
+impl MetadataLog {
+    /// Opens the metadata partition, creating it if necessary.
+    pub(crate) fn open(log_dir: &LogDir, checkpoints: &Arc<OffsetCheckpoints>, clock: &Arc<dyn Clock>) -> Result<Self> {
+        let path = log_dir.path(METADATA_DIR);
+        let context = LogContext {
+            checkpoints: Arc::clone(checkpoints),
+            topic_id: METADATA_TOPIC_ID,
+            flush_listener: None,
+            fail_on_corruption: true,
+            replicated: false,
+        };
+        let config = PartitionConfig::new()
+            .durability(Durability::Sync)
+            .segment_bytes(SEGMENT_BYTES)
+            .max_message_bytes(SEGMENT_BYTES);
+        let partition = Partition::builder(&path)
+            .config(config)
+            .storage(Arc::clone(&log_dir.storage))
+            .clock(Arc::clone(clock))
+            .in_log(context)
+            .open()?;
+        log_dir.sync()?;
+        Ok(Self {
+            partition,
+            storage: Arc::clone(&log_dir.storage),
+            path,
+            clock: Arc::clone(clock),
+            builder: BatchBuilder::new(),
+        })
+    }
+
+    pub(crate) const fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.partition.log_end_offset() == Offset::ZERO
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Reads the latest snapshot and the Raft log that follows it.
+    pub(crate) fn load(&self) -> Result<(RaftLog, Option<Snapshot>)> {
+        let mut replay = RaftLogLoader::default();
+        let mut offset = self.partition.log_start_offset();
+        let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
+        while offset < self.partition.log_end_offset() {
+            let fetched = self.partition.try_read(offset, options)?;
+            for record in &fetched {
+                let result = replay.replay_record(record.value().unwrap_or_default());
+                result.map_err(|reason| self.corruption_error(record.offset(), reason))?;
+            }
+            offset = fetched.next_offset();
+        }
+        let mut raft_log = replay.finish().map_err(|reason| self.corruption_error(offset, reason))?;
+        let snapshot = self.load_snapshot(&raft_log)?;
+        if let Some((last_included, _)) = snapshot {
+            // A crash may have prevented the marker from being written.
+            let result = raft_log.apply(raft_log.snapshot_marker(last_included));
+            result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
+        }
+        Ok((raft_log, snapshot))
+    }
+
+    /// Reads and validates the snapshot. After a crash it may be newer than the log's snapshot marker, but never older.
+    fn load_snapshot(&self, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
+        let mut snapshot = self.read_snapshot_file(SNAPSHOT_FILE, raft_log)?;
+        let stored_id = snapshot.as_ref().map(|(last_included, _)| *last_included);
+        // A missing snapshot is `None`, which is less than any id.
+        if stored_id < raft_log.snapshot()
+            && let Some((last_included, bytes)) = self.read_snapshot_file(RECEIVED_SNAPSHOT_FILE, raft_log)?
+        {
+            // Finish an interrupted installation.
+            self.write_snapshot_file(SNAPSHOT_FILE, last_included, &bytes)?;
+            snapshot = Some((last_included, bytes));
+        }
+        let snapshot_id = snapshot.as_ref().map(|(last_included, _)| *last_included);
+        self.check_snapshot_matches_log(snapshot_id, raft_log)?;
+        Ok(snapshot)
+    }
+
+    /// Returns `None` if the file does not exist. Corruption is reported at the start of `raft_log`.
+    fn read_snapshot_file(&self, name: &str, raft_log: &RaftLog) -> Result<Option<Snapshot>> {
+        let path = self.path.join(name);
+        let Some(bytes) = read_framed(&*self.storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)? else {
+            return Ok(None);
+        };
+        let snapshot =
+            parse_snapshot(&bytes).map_err(|reason| self.corruption_error(raft_log.start_index(), reason))?;
+        Ok(Some(snapshot))
+    }
+
+    /// Checks that neither the log nor the snapshot was lost. `snapshot_id` is the snapshot's last included entry.
+    fn check_snapshot_matches_log(&self, snapshot_id: Option<EntryId>, raft_log: &RaftLog) -> Result<()> {
+        // A snapshot contains only synced entries, so a shorter log has lost data. New entries would reuse indexes that
+        // the snapshot covers, and replay would skip them.
+        if let Some(last_included) = snapshot_id
+            && last_included.index >= raft_log.end_index()
+        {
+            return Err(self.corruption_error(
+                raft_log.end_index(),
+                format!("the log ends here, but the snapshot includes entry {last_included}"),
+            ));
+        }
+        // The log start offset advances only after a snapshot marker has been written, so a missing marker means that
+        // data was lost.
+        if self.partition.log_start_offset() > Offset::ZERO && raft_log.snapshot().is_none() {
+            let reason =
+                format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
+            return Err(self.corruption_error(self.partition.log_start_offset(), reason));
+        }
+        if let Some(marker_id) = raft_log.snapshot() {
+            let is_covered = snapshot_id.is_some_and(|snapshot_id| snapshot_id >= marker_id);
+            if !is_covered {
+                let reason = format!("the snapshot up to entry {marker_id} is missing");
+                return Err(self.corruption_error(raft_log.start_index(), reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the quorum's records as one batch. The caller must wait for the sync by passing the returned ticket to
+    /// `Partition::wait_durable`.
+    pub(crate) fn append(&mut self, persist: &Persist) -> Result<AppendTicket> {
+        let records: Vec<_> = RaftRecord::from_persist(persist).collect();
+        self.append_records(&records)
+    }
+
+    fn append_records(&mut self, records: &[RaftRecord]) -> Result<AppendTicket> {
+        self.builder.clear();
+        self.builder.default_timestamp(self.clock.wall());
+        for record in records {
+            self.builder.push(&Record::new(&record.encode()))?;
+        }
+        let appended = self.partition.append(&mut self.builder)?;
+        Ok(appended.ticket())
+    }
+
+    /// Durably writes a snapshot, rewrites `raft_log` to a new segment, and deletes the older segments. `raft_log` must
+    /// already contain the snapshot marker.
+    pub(crate) fn write_snapshot(&mut self, raft_log: &RaftLog, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
+        self.write_snapshot_file(SNAPSHOT_FILE, last_included, snapshot)?;
+        self.partition.roll()?;
+        let new_start_offset = self.partition.log_end_offset();
+        self.append_all(raft_log)?;
+        self.partition.advance_log_start_offset(new_start_offset)?;
+        Ok(())
+    }
+
+    /// Durably appends the records that reproduce `raft_log`.
+    pub(crate) fn append_all(&mut self, raft_log: &RaftLog) -> Result<()> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for record in raft_log.records() {
+            bytes += record.encode().len();
+            batch.push(record);
+            if bytes >= REWRITE_BATCH_BYTES {
+                self.append_records(&batch)?;
+                batch.clear();
+                bytes = 0;
+            }
+        }
+        if !batch.is_empty() {
+            self.append_records(&batch)?;
+        }
+        self.partition.sync()
+    }
+
+    /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.
+    pub(crate) fn install_snapshot(
+        &mut self,
+        raft_log: &RaftLog,
+        last_included: EntryId,
+        snapshot: &[u8],
+    ) -> Result<()> {
+        self.write_snapshot_file(RECEIVED_SNAPSHOT_FILE, last_included, snapshot)?;
+        let ticket = self.append_records(&[raft_log.snapshot_marker(last_included)])?;
+        self.partition.wait_durable(ticket)?;
+        self.write_snapshot(raft_log, last_included, snapshot)?;
+        let received = self.path.join(RECEIVED_SNAPSHOT_FILE);
+        self.storage.remove(&received).map_err(|error| Error::io("remove", received, error))
+    }
+
+    fn write_snapshot_file(&self, name: &str, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
+        let content = encode_snapshot(last_included, snapshot);
+        write_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, &content)
+    }
+
+    pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
+        Error::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() }
+    }
+}
+
+/// Replays a metadata log that another process may be writing, including any entries that are not committed yet.
+pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataImage>> {
+    let path = source.directory();
+    let corrupt = |offset, reason| Error::CorruptMetadataLog { path: path.clone(), offset, reason };
+    let raft_log = source.with_files(|files| {
+        let mut replay = RaftLogLoader::default();
+        let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {
+            let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
+            for record in batches.iter().flat_map(|batch| batch.records()) {
+                let result = replay.replay_record(record.value().unwrap_or_default());
+                result.map_err(|reason| corrupt(record.offset(), reason))?;
+            }
+            Ok(true)
+        })?;
+        replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
+    })?;
+    let feed = MetadataFeed::default();
+    let start = raft_log.start_index();
+    // The writer removes `RECEIVED_SNAPSHOT_FILE` only after it has updated `SNAPSHOT_FILE`. Reading them in this order
+    // therefore cannot miss the latest snapshot.
+    for name in [RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE] {
+        let content = read_framed(&*source.log.storage, &path.join(name), SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES)?;
+        let Some(content) = content else { continue };
+        let (last_included, bytes) = parse_snapshot(&content).map_err(|reason| corrupt(start, reason))?;
+        let image = MetadataImage::restore(&bytes).map_err(|reason| corrupt(start, reason))?;
+        feed.restore(last_included, image);
+    }
+    if feed.end() < start {
+        return Err(corrupt(start, "the snapshot is missing".to_owned()));
+    }
+    feed.append(raft_log.entries()).map_err(|(index, reason)| corrupt(index, reason))?;
+    Ok(feed.image())
+}
+
+/// Returns the names and contents of the files of a new metadata log that holds only a snapshot of `image`.
+pub(crate) fn files_for_image(image: &MetadataImage) -> Result<[(&'static str, Vec<u8>); 3]> {
+    let last_included = EntryId { index: Offset::ZERO, epoch: LeaderEpoch(1) };
+    let hard_state = HardState { epoch: last_included.epoch, vote: None, quorum_id: None };
+    let mut builder = BatchBuilder::new();
+    builder.default_timestamp(Timestamp(0));
+    for record in [RaftRecord::HardState(hard_state), RaftRecord::Snapshot(last_included, None)] {
+        builder.push(&Record::new(&record.encode()))?;
+    }
+    let mut batch = builder.encode()?.to_vec();
+    set_leader_epoch(&mut batch, LeaderEpoch(0));
+    let snapshot = encode_snapshot(last_included, &image.snapshot());
+    Ok([
+        ("00000000000000000000.log", batch),
+        (SNAPSHOT_FILE, framed::frame(SNAPSHOT_VERSION, &snapshot)),
+        (partition_metadata::NAME, partition_metadata::render(&METADATA_TOPIC_ID.0).into_bytes()),
+    ])
+}
+
+fn encode_snapshot(last_included: EntryId, snapshot: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    bytes.extend_from_slice(&last_included.index.to_i64().to_be_bytes());
+    bytes.extend_from_slice(&last_included.epoch.0.to_be_bytes());
+    bytes.extend_from_slice(snapshot);
+    bytes
+}
+
+pub(crate) fn parse_snapshot(bytes: &Bytes) -> std::result::Result<Snapshot, String> {
+    let mut reader = FieldReader::new(bytes);
+    let index = Offset::from_i64(reader.i64("the snapshot index")?).ok_or("the snapshot index is negative")?;
+    let epoch = LeaderEpoch::from_i32(reader.i32("the snapshot epoch")?).ok_or("the snapshot epoch is negative")?;
+    let header_len = bytes.len() - reader.remaining().len();
+    let content = bytes.slice(header_len..);
+    Ok((EntryId { index, epoch }, content))
+}

@@ -1,0 +1,12 @@
+//! The metadata of topics and nodes: the controller that decides it, the log that stores it, and its cache.
+
+pub(crate) mod cache;
+pub(crate) mod controller_client;
+pub(crate) mod feed;
+pub(crate) mod internal_topics;
+pub(crate) mod metadata_log;
+pub(crate) mod producer_ids;
+pub(crate) mod quorum;
+pub(crate) mod quorum_controller;
+pub(crate) mod standalone_controller;
+pub(crate) mod state_machine;

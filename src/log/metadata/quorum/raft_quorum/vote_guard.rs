@@ -1,0 +1,167 @@
+//! Keeps a voter whose directory is an old copy from undoing what it has acknowledged.
+//!
+//! Raft assumes that a voter remembers its votes and entries. A voter that has forgotten them could vote twice in one
+//! term, or elect a leader that lacks committed entries. It cannot tell from its own files, so after every start it
+//! asks the other voters for their terms and the ends of their logs. It then votes as if it had the best of those logs,
+//! and only in later terms. Its list of voters may be outdated too, so it also asks the voters that they name, and any
+//! other node that wants its vote.
+//!
+//! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. A
+//! rollback is therefore harmless only while the other voters are reachable.
+//!
+//! An entry that another voter reports as committed is required for as long as this node runs. This keeps former voters
+//! with outdated logs from electing one of their own.
+
+use std::time::Duration;
+
+use super::message::VoterState;
+use crate::clock::MonotonicTime;
+use crate::log::metadata::quorum::ReplicaKey;
+use crate::types::NodeId;
+
+/// The number of election timeouts after which the guard ends in any case. The voter with the best log may be unable to
+/// win an election, for example because that log removes it from the quorum.
+const MAX_ELECTION_TIMEOUTS: u32 = 10;
+
+/// The maximum number of voters to ask, which bounds the memory that their responses can claim.
+const MAX_ASKED_VOTERS: usize = 64;
+
+/// The term and the Raft index of a log's last entry. A greater value is a more up-to-date log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogEnd {
+    // The derived ordering compares the fields in this order.
+    pub(super) term: u64,
+    pub(super) index: u64,
+}
+
+/// Restricts a voter's votes, based on the responses of the other voters since it started.
+pub(super) struct VoteGuard {
+    node_id: NodeId,
+    /// Identifies this start, so that responses to an earlier one are ignored.
+    round: u64,
+    election_timeout: Duration,
+    /// The voters that have not responded yet, or whose log is ahead of this node's.
+    peers: Vec<Peer>,
+    /// Every voter that has been among the `peers`.
+    asked: Vec<ReplicaKey>,
+    has_ended: bool,
+    /// The highest term in which this node may have voted before it started.
+    highest_term: u64,
+    /// The last entry that a voter has reported as committed. Every future leader has it.
+    committed: LogEnd,
+    started_at: Option<MonotonicTime>,
+    next_request_at: MonotonicTime,
+}
+
+struct Peer {
+    key: ReplicaKey,
+    /// The end of the peer's log in its first response.
+    log_end: Option<LogEnd>,
+    /// The time of the peer's latest response, or of the first request to it.
+    silent_since: Option<MonotonicTime>,
+}
+
+impl VoteGuard {
+    pub(super) fn new(node_id: NodeId, round: u64, election_timeout: Duration) -> Self {
+        Self {
+            node_id,
+            round,
+            election_timeout,
+            peers: Vec::new(),
+            asked: Vec::new(),
+            has_ended: false,
+            highest_term: 0,
+            committed: LogEnd { term: 0, index: 0 },
+            started_at: None,
+            next_request_at: MonotonicTime::default(),
+        }
+    }
+
+    /// Waits for a response from each of `voters` that has not been asked yet.
+    pub(super) fn add_voters(&mut self, voters: &[ReplicaKey]) {
+        for &key in voters {
+            let is_new = key.node_id != self.node_id && !self.asked.contains(&key);
+            if is_new && !self.has_ended && self.asked.len() < MAX_ASKED_VOTERS {
+                self.asked.push(key);
+                self.peers.push(Peer { key, log_end: None, silent_since: None });
+                self.next_request_at = MonotonicTime::default();
+            }
+        }
+    }
+
+    /// Stops waiting for any voter, now or later.
+    pub(super) fn end(&mut self) {
+        self.peers.clear();
+        self.has_ended = true;
+    }
+
+    pub(super) const fn round(&self) -> u64 {
+        self.round
+    }
+
+    /// Stops waiting for one voter.
+    pub(super) fn ignore(&mut self, voter: ReplicaKey) {
+        self.peers.retain(|peer| peer.key != voter);
+    }
+
+    /// Returns `false` while this node may lack entries that it has acknowledged, or that are committed.
+    pub(super) fn allows_leading(&self, own_log_end: LogEnd) -> bool {
+        self.peers.is_empty() && own_log_end >= self.committed
+    }
+
+    /// Returns `true` if the responses so far rule out a vote for a candidate whose log ends at `log_end`.
+    pub(super) fn knows_better_log(&self, log_end: LogEnd) -> bool {
+        let has_better_log = |peer: &Peer| peer.log_end.is_some_and(|peer_end| peer_end > log_end);
+        self.committed > log_end || self.peers.iter().any(has_better_log)
+    }
+
+    /// Returns `true` if this node may vote in `term` for a candidate whose log ends at `log_end`.
+    pub(super) fn allows_vote(&self, term: u64, log_end: LogEnd) -> bool {
+        let have_all_responded = self.peers.iter().all(|peer| peer.log_end.is_some());
+        term > self.highest_term && have_all_responded && !self.knows_better_log(log_end)
+    }
+
+    /// Records a response. Returns `false` if it was not expected.
+    pub(super) fn on_response(&mut self, from: ReplicaKey, state: &VoterState, now: MonotonicTime) -> bool {
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == from) else { return false };
+        peer.silent_since = Some(now);
+        let committed = LogEnd { term: state.committed_term, index: state.committed_index };
+        self.committed = self.committed.max(committed);
+        if peer.log_end.is_none() {
+            peer.log_end = Some(LogEnd { term: state.last_term, index: state.last_index });
+            self.highest_term = self.highest_term.max(state.term);
+            self.add_voters(&state.voters);
+        }
+        true
+    }
+
+    /// Stops waiting for the peers that are silent, or that this node's log has caught up with.
+    pub(super) fn update(&mut self, own_log_end: LogEnd, now: MonotonicTime) {
+        let started_at = *self.started_at.get_or_insert(now);
+        if now.since(started_at) >= self.election_timeout.saturating_mul(MAX_ELECTION_TIMEOUTS) {
+            self.end();
+        }
+        for peer in &mut self.peers {
+            peer.silent_since.get_or_insert(now);
+        }
+        self.peers.retain(|peer| {
+            let is_silent = now.since(peer.silent_since.unwrap_or(now)) >= self.election_timeout;
+            let has_caught_up = peer.log_end.is_some_and(|end| end <= own_log_end);
+            !is_silent && !has_caught_up
+        });
+    }
+
+    /// Returns the voters to ask now, and schedules the next requests.
+    pub(super) fn due_requests(&mut self, now: MonotonicTime, interval: Duration) -> Vec<ReplicaKey> {
+        if now < self.next_request_at {
+            return Vec::new();
+        }
+        self.next_request_at = now.after(interval);
+        self.peers.iter().map(|peer| peer.key).collect()
+    }
+
+    /// Returns the time of the next requests, if there are any.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        if self.peers.is_empty() { None } else { Some(self.next_request_at) }
+    }
+}

@@ -1,0 +1,249 @@
+//! Runs the controller of a standalone log, and *reconciles* the partitions with the committed metadata: it creates,
+//! reconfigures and deletes them to match.
+//!
+//! Any command can change any topic, even a command that is rejected or only reads. The reason is that after a failed
+//! fsync, the next command reloads the metadata log, which can commit the change that had failed. Every command must
+//! therefore be followed by reconciliation. Other modules can reach the controller only through
+//! [`AdminGuard::execute`], which does both.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::cache::MetadataCache;
+use super::internal_topics::internal_topic_config;
+use super::quorum_controller::QuorumController;
+use crate::error::Result;
+use crate::log::manager::log_manager::{LogManager, TopicErrors};
+use crate::log::manager::topic_import::{TopicImport, find_imports};
+use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
+use crate::log::runtime::environment::Environment;
+use crate::log::state_machine::StateMachine;
+use crate::storage::checkpoint::properties::MetaProperties;
+use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::sync::{self, Mutex, MutexGuard};
+use crate::util::trace;
+
+/// The image that the local partitions match, or `None` if the last reconciliation failed.
+type ReconciledImage = Option<sync::Arc<MetadataImage>>;
+
+/// A controller that runs on the calling thread.
+pub(crate) struct StandaloneController {
+    env: Arc<Environment>,
+    metadata: Arc<MetadataCache>,
+    log_manager: Arc<LogManager>,
+    /// Serializes changes to the log directory by controller commands, maintenance and shutdown.
+    admin_lock: Mutex<ReconciledImage>,
+    controller: Mutex<QuorumController>,
+    /// The partitions that had no directory when their topic was imported at startup.
+    absent_partitions: Mutex<Vec<TopicPartition>>,
+}
+
+impl StandaloneController {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        controller: QuorumController,
+        metadata: Arc<MetadataCache>,
+        log_manager: Arc<LogManager>,
+    ) -> Self {
+        metadata.publish(controller.image());
+        Self {
+            env,
+            metadata,
+            log_manager,
+            admin_lock: Mutex::new(None),
+            controller: Mutex::new(controller),
+            absent_partitions: Mutex::default(),
+        }
+    }
+
+    /// Starts the controller and opens the partitions that the metadata lists. Then *imports* any other partition
+    /// directories, which means adding them to the metadata.
+    pub(crate) fn start(
+        &self,
+        node_id: NodeId,
+        meta: Option<&MetaProperties>,
+        cluster_id: Option<String>,
+    ) -> Result<()> {
+        self.controller.lock().process(self.env.now(), []);
+        self.init_cluster_id(node_id, meta, cluster_id)?;
+        self.log_manager.exclude_unreachable_topics(&self.metadata.image())?;
+        // Finish pending deletions first, so that their directories are not imported.
+        self.reconcile_at_startup()?;
+        let imports = find_imports(self.log_manager.log_dir(), &self.metadata.image())?;
+        let before_imports = self.metadata.image().version();
+        for import in imports {
+            self.import_topic(import)?;
+        }
+        self.configure_internal_topics()?;
+        if self.metadata.image().version() != before_imports {
+            self.reconcile_at_startup()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn absent_partitions(&self) -> Vec<TopicPartition> {
+        self.absent_partitions.lock().clone()
+    }
+
+    /// Adds the failure of the latest metadata snapshot, if any, to the background errors.
+    pub(crate) fn report_snapshot_error(&self) {
+        self.controller.lock().report_snapshot_error(self.env.background_errors());
+    }
+
+    /// Acquires the admin lock. Fails if the node is closed.
+    pub(crate) fn lock(&self) -> Result<AdminGuard<'_>> {
+        let guard = self.lock_even_if_closed();
+        self.env.check_open()?;
+        Ok(guard)
+    }
+
+    pub(crate) fn lock_even_if_closed(&self) -> AdminGuard<'_> {
+        AdminGuard { client: self, reconciled: self.admin_lock.lock() }
+    }
+
+    /// Reconciles, and returns the first error for a topic that still exists. Two kinds of failure do not prevent
+    /// startup and are retried later: a failed deletion, and a full disk while creating a topic that has no records
+    /// yet. An unavailable topic does not prevent startup either.
+    fn reconcile_at_startup(&self) -> Result<()> {
+        let image = self.metadata.image();
+        let failures = self.lock()?.reconcile();
+        for (topic, error) in failures.into_iter().filter(|(topic, _)| image.topic(topic).is_some()) {
+            if self.log_manager.topics().check_available(&topic).is_err() {
+                continue;
+            }
+            if !error.is_disk_full() || !self.log_manager.log_dir().is_unwritten(&topic)? {
+                return Err(error);
+            }
+            trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
+            self.log_manager.set_needs_recovery(true);
+        }
+        Ok(())
+    }
+
+    /// Writes the cluster id to the metadata log and creates `meta.properties`, if either is missing. An id is
+    /// generated only if none is stored or configured.
+    fn init_cluster_id(
+        &self,
+        node_id: NodeId,
+        meta: Option<&MetaProperties>,
+        configured_id: Option<String>,
+    ) -> Result<()> {
+        let properties_id = meta.and_then(|meta| meta.cluster_id.clone());
+        let metadata_id = self.metadata.image().cluster_id().map(str::to_owned);
+        let cluster_id = metadata_id.clone().or(properties_id).or(configured_id).unwrap_or_else(|| self.new_uuid());
+        if metadata_id.is_none() {
+            self.call(Command::Format { cluster_id: cluster_id.clone() })?;
+        }
+        if meta.is_none() {
+            self.log_manager.log_dir().write_meta_properties(&cluster_id, node_id, &self.new_uuid())?;
+        }
+        Ok(())
+    }
+
+    fn new_uuid(&self) -> String {
+        self.env.new_topic_id().to_string()
+    }
+
+    /// Adds partitions found on disk to the metadata, as a new topic or as part of an existing one. A new topic retains
+    /// all records until it is configured.
+    fn import_topic(&self, import: TopicImport) -> Result<()> {
+        let TopicImport { topic: name, id, partitions, absent } = import;
+        trace::info(self.env.directory(), || format!("importing topic {name} with {partitions} partitions"));
+        if !absent.is_empty() {
+            trace::warn(self.env.directory(), || format!("partitions {absent:?} of {name} are absent and start empty"));
+            self.absent_partitions.lock().extend(absent.into_iter().map(|index| TopicPartition::from((&*name, index))));
+        }
+        let exists = self.metadata.image().topic(&name).is_some();
+        let id = id.unwrap_or_else(|| self.env.new_topic_id());
+        let command = if exists {
+            Command::AddPartitions { name, total: partitions }
+        } else {
+            Command::ImportTopic { name, id, partitions }
+        };
+        self.call(command)?;
+        Ok(())
+    }
+
+    /// Applies the standard configuration to internal topics that were imported, in this run or an earlier one.
+    fn configure_internal_topics(&self) -> Result<()> {
+        let image = self.metadata.image();
+        for topic in image.topics().filter(|topic| topic.imported && is_internal(&topic.name)) {
+            let config = internal_topic_config(&topic.name).partitions(topic.config.partitions);
+            self.call(Command::SetTopicConfig { name: topic.name.clone(), config })?;
+        }
+        Ok(())
+    }
+
+    /// Submits a command to the controller and waits for the reply, without updating the local partitions.
+    fn call(&self, command: Command) -> Result<Reply> {
+        let mut controller = self.controller.lock();
+        let reply = controller.call(self.env.now(), command);
+        self.metadata.publish(controller.image());
+        reply
+    }
+
+    /// Removes the partitions of deleted topics, and records each completed removal in the metadata.
+    fn remove_deleted_topics(&self) -> TopicErrors {
+        let mut failures = TopicErrors::new();
+        // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
+        let mut attempted = BTreeSet::new();
+        loop {
+            let actions = self.metadata.image().actions(self.env.now());
+            let next = actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| !attempted.contains(id));
+            let Some(Action::DeleteTopicDirs { name, id, partitions }) = next else { break };
+            attempted.insert(id);
+            if let Err(error) = self.finish_deletion(&name, id, partitions) {
+                trace::warn(self.env.directory(), || {
+                    format!("failed to finish deleting topic {name}, will retry: {error}")
+                });
+                failures.insert(name, error);
+            }
+        }
+        failures
+    }
+
+    fn finish_deletion(&self, name: &str, id: TopicId, partitions: u32) -> Result<()> {
+        self.log_manager.remove_topic(name, id, partitions)?;
+        self.call(Command::CompleteDeletion { id })?;
+        Ok(())
+    }
+}
+
+/// Holds the admin lock.
+pub(crate) struct AdminGuard<'a> {
+    client: &'a StandaloneController,
+    reconciled: MutexGuard<'a, ReconciledImage>,
+}
+
+impl AdminGuard<'_> {
+    /// Commits a command and then reconciles, whatever the reply is. Returns the results of both steps.
+    pub(crate) fn execute(&mut self, command: Command) -> (Result<Reply>, TopicErrors) {
+        let reply = self.client.call(command);
+        let failures = self.reconcile();
+        (reply, failures)
+    }
+
+    /// Like [`Self::execute`], but fails if `topic` could not be reconciled.
+    pub(crate) fn execute_for_topic(&mut self, topic: &str, command: Command) -> Result<Reply> {
+        let (reply, mut failures) = self.execute(command);
+        let reply = reply?;
+        match failures.remove(topic) {
+            Some(error) => Err(error),
+            None => Ok(reply),
+        }
+    }
+
+    /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
+    /// not be updated. The next call retries those topics.
+    pub(crate) fn reconcile(&mut self) -> TopicErrors {
+        let StandaloneController { metadata, log_manager, .. } = self.client;
+        if self.reconciled.as_ref().is_some_and(|image| metadata.is_latest(image)) {
+            return TopicErrors::new();
+        }
+        let mut failures = self.client.remove_deleted_topics();
+        let image = metadata.image();
+        log_manager.apply_image(&image, &mut failures);
+        *self.reconciled = if failures.is_empty() { Some(image) } else { None };
+        failures
+    }
+}

@@ -1,0 +1,180 @@
+//! Handles node registrations, heartbeats and fencing.
+//!
+//! ```text
+//!           RegisterNode            Heartbeat, caught up            Heartbeat, shutting down
+//!  (any) ───────────────► fenced ────────────────────────► active ──────────────────────────► shut down
+//!                            ▲                                │
+//!                            └─────── FenceExpiredNodes ──────┘
+//! ```
+//!
+//! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
+//! partitions or are members of ISRs. A node whose disk has failed asks in its heartbeats to be fenced.
+//!
+//! A returning node is *trusted* only if the run that made its latest registration stopped cleanly (KIP-966). The node
+//! cannot judge that itself: a volume can drop unsynced writes without a reboot, and a directory can be an old copy.
+
+use std::time::Duration;
+
+use super::leadership::change_partitions;
+use super::reassignment::grow_internal_topics;
+use super::{
+    ControllerResult, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun, Registration, Reply,
+};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::types::NodeId;
+use crate::util::mutants;
+
+/// The maximum number of registered nodes.
+const MAX_NODES: usize = 10_000;
+const MAX_RACK_BYTES: usize = 255;
+const MAX_HOST_BYTES: usize = 255;
+/// The longest session timeout that the metadata log can encode.
+const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
+
+pub(super) fn register(
+    image: &mut MetadataImage,
+    now: MonotonicTime,
+    mut registration: Registration,
+    previous_run: PreviousRun,
+) -> ControllerResult {
+    check_registration(image, &registration)?;
+    registration.session_timeout = registration.session_timeout.min(MAX_SESSION_TIMEOUT);
+    let node = registration.id;
+    let previous = image.node(node);
+    // An identical registration is a retry.
+    if let Some(previous) = previous
+        && previous.registration == registration
+    {
+        return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
+    }
+    let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
+    let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
+    let mut is_trusted = match previous {
+        Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
+        None => true,
+    };
+    if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) && previous_run.clean_node_epoch.is_some() {
+        is_trusted = true;
+    }
+    let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
+    // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
+    // is locked while in use, so a registration from the same directory proves that the previous incarnation has
+    // stopped.
+    if has_other_directory && image.sessions.is_live(node, now) {
+        // `DuplicateNodeId` makes the new node stop if the error persists, so return it only if the previous
+        // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
+        // so the new node should retry.
+        if image.sessions.is_presumed(node) {
+            return Err(Error::NodeUnavailable { node });
+        }
+        return Err(Error::DuplicateNodeId { node });
+    }
+    image.sessions.renew(&registration, now);
+
+    let node_epoch = image.version().saturating_add(1);
+    let mut active_nodes = image.active_nodes();
+    active_nodes.retain(|other| *other != node);
+    let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
+    let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
+        change.set_offline(node, /* is_offline */ false);
+        let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
+        if has_other_directory || may_have_lost_records {
+            change.disqualify(node);
+        } else if !is_trusted {
+            change.distrust(node);
+        }
+    });
+    events.extend(partition_events);
+    Ok((events, Reply::Registered { node_epoch }))
+}
+
+fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
+    let id = registration.id;
+    if !image.is_cluster() {
+        let reason = "nodes cannot join a standalone log".to_owned();
+        return Err(Error::InvalidConfig { setting: "cluster", reason });
+    }
+    if image.node(id).is_none() && image.nodes().count() >= MAX_NODES {
+        let reason = format!("the cluster already has the maximum of {MAX_NODES} nodes");
+        return Err(Error::InvalidConfig { setting: "node_id", reason });
+    }
+    if image.unregistered_nodes().get(&id) == Some(&registration.directory_id) {
+        let reason = format!("node {id} was unregistered; give it a new directory to add it to the cluster again");
+        return Err(Error::InvalidConfig { setting: "node_id", reason });
+    }
+    if registration.rack.as_ref().is_some_and(|rack| rack.len() > MAX_RACK_BYTES) {
+        let reason = format!("must be at most {MAX_RACK_BYTES} bytes long");
+        return Err(Error::InvalidConfig { setting: "rack", reason });
+    }
+    if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) {
+        let reason = format!("the host must be at most {MAX_HOST_BYTES} bytes long");
+        return Err(Error::InvalidConfig { setting: "advertised_address", reason });
+    }
+    if registration.session_timeout.is_zero() {
+        let reason = "must not be zero".to_owned();
+        return Err(Error::InvalidConfig { setting: "session_timeout", reason });
+    }
+    if registration.client_only && holds_replicas(image, id) {
+        let reason = format!("node {id} holds replicas");
+        return Err(Error::InvalidConfig { setting: "client_only", reason });
+    }
+    Ok(())
+}
+
+fn holds_replicas(image: &MetadataImage, node: NodeId) -> bool {
+    let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
+    partitions.any(|partition| partition.state.replicas.contains(&node))
+}
+
+pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: Heartbeat) -> ControllerResult {
+    let id = heartbeat.node;
+    let node = image.node_in_epoch(id, heartbeat.node_epoch)?.clone();
+    let status = status_after_heartbeat(&node, &heartbeat);
+    if status == NodeStatus::ShutDown {
+        image.sessions.end(id);
+    } else {
+        image.sessions.renew(&node.registration, now);
+    }
+    // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
+    // topics.
+    let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
+    if heartbeat.stored_version >= node.epoch && node.stored_epoch != node.epoch {
+        events.push(Event::RegistrationStored { node: id });
+    }
+    let metadata_version = image.version_after(&events);
+    Ok((events, Reply::Heartbeat { is_fenced: status != NodeStatus::Active, metadata_version }))
+}
+
+fn status_after_heartbeat(node: &NodeImage, heartbeat: &Heartbeat) -> NodeStatus {
+    if heartbeat.shutting_down || node.status == NodeStatus::ShutDown {
+        return NodeStatus::ShutDown;
+    }
+    if heartbeat.wants_fence {
+        return NodeStatus::Fenced;
+    }
+    let has_caught_up = heartbeat.metadata_version >= node.epoch;
+    if has_caught_up { NodeStatus::Active } else { node.status }
+}
+
+/// Fences all expired nodes in one step, so that none of them is elected to replace another.
+pub(super) fn fence_expired(image: &mut MetadataImage, now: MonotonicTime) -> Vec<Event> {
+    image.sessions.end_expired(now);
+    let mut expired = image.active_nodes();
+    expired.retain(|node| !image.sessions.is_live(*node, now));
+    if expired.is_empty() { Vec::new() } else { set_status(image, &expired, NodeStatus::Fenced) }
+}
+
+/// Returns the events that give `nodes` the new status, and that update the ISRs and leaders to match.
+fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Vec<Event> {
+    let mut active_nodes = image.active_nodes();
+    active_nodes.retain(|node| !nodes.contains(node));
+    if status == NodeStatus::Active {
+        active_nodes.extend(nodes);
+        active_nodes.sort_unstable();
+    }
+    let mut events: Vec<_> = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status }).collect();
+    // The partitions need no edit beyond adapting them to the active nodes.
+    events.extend(change_partitions(image, &active_nodes, &|_, _| {}));
+    events
+}

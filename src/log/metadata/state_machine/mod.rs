@@ -1,0 +1,209 @@
+//! The cluster metadata state machine: nodes, topics, partition leaders, and producer id allocation.
+//!
+//! ```text
+//!          CreateTopic, EnsureTopic           DeleteTopic                    CompleteDeletion
+//!  (none) ─────────────────────────► active ─────────────► pending deletion ─────────────────► (none)
+//!          ImportTopic               │    ▲
+//!                                    └────┘
+//!                         AddPartitions, SetTopicConfig
+//! ```
+//!
+//! [`MetadataImage`] is a [`StateMachine`]: commands produce events, and only events change the state. A node creates
+//! and deletes directories to match that state. [`Action::DeleteTopicDirs`] repeats until [`Command::CompleteDeletion`]
+//! confirms that the directories are gone.
+//!
+//! After [`Command::EnableCluster`], the image also has nodes and the replicas of each partition. Deletions are then
+//! never pending: each node deletes the directories whose topic id is not in the image. Events record the outcome of
+//! placements and elections, so a release that changes those rules still replays the same state.
+//!
+//! Invariants:
+//!
+//! - Topic names follow Kafka's rules and have no reserved prefix.
+//! - Topic ids are unique, including those of topics pending deletion.
+//! - Producer id blocks never overlap.
+//! - A rejected command changes nothing.
+//! - The events of one command take effect together. An image that reflects only some of those events must not be
+//!   published.
+
+mod codec;
+mod command;
+mod decide;
+mod election;
+mod history;
+mod image;
+mod leadership;
+mod loss;
+mod loss_report;
+mod membership;
+mod names;
+mod node;
+mod partition;
+mod placement;
+mod planner;
+mod reassignment;
+mod replicated_topics;
+mod snapshot;
+
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::config::TopicConfig;
+use crate::error::Result;
+use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
+use crate::types::{NodeId, ProducerId, TopicId};
+
+pub(crate) use command::{
+    Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
+    ReplicaLog, ReplicaReport, Reply,
+};
+pub(crate) use history::MetadataPosition;
+pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
+pub(crate) use loss_report::LossReport;
+pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
+pub(crate) use node::{NodeImage, NodeStatus};
+pub(crate) use partition::{PartitionImage, Reassignment};
+pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
+#[cfg(feature = "wire")]
+pub(crate) use replicated_topics::default_min_isr;
+
+/// The events and the reply of an accepted command.
+type ControllerResult = Result<(Vec<Event>, Reply)>;
+
+/// A change to the cluster metadata. Events refer to topics by id, because ids, unlike names, are never reused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// Sets the cluster id.
+    Formatted {
+        cluster_id: String,
+    },
+    TopicCreated {
+        name: String,
+        id: TopicId,
+        config: TopicConfig,
+        /// Whether the topic was found on disk instead of being created by a request.
+        imported: bool,
+    },
+    PartitionsAdded {
+        id: TopicId,
+        total: u32,
+    },
+    ConfigChanged {
+        id: TopicId,
+        config: TopicConfig,
+    },
+    TopicDeleted {
+        id: TopicId,
+    },
+    DeletionCompleted {
+        id: TopicId,
+    },
+    /// Every producer id below `next` may be in use.
+    ProducerIdsAllocated {
+        next: ProducerId,
+    },
+    /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
+    ClusterEnabled {
+        log_id: [u8; 16],
+    },
+    /// Replaces any earlier registration of the node. The node starts out fenced, with the node epoch `epoch`.
+    NodeRegistered {
+        registration: Registration,
+        epoch: u64,
+    },
+    NodeStatusChanged {
+        node: NodeId,
+        status: NodeStatus,
+    },
+    /// Records that a node's directory has its current registration. A directory without it is then an old copy.
+    RegistrationStored {
+        node: NodeId,
+    },
+    /// Sets whether a node is excluded from receiving new replicas.
+    NodeCordoned {
+        node: NodeId,
+        is_cordoned: bool,
+    },
+    /// Removes a node. It cannot register again with the same directory.
+    NodeUnregistered {
+        node: NodeId,
+        directory_id: [u8; 16],
+    },
+    /// Replaces the range of offsets that partition `index` may have lost.
+    LossReportChanged {
+        id: TopicId,
+        index: u32,
+        report: LossReport,
+    },
+    /// Sets the state of new or existing partitions, in index order.
+    PartitionsChanged {
+        id: TopicId,
+        partitions: Vec<(u32, PartitionImage)>,
+    },
+}
+
+/// The number of producer ids allocated at once, as in Kafka's `ProducerIdsBlock`.
+pub(crate) const PRODUCER_ID_BLOCK_SIZE: i64 = 1000;
+
+/// A side effect that the node must perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Delete the directories `name-0` to `name-(partitions - 1)` if they belong to topic `id`. A recreated topic with
+    /// the same name has a different id.
+    DeleteTopicDirs { name: String, id: TopicId, partitions: u32 },
+}
+
+impl StateMachine for MetadataImage {
+    type Command = Command;
+    type Event = Event;
+    type Reply = Result<Reply>;
+    type Action = Action;
+
+    fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
+        match decide::decide(self, now.monotonic, command) {
+            Ok((mut events, reply)) => {
+                reassignment::update_resized_topics(self, &mut events);
+                Decision::events(events, Ok(reply))
+            }
+            Err(error) => Decision::reply(Err(error)),
+        }
+    }
+
+    fn apply(&mut self, _context: EventContext, event: &Event) {
+        self.apply_event(event);
+    }
+
+    fn on_loaded(&mut self, now: ClockReading) {
+        self.restart_sessions(now.monotonic);
+    }
+
+    fn actions(&self, _now: ClockReading) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for (&id, deletion) in self.pending_deletions() {
+            actions.push(Action::DeleteTopicDirs { name: deletion.name.clone(), id, partitions: deletion.partitions });
+        }
+        actions
+    }
+
+    fn deadline(&self) -> Option<MonotonicTime> {
+        self.sessions.next_deadline()
+    }
+}
+
+impl RaftStateMachine for MetadataImage {
+    fn encode(event: &Event, into: &mut Vec<u8>) {
+        codec::encode(event, into);
+    }
+
+    fn decode(bytes: &[u8]) -> std::result::Result<Event, String> {
+        codec::decode(bytes)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        snapshot::encode(self)
+    }
+
+    fn restore(bytes: &[u8]) -> std::result::Result<Self, String> {
+        snapshot::decode(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests;

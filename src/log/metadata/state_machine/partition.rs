@@ -1,0 +1,410 @@
+//! The metadata of a replicated partition, and the rules for changing its ISR and electing its leader.
+//!
+//! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
+//! leaves the ISR enters the ELR only if the remaining ISR is smaller than `min.insync.replicas`. No record can then be
+//! committed without that replica. Until the leader learns of the ISR change, it still waits for the replica.
+//! Afterwards, its ISR is too small to advance the high watermark.
+//!
+//! A member of the ISR or the ELR that may have lost data becomes an *untrusted* replica. If no member is left, or
+//! none is running, the untrusted replicas' logs are compared (see the `election` module).
+//!
+//! Invariants:
+//!
+//! - The ISR, the ELR and the offline replicas are disjoint subsets of the replicas, in assignment order.
+//! - The leader is in the ISR. There is no leader only if the ISR is empty.
+//! - The untrusted replicas are in neither the ISR nor the ELR. The suspect replicas are a subset of them.
+//! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use crate::types::{LeaderEpoch, NodeId, PartitionState};
+use crate::util::mutants;
+
+/// The metadata of a partition in a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionImage {
+    pub(crate) state: PartitionState,
+    /// The latest leader, or another replica if a reassignment has removed that one.
+    pub(crate) last_known_leader: NodeId,
+    /// The replicas that were in the ISR or the ELR since the ISR last had its minimum size, and that may have lost
+    /// data since. Kafka calls them the last known ELR.
+    pub(crate) untrusted_replicas: Vec<NodeId>,
+    /// The untrusted replicas that show signs of a loss. The others merely did not shut down cleanly.
+    pub(crate) suspect_replicas: Vec<NodeId>,
+    /// The replicas that their nodes reported as unusable.
+    pub(crate) offline_replicas: Vec<NodeId>,
+    /// The epoch of the latest leader that may have lacked committed records when it was elected.
+    pub(crate) unclean_leader_epoch: Option<LeaderEpoch>,
+    pub(crate) reassignment: Option<Arc<Reassignment>>,
+}
+
+/// A running reassignment. The partition's replicas are the original ones, followed by those in `added`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reassignment {
+    pub(crate) target: Vec<NodeId>,
+    /// The new replicas, each with the version of the first image that lists it.
+    pub(crate) added: BTreeMap<NodeId, u64>,
+    /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
+    pub(crate) throttle: Option<NonZeroU64>,
+}
+
+impl PartitionImage {
+    /// Creates a partition whose replicas are all in sync.
+    pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
+        let mut replicas = vec![leader];
+        replicas.extend_from_slice(followers);
+        let state = PartitionState { leader_epoch, ..PartitionState::new(replicas) };
+        Self {
+            state,
+            last_known_leader: leader,
+            untrusted_replicas: Vec::new(),
+            suspect_replicas: Vec::new(),
+            offline_replicas: Vec::new(),
+            unclean_leader_epoch: None,
+            reassignment: None,
+        }
+    }
+
+    /// Returns the replicas, except for those that a running reassignment has added.
+    pub(crate) fn assigned_replicas(&self) -> &[NodeId] {
+        let replicas = &self.state.replicas;
+        let Some(reassignment) = &self.reassignment else { return replicas };
+        let original_count = replicas.len().saturating_sub(reassignment.added.len());
+        &replicas[..original_count]
+    }
+
+    /// Returns the replicas that the partition has once any running reassignment is complete.
+    pub(crate) fn target_replicas(&self) -> &[NodeId] {
+        match &self.reassignment {
+            Some(reassignment) => &reassignment.target,
+            None => &self.state.replicas,
+        }
+    }
+
+    /// Returns `true` if a running reassignment added the replica on `node` after the image with `version`.
+    pub(crate) fn was_added_after(&self, node: NodeId, version: u64) -> bool {
+        let Some(reassignment) = &self.reassignment else { return false };
+        reassignment.added.get(&node).is_some_and(|added_version| *added_version > version)
+    }
+
+    /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.
+    fn is_electable(&self, node: NodeId) -> bool {
+        self.is_trusted(node) || self.untrusted_replicas.contains(&node)
+    }
+
+    /// Returns `true` if `node` is in the ISR or the ELR, and so has all committed records.
+    pub(crate) fn is_trusted(&self, node: NodeId) -> bool {
+        self.state.isr.contains(&node) || self.state.eligible_leaders.contains(&node)
+    }
+
+    pub(super) fn is_suspect(&self, node: NodeId) -> bool {
+        self.suspect_replicas.contains(&node)
+    }
+
+    /// Returns the replicas that have all committed records, unless they have lost data.
+    pub(crate) fn candidates(&self) -> Vec<NodeId> {
+        self.filter_replicas(|node| self.is_electable(*node))
+    }
+
+    /// Returns `true` if the ISR is smaller than the replica count, not counting replicas that are being added.
+    pub(crate) fn is_under_replicated(&self) -> bool {
+        self.state.isr.len() < self.assigned_replicas().len()
+    }
+
+    /// Returns the replicas that satisfy `predicate`, in assignment order.
+    fn filter_replicas(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        self.state.replicas.iter().copied().filter(predicate).collect()
+    }
+
+    /// Returns the replicas that are in `subset` or equal to `added`, in assignment order.
+    fn subset_with(&self, subset: &[NodeId], added: NodeId) -> Vec<NodeId> {
+        self.filter_replicas(|node| *node == added || subset.contains(node))
+    }
+
+    /// Returns the replicas that are in `subset`, except for `removed`, in assignment order.
+    fn subset_without(&self, subset: &[NodeId], removed: NodeId) -> Vec<NodeId> {
+        self.filter_replicas(|node| *node != removed && subset.contains(node))
+    }
+
+    /// Returns the number of `nodes` that are in the ISR.
+    fn count_in_sync(&self, nodes: &[NodeId]) -> usize {
+        nodes.iter().filter(|node| self.state.isr.contains(node)).count()
+    }
+}
+
+/// Computes the next state of a partition, like Kafka's `PartitionChangeBuilder`.
+pub(super) struct PartitionChange<'a> {
+    current: &'a PartitionImage,
+    next: PartitionImage,
+    min_isr: usize,
+    /// The nodes that are active once the command takes effect, in ascending order.
+    active_nodes: &'a [NodeId],
+}
+
+impl<'a> PartitionChange<'a> {
+    pub(super) fn new(current: &'a PartitionImage, min_isr: u32, active_nodes: &'a [NodeId]) -> Self {
+        Self { current, next: current.clone(), min_isr: min_isr as usize, active_nodes }
+    }
+
+    /// Replaces the ISR, and updates the ELR and the untrusted replicas to match.
+    pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
+        let isr = self.next.filter_replicas(is_member);
+        if isr.len() >= self.min_isr {
+            // Records can be committed without the other replicas, so none of them stays electable.
+            self.next.state.eligible_leaders.clear();
+            self.next.untrusted_replicas.clear();
+            self.next.suspect_replicas.clear();
+        } else {
+            self.next.state.eligible_leaders =
+                self.next.filter_replicas(|node| self.next.is_trusted(*node) && !isr.contains(node));
+            self.next.untrusted_replicas.retain(|node| !isr.contains(node));
+            self.next.suspect_replicas.retain(|node| !isr.contains(node));
+        }
+        self.next.state.isr = isr;
+    }
+
+    /// Starts a reassignment, or changes the running one. `version` is that of the next metadata image.
+    pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
+        let mut added = match &self.next.reassignment {
+            Some(running) => running.added.clone(),
+            None => BTreeMap::new(),
+        };
+        // Drop the added replicas that only the previous target needed. As an exception, electable replicas stay until
+        // the reassignment is complete, because they may have to become the leader.
+        added.retain(|node, _| target.contains(node) || self.current.is_electable(*node));
+        for &node in target {
+            if !self.current.state.replicas.contains(&node) {
+                added.insert(node, version);
+            }
+        }
+        let mut replicas = self.current.assigned_replicas().to_vec();
+        replicas.extend(added.keys());
+        self.set_replicas(replicas);
+        self.next.reassignment = Some(Arc::new(Reassignment { target: target.to_vec(), added, throttle }));
+    }
+
+    /// Restores the original replicas. Returns `false` and changes nothing if removing the added replicas is unsafe.
+    pub(super) fn cancel_reassignment(&mut self) -> bool {
+        let original = self.current.assigned_replicas();
+        if !self.can_keep_only(original) {
+            return false;
+        }
+        self.next.reassignment = None;
+        self.set_replicas(original.to_vec());
+        true
+    }
+
+    /// Switches to the target replicas and their preferred leader, once the added replicas in the target are in sync
+    /// and the other replicas can be removed safely.
+    fn try_complete_reassignment(&mut self) {
+        let Some(reassignment) = self.next.reassignment.clone() else { return };
+        let is_ready = self.can_complete(&reassignment);
+        if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {
+            self.next.reassignment = None;
+            self.set_replicas(reassignment.target.clone());
+            self.elect_preferred();
+            self.update_leader();
+        }
+    }
+
+    fn can_complete(&self, reassignment: &Reassignment) -> bool {
+        let target = &reassignment.target;
+        let mut new_replicas = target.iter().filter(|node| reassignment.added.contains_key(node));
+        if !new_replicas.all(|node| self.next.state.isr.contains(node)) {
+            return false;
+        }
+        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
+        let originally_in_sync = self.next.count_in_sync(self.next.assigned_replicas());
+        if self.next.count_in_sync(target) < originally_in_sync.min(target.len()) {
+            return false;
+        }
+        self.can_keep_only(target)
+    }
+
+    /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
+    /// none of the removed replicas is electable.
+    fn can_keep_only(&self, kept: &[NodeId]) -> bool {
+        let state = &self.next.state;
+        let kept_in_sync = state.isr.iter().filter(|node| kept.contains(node)).count();
+        if kept_in_sync >= self.min_isr {
+            return true;
+        }
+        let mut removed = state.replicas.iter().filter(|node| !kept.contains(node));
+        !removed.any(|node| self.next.is_electable(*node))
+    }
+
+    /// Replaces the replicas. Any change bumps the leader epoch, so each leader epoch has a fixed set of replicas.
+    fn set_replicas(&mut self, replicas: Vec<NodeId>) {
+        if replicas == self.next.state.replicas {
+            return;
+        }
+        let next = &mut self.next;
+        next.state.replicas = replicas;
+        // Each subset loses the removed replicas, and takes on the new assignment order.
+        next.state.isr = next.filter_replicas(|node| next.state.isr.contains(node));
+        next.state.eligible_leaders = next.filter_replicas(|node| next.state.eligible_leaders.contains(node));
+        next.untrusted_replicas = next.filter_replicas(|node| next.untrusted_replicas.contains(node));
+        next.suspect_replicas = next.filter_replicas(|node| next.suspect_replicas.contains(node));
+        next.offline_replicas = next.filter_replicas(|node| next.offline_replicas.contains(node));
+
+        if !next.state.replicas.contains(&next.last_known_leader) {
+            if let Some(&in_sync) = next.state.isr.first() {
+                next.last_known_leader = in_sync;
+            } else if let Some(&replica) = next.state.replicas.first() {
+                next.last_known_leader = replica;
+            }
+        }
+        self.bump_leader_epoch();
+    }
+
+    /// Makes a member of the ISR or the ELR an untrusted replica. Does nothing to any other replica.
+    pub(super) fn distrust(&mut self, node: NodeId) {
+        if !self.next.is_trusted(node) {
+            return;
+        }
+        self.next.state.isr.retain(|member| *member != node);
+        self.next.state.eligible_leaders.retain(|member| *member != node);
+        self.next.untrusted_replicas = self.next.subset_with(&self.next.untrusted_replicas, node);
+    }
+
+    /// Like [`Self::distrust`], for a replica that shows signs of a loss.
+    pub(super) fn disqualify(&mut self, node: NodeId) {
+        self.distrust(node);
+        if self.next.untrusted_replicas.contains(&node) {
+            self.next.suspect_replicas = self.next.subset_with(&self.next.suspect_replicas, node);
+        }
+    }
+
+    /// Makes a replica an eligible leader, because its log is known to have all committed records.
+    pub(super) fn trust(&mut self, node: NodeId) {
+        self.next.untrusted_replicas.retain(|other| *other != node);
+        self.next.suspect_replicas.retain(|other| *other != node);
+        self.next.state.eligible_leaders = self.next.subset_with(&self.next.state.eligible_leaders, node);
+    }
+
+    /// Moves the leadership from `node` to an available member of the ISR or the ELR. Does nothing if `node` is not the
+    /// leader or has no such successor.
+    pub(super) fn hand_over_leadership(&mut self, node: NodeId) {
+        let state = &self.next.state;
+        if state.leader != Some(node) {
+            return;
+        }
+        let mut candidates = state.isr.iter().chain(&state.eligible_leaders).copied();
+        let successor = candidates.find(|other| *other != node && self.is_available(*other));
+        let Some(successor) = successor else { return };
+        if !state.isr.contains(&successor) {
+            self.set_isr(|replica| *replica == successor);
+        }
+        self.next.state.leader = Some(successor);
+    }
+
+    /// Removes a replica that cannot store records from the ISR, if the other members can commit records without it.
+    /// Otherwise the replica stays, because no write could succeed either way, whereas the high watermark of a new
+    /// leader could not reach the committed records. This also ends the elections when every replica is full.
+    pub(super) fn remove_unwritable(&mut self, node: NodeId) {
+        let others = self.next.subset_without(&self.next.state.isr, node);
+        if others.len() >= self.min_isr.max(1) {
+            self.set_isr(|replica| others.contains(replica));
+            // The leader must forget the replica's earlier fetches, or it would keep waiting for the replica.
+            self.bump_leader_epoch();
+        }
+    }
+
+    pub(super) fn set_offline(&mut self, node: NodeId, is_offline: bool) {
+        let offline = &self.next.offline_replicas;
+        self.next.offline_replicas =
+            if is_offline { self.next.subset_with(offline, node) } else { self.next.subset_without(offline, node) };
+    }
+
+    /// Makes the first replica the leader if it is in sync.
+    pub(super) fn elect_preferred(&mut self) {
+        let state = &mut self.next.state;
+        if let Some(&preferred) = state.replicas.first()
+            && state.isr.contains(&preferred)
+        {
+            state.leader = Some(preferred);
+        }
+    }
+
+    /// Makes [`Self::finish`] elect `node` in a partition without a leader, although it may lack committed records. The
+    /// other replicas stop being candidates, because its log now defines what is committed.
+    pub(super) fn elect_unclean(&mut self, node: NodeId) {
+        self.next.state.eligible_leaders = vec![node];
+        self.next.untrusted_replicas.clear();
+        self.next.suspect_replicas.clear();
+        self.bump_leader_epoch();
+        self.next.unclean_leader_epoch = Some(self.next.state.leader_epoch);
+    }
+
+    /// Invalidates the fetches and ISR changes that are based on the current state. Repeated calls increment the epoch
+    /// only once.
+    pub(super) fn bump_leader_epoch(&mut self) {
+        self.next.state.leader_epoch = LeaderEpoch(self.current.state.leader_epoch.0.saturating_add(1));
+    }
+
+    /// Invalidates the ISR changes that are based on the current state.
+    pub(super) fn bump_partition_epoch(&mut self) {
+        self.next.state.partition_epoch = self.current.state.partition_epoch.saturating_add(1);
+    }
+
+    /// Updates the ISR and the leader, completes a reassignment that is ready, and returns the resulting state.
+    pub(super) fn finish(mut self) -> PartitionImage {
+        self.update_leader();
+        self.try_complete_reassignment();
+        if self.next.state.leader != self.current.state.leader {
+            self.bump_leader_epoch();
+        }
+        if self.next != *self.current {
+            self.bump_partition_epoch();
+        }
+        self.next
+    }
+
+    /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.
+    fn update_leader(&mut self) {
+        let isr = self.next.filter_replicas(|node| self.next.state.isr.contains(node) && self.is_available(*node));
+        self.set_isr(|node| isr.contains(node));
+        self.restore_sole_replica();
+        let has_leader_in_isr = self.next.state.leader.is_some_and(|leader| isr.contains(&leader));
+        if !has_leader_in_isr {
+            self.next.state.leader = self.elect();
+        }
+        if let Some(leader) = self.next.state.leader {
+            self.next.last_known_leader = leader;
+        }
+    }
+
+    /// Makes an untrusted replica eligible again if it is the only replica, because there is no log to compare it with.
+    fn restore_sole_replica(&mut self) {
+        let [node] = self.next.state.replicas[..] else { return };
+        if self.next.is_trusted(node) || !self.is_available(node) {
+            return;
+        }
+        if self.next.is_suspect(node) {
+            self.elect_unclean(node);
+        } else {
+            self.trust(node);
+        }
+    }
+
+    /// Chooses a leader from the ISR, or else from the ELR.
+    fn elect(&mut self) -> Option<NodeId> {
+        let state = &self.next.state;
+        let mut candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
+        if mutants::is_enabled(mutants::CLUSTER_INELIGIBLE_LEADER) {
+            candidates = &state.replicas;
+        }
+        let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
+        if !state.isr.contains(&leader) {
+            self.set_isr(|node| *node == leader);
+        }
+        self.bump_leader_epoch();
+        Some(leader)
+    }
+
+    fn is_available(&self, node: NodeId) -> bool {
+        self.active_nodes.binary_search(&node).is_ok() && !self.next.offline_replicas.contains(&node)
+    }
+}

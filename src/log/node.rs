@@ -1,0 +1,619 @@
+//! The runtime of a log: open partitions, the controller, the coordinators and background tasks.
+//!
+//! # Components
+//!
+//! [`Node`] creates, starts and stops the components. Each one owns its state and locks, and holds only components
+//! that are above it in this table.
+//!
+//! | Component | Responsibility |
+//! |---|---|
+//! | [`DiskMonitor`] | in a cluster, whether the disk is broken or does not respond |
+//! | [`DiskReserve`] | disk space for the writes that are needed to recover from a full disk |
+//! | [`Environment`] | the clock, random numbers, the closed flag and the errors of background work |
+//! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
+//! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
+//! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
+//! | [`Router`] | requests to and from other nodes |
+//! | [`LogManager`] | the log directory, checkpoints, the journal, the flush queue, the log cleaner and metrics |
+//! | [`ReplicaManager`] | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
+//! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
+//! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
+//! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
+//! | [`ProducerIdManager`] | the current block of producer ids |
+//! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
+//! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
+//! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
+//! | [`LeaderAppender`] | appends for producers in a cluster, and the verification of their transactions |
+//! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
+//! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
+//! | [`Admin`] | requests to create, change and delete topics |
+//!
+//! Calls to a component further down the table, and calls to clients, go through weak references to traits such as
+//! [`ScheduledTask`] and [`LocalMember`]. The executor's tasks and the router's handlers may hold any component.
+//! Closing the node drops them, which leaves no reference cycles.
+//!
+//! # Lock order
+//!
+//! 1. The node's close lock.
+//! 2. The lock that serializes a producer's sends to one partition. In a standalone log, its holder may allocate a
+//!    producer id or call the transaction coordinator. In a cluster, executor tasks make those calls instead, and the
+//!    lock is followed by the one on the partition's in-flight batches. The lock that serializes a group member's
+//!    requests is at the same level.
+//! 3. The available ids of the [`ProducerIdManager`].
+//! 4. The admin lock of the [`ControllerClient`], which serializes changes to the log directory. In a cluster, the lock
+//!    of the `ReplicaLoader`, which is held while metadata is applied.
+//! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context (a shard of the
+//!    transaction coordinator). The list of open transactions that have not been checked since startup is locked before
+//!    a transaction context.
+//! 6. One group context (a shard of the group coordinator).
+//! 7. In a cluster, the role of one replica.
+//! 8. A decompression slot of the [`LeaderAppender`] or the pass lock of the `SpaceReclaimer`, and then a partition's
+//!    locks.
+//! 9. The resize lock of the [`DiskReserve`].
+//!
+//! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
+//! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
+//! holds a transaction context's lock.
+//!
+//! The timer thread appends producers' batches, so it can block on the admin lock. A thread that holds the admin lock
+//! must therefore never wait for the timer thread.
+//!
+//! Only application threads block on another node. While they do, they must hold none of these locks except for the
+//! close lock.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::ThreadId;
+use std::{fmt, mem};
+
+use super::admin::topic_changes::Admin;
+use super::fetch::read_service::ReadService;
+use super::group::coordinator::GroupCoordinator;
+use super::manager::disk_reserve::DiskReserve;
+use super::manager::local_topics::{LocalTopics, Topic};
+use super::manager::log_manager::{LogManager, LogManagerOptions};
+use super::manager::maintenance::Maintenance;
+use super::manager::retention::RetentionManager;
+use super::metadata::cache::MetadataCache;
+use super::metadata::controller_client::{ControllerClient, ControllerMode};
+use super::metadata::producer_ids::ProducerIdManager;
+use super::metadata::standalone_controller::StandaloneController;
+use super::produce::{LeaderAppender, ProduceClient};
+use super::runtime::environment::Environment;
+use super::runtime::scheduler::{NodeTasks, Scheduler};
+use super::runtime::thread_wait::ThreadWait;
+use super::startup::{NodeOptions, Startup, StartupMode};
+use crate::clock::Clock;
+use crate::cluster::disk_monitor::DiskMonitor;
+use crate::cluster::membership::{ClusterMember, MemberContext};
+use crate::cluster::replica_manager::ReplicaManager;
+use crate::cluster::rpc::handlers;
+use crate::cluster::rpc::handlers::produce::ProduceHandler;
+use crate::cluster::rpc::router::Router;
+use crate::config::GroupConfig;
+use crate::error::{CloseReason, Result};
+use crate::storage::checkpoint::properties::MetaProperties;
+use crate::types::{Acks, TopicPartition};
+use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
+use crate::util::trace;
+
+use super::fetch::partition_client::PartitionClient;
+use super::group::client::GroupClient;
+use super::transaction::coordinator::TransactionClient;
+
+/// The components shared by a log and all its clients.
+pub(crate) struct Node {
+    env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
+    router: Arc<Router>,
+    metadata: Arc<MetadataCache>,
+    log_manager: Arc<LogManager>,
+    #[cfg(feature = "wire")]
+    reads: Arc<ReadService>,
+    partitions: Arc<PartitionClient>,
+    controller: Arc<ControllerClient>,
+    producer_ids: Arc<ProducerIdManager>,
+    groups: Arc<GroupClient>,
+    transactions: Arc<TransactionClient>,
+    appender: LeaderAppender,
+    maintenance: Arc<Maintenance>,
+    /// Held for the duration of [`Node::close`]. Also tells whether this process opened the node.
+    close_lock: ProcessLocal<Mutex<()>>,
+    /// The last thread that acquired `close_lock` without waiting.
+    closing_thread: Mutex<Option<ThreadId>>,
+}
+
+impl Node {
+    /// Opens a log directory, creating it if necessary.
+    ///
+    /// 1. Validate and lock the directory, and check `meta.properties`.
+    /// 2. Delete the clean-shutdown file, load the checkpoints and the cluster metadata, and replay the journal.
+    /// 3. Finish pending deletions, recover the known partitions, and import unknown ones.
+    /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
+    /// 5. Load the coordinators and start the background threads.
+    ///
+    /// A node in a cluster skips step 3. It opens its replicas in the background, once it has registered.
+    ///
+    /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
+    /// recovery.
+    pub(crate) fn open(mut options: NodeOptions) -> Result<Arc<Self>> {
+        let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory);
+        if options.member.is_some() {
+            options.storage = disk.storage();
+        }
+        let reserve = DiskReserve::new(options.storage, &options.directory, options.disk_reserve_bytes);
+        options.storage = reserve.storage();
+        let Startup { log_dir, meta, was_clean, checkpoints, node_id, seed, mode } = Startup::open(&options)?;
+        let cluster = options.member.map(|member| member.config);
+        let env = Arc::new(Environment::new(node_id, cluster, options.directory, options.storage, options.clock, seed));
+        let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
+        let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), options.transport);
+        let log_manager = LogManager::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            log_dir,
+            checkpoints,
+            mode.metadata_partition(),
+            LogManagerOptions {
+                cleaner: options.cleaner,
+                corruption_policy: options.corruption_policy,
+                journal: options.journal,
+                quota: options.disk_quota,
+                reserve,
+            },
+        );
+        log_manager.start_journal();
+        let log_manager = Arc::new(log_manager);
+        let metadata = Arc::new(MetadataCache::new());
+        let mode = match mode {
+            StartupMode::Standalone(controller) => {
+                let controller = StandaloneController::new(
+                    Arc::clone(&env),
+                    *controller,
+                    Arc::clone(&metadata),
+                    Arc::clone(&log_manager),
+                );
+                ControllerMode::Standalone(Box::new(controller))
+            }
+            StartupMode::Cluster(member) => {
+                log_manager.set_needs_recovery(!was_clean);
+                let replicas = ReplicaManager::new(
+                    Arc::clone(&env),
+                    member.options.config.clone(),
+                    Arc::clone(&scheduler),
+                    Arc::clone(&router),
+                    member.options.replication.clone(),
+                );
+                handlers::replica_fetch::register(&router, &replicas);
+                let context = MemberContext {
+                    env: &env,
+                    scheduler: &scheduler,
+                    router: &router,
+                    metadata: &metadata,
+                    log_manager: &log_manager,
+                    replicas: &replicas,
+                    disk: &disk,
+                };
+                let member = ClusterMember::start(&context, *member);
+                replicas.start(Arc::clone(&member) as _);
+                handlers::controller::register(&router, member.service());
+                ControllerMode::Cluster(member)
+            }
+        };
+        let node = Self::assemble(env, scheduler, router, metadata, log_manager, mode, options.groups);
+        if let Err(error) = node.start(meta.as_ref(), options.cluster_id) {
+            node.env.mark_closed(CloseReason::LogClosed);
+            node.scheduler.executor().shut_down();
+            node.router.shut_down();
+            node.log_manager.abort_startup(was_clean);
+            return Err(error);
+        }
+        Ok(Arc::new(node))
+    }
+
+    /// Creates the components that build on the log manager and the controller. Performs no I/O.
+    fn assemble(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        router: Arc<Router>,
+        metadata: Arc<MetadataCache>,
+        log_manager: Arc<LogManager>,
+        mode: ControllerMode,
+        group_config: GroupConfig,
+    ) -> Self {
+        let topics = log_manager.topics();
+        let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
+        let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
+        handlers::fetch::register(&router, &reads);
+        let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), &router, &reads));
+        let producer_ids =
+            Arc::new(ProducerIdManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&controller)));
+        let groups = Arc::new(GroupCoordinator::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(&metadata),
+            Arc::clone(topics),
+            Arc::clone(&controller),
+            group_config,
+        ));
+        let transactions = Arc::new(TransactionClient::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(&router),
+            Arc::clone(&metadata),
+            Arc::clone(topics),
+            Arc::clone(&controller),
+            Arc::clone(&producer_ids),
+            Arc::clone(&groups),
+        ));
+        handlers::groups::register(&router, &groups);
+        let groups = GroupClient::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(topics),
+            Arc::clone(&router),
+            Arc::clone(&controller),
+            groups,
+        );
+        let appender = LeaderAppender::new(Arc::clone(scheduler.executor()), Arc::clone(&transactions));
+        if env.cluster().is_some() {
+            let handler = ProduceHandler {
+                node: env.node_id(),
+                executor: Arc::clone(scheduler.executor()),
+                topics: Arc::clone(topics),
+                appender: appender.clone(),
+            };
+            handler.register(&router);
+        }
+        let retention = RetentionManager::new(
+            Arc::clone(&env),
+            Arc::clone(topics),
+            Arc::clone(&groups),
+            Arc::clone(scheduler.executor()),
+            Arc::clone(reads.losses()),
+        );
+        let maintenance =
+            Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
+        Self {
+            env,
+            scheduler,
+            router,
+            metadata,
+            log_manager,
+            #[cfg(feature = "wire")]
+            reads,
+            partitions,
+            controller,
+            producer_ids,
+            groups,
+            transactions,
+            appender,
+            maintenance,
+            close_lock: ProcessLocal::new(Mutex::new(())),
+            closing_thread: Mutex::new(None),
+        }
+    }
+
+    fn start(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
+        if let ControllerMode::Standalone(controller) = self.controller.mode() {
+            controller.start(self.env.node_id(), meta, cluster_id)?;
+            self.log_manager.finish_startup()?;
+            self.producer_ids.skip_known();
+        } else {
+            let executor = self.scheduler.executor();
+            let prefetch = Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor));
+            executor.spawn(prefetch).detach();
+        }
+        self.log_manager.reserve().refill()?;
+        self.groups.local_coordinator().start();
+        self.transactions.start();
+        if let Some(coordinator) = self.transactions.cluster() {
+            self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
+            handlers::transactions::register(&self.router, coordinator);
+        }
+        self.log_manager.metrics().report_recoveries();
+        self.scheduler.start(NodeTasks {
+            coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
+            flush_queue: Arc::clone(self.log_manager.flush_queue()),
+            network: self.router.poller(),
+            workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
+        })
+    }
+
+    /// Returns the partitions that had no directory when their topic was found on disk and imported at startup. They
+    /// were created empty.
+    pub(crate) fn absent_partitions(&self) -> Vec<TopicPartition> {
+        match self.controller.mode() {
+            ControllerMode::Standalone(controller) => controller.absent_partitions(),
+            ControllerMode::Cluster(_) => Vec::new(),
+        }
+    }
+
+    /// Flushes the producers, stops the threads, closes all partitions and writes the clean-shutdown file.
+    ///
+    /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
+    /// marked clean. The first error is returned.
+    ///
+    /// A concurrent call blocks until the node is closed. It returns immediately instead if the first caller has to
+    /// wait for its thread.
+    pub(crate) fn close(&self) -> Result<()> {
+        self.close_with(CloseReason::LogClosed)
+    }
+
+    /// Like [`Self::close`], but sets the reason that later calls report in `Error::Closed`.
+    pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
+        self.env.check_not_forked()?;
+        let Some(_close_guard) = self.lock_for_close() else { return Ok(()) };
+        self.scheduler.drain();
+        if let Some(member) = self.controller.cluster() {
+            member.leave();
+        }
+        let was_open = self.env.mark_closed(reason);
+        if !was_open {
+            return Ok(());
+        }
+        self.scheduler.close();
+        self.router.shut_down();
+        if let Some(member) = self.controller.cluster() {
+            member.close(reason);
+        }
+        // Wait for any running admin operation. Later ones fail because the node is marked as closed.
+        let result = self.controller.exclusively(|| self.log_manager.close(reason));
+        if let Err(error) = &result {
+            trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
+        }
+        result
+    }
+
+    /// Acquires the close lock. Returns `None` if another thread holds it, and waiting for that thread would deadlock.
+    fn lock_for_close(&self) -> Option<MutexGuard<'_, ()>> {
+        let mut closing_thread = self.closing_thread.lock();
+        if let Some(guard) = self.close_lock.try_lock() {
+            *closing_thread = Some(std::thread::current().id());
+            return Some(guard);
+        }
+        let holder = *closing_thread;
+        drop(closing_thread);
+        if self.scheduler.is_background_thread() {
+            return None;
+        }
+        let holder = holder?;
+        let _wait = ThreadWait::begin(holder)?;
+        Some(self.close_lock.lock())
+    }
+
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.env.check_open()
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        self.env.clock()
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        self.env.directory()
+    }
+
+    pub(crate) fn env(&self) -> &Environment {
+        &self.env
+    }
+
+    pub(crate) fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.scheduler
+    }
+
+    pub(crate) fn router(&self) -> &Arc<Router> {
+        &self.router
+    }
+
+    pub(crate) fn metadata(&self) -> &MetadataCache {
+        &self.metadata
+    }
+
+    pub(crate) fn local_topics(&self) -> &LocalTopics {
+        self.log_manager.topics()
+    }
+
+    /// Returns a topic, which must have `partition` if one is given. If either is unknown, catches up with the
+    /// controller's metadata and looks again.
+    pub(crate) fn find_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        if let Ok(topic) = self.find_known_topic(name, partition) {
+            return Ok(topic);
+        }
+        self.sync_metadata();
+        self.find_known_topic(name, partition)
+    }
+
+    /// Like [`Self::find_topic`], but uses only the metadata that this node already has.
+    fn find_known_topic(&self, name: &str, partition: Option<u32>) -> Result<Arc<Topic>> {
+        let topic = self.local_topics().get(name)?;
+        if let Some(index) = partition {
+            topic.route(index)?;
+        }
+        Ok(topic)
+    }
+
+    pub(crate) const fn partitions(&self) -> &Arc<PartitionClient> {
+        &self.partitions
+    }
+
+    pub(crate) fn log_manager(&self) -> &LogManager {
+        &self.log_manager
+    }
+
+    pub(crate) const fn controller(&self) -> &Arc<ControllerClient> {
+        &self.controller
+    }
+
+    /// Catches up with the controller's metadata, or gives up if the controller does not respond soon.
+    pub(crate) fn sync_metadata(&self) {
+        // After a failure, the caller continues with the metadata that this node already has.
+        let _ = self.scheduler.block_on(self.sync_metadata_async());
+    }
+
+    /// Like [`Self::sync_metadata`], but does not block the thread.
+    pub(crate) fn sync_metadata_async(&self) -> impl Future<Output = Result<()>> + use<> {
+        let controller = Arc::clone(&self.controller);
+        let deadline = self.env.request_deadline();
+        async move { controller.sync_metadata(deadline).await }
+    }
+
+    /// Creates the client through which a producer reaches the leaders of a cluster.
+    pub(crate) fn produce_client(&self, acks: Acks, transactional_id: Option<&str>) -> ProduceClient {
+        let executor = Arc::clone(self.scheduler.executor());
+        let router = Arc::clone(&self.router);
+        let timeout = self.env.cluster().map(|cluster| cluster.request_timeout).unwrap_or_default();
+        ProduceClient::new(executor, router, self.appender.clone(), timeout, acks, transactional_id.map(Arc::from))
+    }
+
+    pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {
+        &self.producer_ids
+    }
+
+    pub(crate) fn groups(&self) -> &Arc<GroupClient> {
+        &self.groups
+    }
+
+    pub(crate) const fn txn_client(&self) -> &Arc<TransactionClient> {
+        &self.transactions
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn appender(&self) -> &LeaderAppender {
+        &self.appender
+    }
+
+    /// Returns the offsets topic, which is created if necessary, and the index of the partition that stores `group`.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn group_partition(
+        &self,
+        group: &str,
+        deadline: crate::clock::MonotonicTime,
+    ) -> Result<(Arc<Topic>, u32)> {
+        let topic = self.groups.local_coordinator().runtime().state_topic(deadline).await?;
+        let index = super::coordinator::runtime::shard_index(group, topic.routes.len());
+        Ok((topic, index))
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) const fn reads(&self) -> &Arc<ReadService> {
+        &self.reads
+    }
+
+    pub(crate) fn retention(&self) -> &RetentionManager {
+        self.maintenance.retention()
+    }
+
+    pub(crate) fn admin(&self) -> Admin<'_> {
+        Admin {
+            controller: &self.controller,
+            groups: self.groups.local_coordinator(),
+            log_dir: self.log_manager.log_dir(),
+        }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if self.close_lock.is_inherited() {
+            // Leak the components, so that a forked child runs none of their destructors. These hold all the others.
+            mem::forget(Arc::clone(&self.maintenance));
+            mem::forget(Arc::clone(&self.partitions));
+            mem::forget(Arc::clone(&self.groups));
+            mem::forget(Arc::clone(&self.transactions));
+            mem::forget(self.appender.clone());
+        } else if self.check_open().is_ok() || self.env.failure().is_some() {
+            // A destructor cannot return the error, and `close_with` logs it.
+            let _ = self.close_with(CloseReason::LogDropped);
+        }
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("directory", &self.directory()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+impl Node {
+    /// Creates an empty in-memory node without background threads.
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        Self::with_storage(&crate::storage::MemoryStorage::new(0), clock)
+    }
+
+    /// Opens or creates a node on `storage`, without background threads.
+    pub(crate) fn with_storage(storage: &crate::storage::MemoryStorage, clock: Arc<dyn Clock>) -> Arc<Self> {
+        let cleaner = crate::config::CleanerConfig::new();
+        let groups = crate::config::GroupConfig::new();
+        let directory = "/log".into();
+        let storage = storage.shared();
+        let options = NodeOptions {
+            disk_quota: None,
+            disk_reserve_bytes: 0,
+            journal: crate::config::JournalConfig::new(),
+            directory,
+            storage,
+            clock,
+            background_threads: false,
+            cluster_id: None,
+            cleaner,
+            corruption_policy: crate::config::CorruptionPolicy::default(),
+            groups,
+            seed: 7,
+            member: None,
+            transport: None,
+        };
+        Self::open(options).expect("the test node should open")
+    }
+
+    #[cfg(not(loom))]
+    pub(crate) fn transactions(&self) -> &super::transaction::coordinator::StandaloneCoordinator {
+        self.transactions.standalone()
+    }
+
+    #[cfg(not(loom))]
+    /// Makes later calls return `Error::Closed`, without performing the rest of [`Self::close`].
+    pub(crate) fn mark_closed(&self) {
+        self.env.mark_closed(CloseReason::LogClosed);
+        self.scheduler.notify_listeners();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::config::CleanerConfig;
+    use crate::storage::MemoryStorage;
+
+    #[test]
+    fn dropping_the_node_frees_all_components() {
+        for background_threads in [false, true] {
+            // The environment and the partitions hold the clock, and the other components hold the environment. A leak
+            // of any component therefore shows in the clock's reference count.
+            let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+            let options = NodeOptions {
+                disk_quota: None,
+                disk_reserve_bytes: 0,
+                journal: crate::config::JournalConfig::new(),
+                directory: "/log".into(),
+                storage: MemoryStorage::new(1).shared(),
+                clock: Arc::clone(&clock),
+                background_threads,
+                cluster_id: None,
+                cleaner: CleanerConfig::new(),
+                corruption_policy: crate::config::CorruptionPolicy::default(),
+                groups: GroupConfig::new(),
+                seed: 7,
+                member: None,
+                transport: None,
+            };
+            let node = Node::open(options).unwrap();
+            node.groups().ensure_offsets_topic().unwrap();
+            node.transactions().wait_for_markers("id").unwrap();
+            drop(node);
+            assert_eq!(Arc::strong_count(&clock), 1);
+        }
+    }
+}

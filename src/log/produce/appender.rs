@@ -1,0 +1,321 @@
+//! Appends producers' batches to the partitions that this node leads in a cluster, and those of Kafka clients.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::Replica;
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::coordinator::TransactionClient;
+use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
+use crate::record::builder::BatchBuilder;
+use crate::record::control::TransactionVersion;
+use crate::record::header::BatchHeader;
+use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
+
+/// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
+///
+/// A batch is appended before the call returns. The exception is a batch that starts a transaction in its partition,
+/// which is appended later, after the transaction coordinator has responded.
+#[derive(Clone)]
+pub(crate) struct LeaderAppender {
+    executor: Arc<Executor>,
+    transactions: Arc<TransactionClient>,
+    decompression_slots: Arc<DecompressionSlots>,
+}
+
+/// The conditions of an append.
+#[derive(Clone, Debug)]
+pub(crate) struct AppendOptions {
+    pub(crate) acks: Acks,
+    pub(crate) transactional_id: Option<Arc<str>>,
+    pub(crate) topic_id: TopicId,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    /// Limits the wait for the transaction coordinator.
+    pub(crate) deadline: MonotonicTime,
+}
+
+/// The position of an acknowledged batch. For a duplicate, this is the position of the original batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Acknowledgement {
+    pub(crate) base_offset: Offset,
+    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
+    pub(crate) append_time: Option<Timestamp>,
+}
+
+/// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
+pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
+
+impl LeaderAppender {
+    pub(crate) fn new(executor: Arc<Executor>, transactions: Arc<TransactionClient>) -> Self {
+        Self { executor, transactions, decompression_slots: Arc::default() }
+    }
+
+    /// Returns an appender whose batches never make those of this one wait. A node validates the batches of its peers
+    /// on its executor, which must not block behind Kafka clients.
+    #[cfg(feature = "wire")]
+    pub(crate) fn with_own_decompression_slots(&self) -> Self {
+        Self { decompression_slots: Arc::default(), ..self.clone() }
+    }
+
+    /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
+    pub(super) fn append(
+        &self,
+        replica: &Arc<Replica>,
+        batch: &mut BatchBuilder,
+        options: AppendOptions,
+    ) -> Result<Attempt> {
+        check_replicas(replica, options.acks)?;
+        let partition = replica.partition();
+        if options.transactional_id.is_some() {
+            let header = batch.seal(None)?;
+            if let Some(start) = TransactionStart::of(partition, header) {
+                let batch = Bytes::copy_from_slice(batch.encode()?);
+                return Ok(self.start_transaction(replica, batch, start, options));
+            }
+        }
+        let appended = partition.append_sealed(batch, AppendOrigin::VerifiedClient, options.leader_epoch)?;
+        Ok(acknowledge(replica, &appended, options.acks))
+    }
+
+    /// Appends an untrusted batch. `is_pipelined` means that the producer sent it before its previous batch was
+    /// acknowledged.
+    pub(crate) fn append_encoded(
+        &self,
+        replica: &Arc<Replica>,
+        batch: Bytes,
+        is_pipelined: bool,
+        options: AppendOptions,
+    ) -> Result<Attempt> {
+        let partition = replica.partition();
+        let header = check_encoded(replica, &batch, &options)?;
+        // Reject a pipelined batch from an unknown producer. The partition accepts any sequence once the producer's
+        // state has expired, so this batch could otherwise be appended before its predecessor.
+        if is_pipelined
+            && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
+            && !partition.has_producer(producer_id)
+        {
+            return Err(Error::OutOfOrderSequence { producer_id, expected: Sequence(0), found });
+        }
+        if let Some(start) = TransactionStart::of(partition, &header) {
+            return Ok(self.start_transaction(replica, batch, start, options));
+        }
+        self.append_untrusted(replica, &batch, &options)
+    }
+
+    fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
+        let appended = replica.partition().append_encoded(
+            batch,
+            AppendOrigin::VerifiedClient,
+            options.leader_epoch,
+            &self.decompression_slots,
+        )?;
+        Ok(acknowledge(replica, &appended, options.acks))
+    }
+
+    /// Adds the partition to the transaction at the coordinator, then appends the batch (KIP-890).
+    ///
+    /// The work runs in its own task. Polling the returned future therefore only checks for the result, which the
+    /// caller may do while it holds a lock.
+    fn start_transaction(
+        &self,
+        replica: &Arc<Replica>,
+        batch: Bytes,
+        start: TransactionStart,
+        options: AppendOptions,
+    ) -> Attempt {
+        let appender = self.clone();
+        let batch = UnverifiedBatch { replica: Arc::clone(replica), batch, start, options };
+        let task = self.executor.spawn(async move {
+            let Some(result) = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop() else {
+                return Err(Error::Internal("a verified batch has no result"));
+            };
+            let attempt = result?;
+            attempt.await
+        });
+        Box::pin(task)
+    }
+
+    /// Appends the batches of a Kafka client's request, which must all have the same transactional id. Returns a result
+    /// for each, in order, once all are appended. The batches that start a transaction in their partition share one
+    /// call to the coordinator.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn append_request(
+        &self,
+        batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
+        version: TransactionVersion,
+    ) -> Vec<Result<Attempt>> {
+        let mut unverified = Vec::new();
+        let mut immediate_results = Vec::with_capacity(batches.len());
+        for (replica, batch, options) in batches {
+            immediate_results.push(self.append_or_defer(replica, batch, options, &mut unverified));
+        }
+        let mut deferred_results = self.verify_and_append(unverified, version).await.into_iter();
+        immediate_results
+            .into_iter()
+            .filter_map(|result| match result {
+                Ok(Some(attempt)) => Some(Ok(attempt)),
+                Ok(None) => deferred_results.next(),
+                Err(error) => Some(Err(error)),
+            })
+            .collect()
+    }
+
+    /// Appends one batch of a Kafka client's request. If the batch starts a transaction in its partition, adds it to
+    /// `unverified` instead and returns `None`.
+    #[cfg(feature = "wire")]
+    fn append_or_defer(
+        &self,
+        replica: Arc<Replica>,
+        batch: Bytes,
+        options: AppendOptions,
+        unverified: &mut Vec<UnverifiedBatch>,
+    ) -> Result<Option<Attempt>> {
+        let header = check_encoded(&replica, &batch, &options)?;
+        let Some(start) = TransactionStart::of(replica.partition(), &header) else {
+            let attempt = self.append_untrusted(&replica, &batch, &options)?;
+            return Ok(Some(attempt));
+        };
+        if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
+            return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
+        }
+        unverified.push(UnverifiedBatch { replica, batch, start, options });
+        Ok(None)
+    }
+
+    /// Confirms with the coordinator that the batches of one producer are part of its transaction, and appends them.
+    async fn verify_and_append(
+        &self,
+        batches: Vec<UnverifiedBatch>,
+        version: TransactionVersion,
+    ) -> Vec<Result<Attempt>> {
+        let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
+        let producer = start.producer;
+        let id = options.transactional_id.as_deref().unwrap_or_default();
+        let _guards: Vec<_> =
+            batches.iter().map(|batch| VerificationGuard::set(batch.replica.partition(), producer)).collect();
+        let partitions: Vec<_> =
+            batches.iter().map(|batch| (batch.options.topic_id, batch.replica.partition().name().clone())).collect();
+        let verified = if version == TransactionVersion::V1 {
+            self.transactions.verify_partitions(id, producer, &partitions, options.deadline).await
+        } else {
+            self.transactions.add_partitions_async(id, producer, &partitions, options.deadline).await
+        };
+        let mut results = Vec::with_capacity(batches.len());
+        for batch in &batches {
+            let result = match &verified {
+                Ok(()) => batch.append(self, version),
+                Err(error) => Err(error.clone()),
+            };
+            results.push(result);
+        }
+        results
+    }
+}
+
+/// A batch that waits for the coordinator, because it starts a transaction in its partition.
+struct UnverifiedBatch {
+    replica: Arc<Replica>,
+    batch: Bytes,
+    start: TransactionStart,
+    options: AppendOptions,
+}
+
+impl UnverifiedBatch {
+    /// Appends the batch after the coordinator has confirmed its transaction.
+    fn append(&self, appender: &LeaderAppender, version: TransactionVersion) -> Result<Attempt> {
+        let Self { replica, batch, start: TransactionStart { producer, sequence }, options } = self;
+        replica.check_leader(options.leader_epoch)?;
+        check_replicas(replica, options.acks)?;
+        if version != TransactionVersion::V1 && *sequence != Sequence(0) {
+            // Each transaction has a new epoch, whose first batch has sequence 0, so the earlier batches were lost.
+            return Err(Error::OutOfOrderSequence {
+                producer_id: producer.id,
+                expected: Sequence(0),
+                found: *sequence,
+            });
+        }
+        match appender.append_untrusted(replica, batch, options) {
+            // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
+            // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
+            // coordinator whether the transaction has ended.
+            Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
+            result => result,
+        }
+    }
+}
+
+/// Checks that `replica` can accept an untrusted batch, and returns the batch's header.
+fn check_encoded(replica: &Replica, batch: &[u8], options: &AppendOptions) -> Result<BatchHeader> {
+    replica.check_leader(options.leader_epoch)?;
+    check_replicas(replica, options.acks)?;
+    let header = BatchHeader::parse(batch).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+    if header.is_transactional() != options.transactional_id.is_some() {
+        return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
+    }
+    Ok(header)
+}
+
+/// With `Acks::All`, fails unless `replica` is the leader and its ISR is large enough to commit records.
+fn check_replicas(replica: &Replica, acks: Acks) -> Result<()> {
+    if acks == Acks::All { replica.check_min_isr() } else { Ok(()) }
+}
+
+/// Returns a future that completes once the append satisfies `acks`. A duplicate batch waits too, because the original
+/// may not be committed yet.
+fn acknowledge(replica: &Arc<Replica>, appended: &AppendInfo<'_>, acks: Acks) -> Attempt {
+    let acknowledgement = Acknowledgement { base_offset: appended.offsets.start, append_time: appended.append_time };
+    if acks != Acks::All {
+        return Box::pin(ready(Ok(acknowledgement)));
+    }
+    let replica = Arc::clone(replica);
+    let ticket = appended.ticket();
+    Box::pin(async move {
+        replica.committed(ticket).await?;
+        Ok(acknowledgement)
+    })
+}
+
+/// A transactional batch whose transaction is not open in the partition.
+#[derive(Clone, Copy)]
+struct TransactionStart {
+    producer: ProducerIdentity,
+    sequence: Sequence,
+}
+
+impl TransactionStart {
+    /// Returns `Some` if the batch would start a transaction in `partition`. An existing verification guard does not
+    /// count as an open transaction, because the attempt that set it may still be waiting for the coordinator.
+    fn of(partition: &Partition, header: &BatchHeader) -> Option<Self> {
+        let id = header.producer_id()?;
+        let epoch = header.producer_epoch()?;
+        let sequence = header.base_sequence()?;
+        if !header.is_transactional() || partition.open_transaction_epoch(id) == Some(epoch) {
+            return None;
+        }
+        Some(Self { producer: ProducerIdentity { id, epoch }, sequence })
+    }
+}
+
+/// Lets a producer start a transaction in a partition, until a marker arrives or the guard is dropped.
+struct VerificationGuard<'a> {
+    partition: &'a Partition,
+    producer: ProducerIdentity,
+}
+
+impl<'a> VerificationGuard<'a> {
+    fn set(partition: &'a Partition, producer: ProducerIdentity) -> Self {
+        partition.begin_txn_verification(producer.id, producer.epoch);
+        Self { partition, producer }
+    }
+}
+
+impl Drop for VerificationGuard<'_> {
+    fn drop(&mut self) {
+        self.partition.cancel_txn_verification(self.producer.id, self.producer.epoch);
+    }
+}

@@ -1,0 +1,209 @@
+//! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::MAX_REQUEST_BATCHES;
+use super::appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
+use crate::cluster::rpc::router::{Leader, Router};
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::{Executor, Task};
+use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
+use crate::record::builder::BatchBuilder;
+use crate::types::{Acks, NodeId, TopicId};
+use crate::util::sync::{Mutex, Notify};
+
+/// The maximum total size of the batches in a request. A larger batch is sent alone. Kafka: `max.request.size`.
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+/// Sends batches to their leaders. It never retries, because the producer decides which batches to send again.
+pub(crate) struct ProduceClient {
+    executor: Arc<Executor>,
+    router: Arc<Router>,
+    appender: LeaderAppender,
+    request_timeout: Duration,
+    acks: Acks,
+    transactional_id: Option<Arc<str>>,
+    /// The latest request to each node, to which batches can be added until it is sent.
+    latest: Mutex<BTreeMap<RequestKey, Weak<PendingRequest>>>,
+}
+
+/// Batches can share a request only if they have the same key.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RequestKey {
+    node: NodeId,
+    /// See [`Destination::is_retry`].
+    is_retry: bool,
+}
+
+/// Where and how to send a batch.
+#[derive(Clone, Copy)]
+pub(crate) struct Destination<'a> {
+    pub(crate) topic_id: TopicId,
+    pub(crate) partition: u32,
+    pub(crate) leader: &'a Leader,
+    /// Whether the batch before this one has not been acknowledged.
+    pub(crate) is_pipelined: bool,
+    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
+    /// delaying the others.
+    pub(crate) is_retry: bool,
+}
+
+impl ProduceClient {
+    pub(crate) fn new(
+        executor: Arc<Executor>,
+        router: Arc<Router>,
+        appender: LeaderAppender,
+        request_timeout: Duration,
+        acks: Acks,
+        transactional_id: Option<Arc<str>>,
+    ) -> Self {
+        Self { executor, router, appender, request_timeout, acks, transactional_id, latest: Mutex::default() }
+    }
+
+    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
+    /// The returned `Attempt` is a future for the leader's acknowledgement.
+    pub(crate) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+        let attempt = match &to.leader.replica {
+            Some(replica) => {
+                let options = AppendOptions {
+                    acks: self.acks,
+                    transactional_id: self.transactional_id.clone(),
+                    topic_id: to.topic_id,
+                    leader_epoch: Some(to.leader.epoch),
+                    deadline: self.executor.now().after(self.request_timeout),
+                };
+                self.appender.append(replica, batch, options)
+            }
+            None => self.send_remote(to, batch),
+        };
+        attempt.unwrap_or_else(|error| Box::pin(ready(Err(error))))
+    }
+
+    fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
+        // Once one batch of a request has a result, the leader waits only briefly for the others and then fails them
+        // with a timeout. A batch that was waiting for replication is already in the log, so its retry could create
+        // duplicates. A batch may therefore share a request only if it is idempotent, or if it does not wait for
+        // replication.
+        let can_share = self.acks != Acks::All || batch.seal(None)?.producer_id().is_some();
+        let data = PartitionProduceData {
+            index: to.partition,
+            records: Bytes::copy_from_slice(batch.encode()?),
+            current_leader_epoch: Some(to.leader.epoch),
+            is_pipelined: to.is_pipelined,
+        };
+        let mut latest = self.latest.lock();
+        let latest = latest.entry(RequestKey { node: to.leader.node, is_retry: to.is_retry }).or_default();
+        if can_share && let Some(request) = latest.upgrade() {
+            let mut unsent = request.exchange.unsent.lock();
+            if let Some(batches) = unsent.as_mut()
+                && batches.has_room(&data)
+            {
+                let position = batches.push(to.topic_id, data);
+                return Ok(request.attempt(position));
+            }
+        }
+        let mut batches = RequestBatches::default();
+        let position = batches.push(to.topic_id, data);
+        let request = self.start_request(to.leader.node, batches);
+        *latest = Arc::downgrade(&request);
+        Ok(request.attempt(position))
+    }
+
+    /// Spawns a task that sends `batches`, and any that are added before it runs.
+    fn start_request(&self, to: NodeId, batches: RequestBatches) -> Arc<PendingRequest> {
+        let exchange = Arc::new(Exchange { unsent: Mutex::new(Some(batches)), ..Exchange::default() });
+        let shared = Arc::clone(&exchange);
+        let router = Arc::clone(&self.router);
+        let transactional_id = self.transactional_id.as_deref().map(str::to_owned);
+        let acks = self.acks;
+        let timeout = self.request_timeout;
+        let deadline = self.executor.now().after(timeout);
+        let task = self.executor.spawn(async move {
+            let topic_data = shared.unsent.lock().take().unwrap_or_default().topics;
+            let request = ProduceRequest { transactional_id, acks: encode_acks(acks), timeout, topic_data };
+            let response = router.call(to, &request, deadline).await;
+            // This cannot fail, because only this task sets the response.
+            let _ = shared.response.set(response);
+            shared.responded.notify();
+        });
+        Arc::new(PendingRequest { exchange, _task: task })
+    }
+}
+
+/// A produce request in flight. The [`Attempt`] of each of its batches holds a reference, so the request is cancelled
+/// once all of them are dropped.
+struct PendingRequest {
+    exchange: Arc<Exchange>,
+    _task: Task<()>,
+}
+
+/// The state that a request's task shares with the attempts of its batches.
+#[derive(Default)]
+struct Exchange {
+    /// The batches to send, or `None` once the task has taken them.
+    unsent: Mutex<Option<RequestBatches>>,
+    response: OnceLock<Result<ProduceResponse>>,
+    responded: Notify,
+}
+
+/// The indexes of a topic in a request, and of a batch in that topic. The response has the same order.
+#[derive(Clone, Copy)]
+struct Position {
+    topic: usize,
+    batch: usize,
+}
+
+impl PendingRequest {
+    fn attempt(self: &Arc<Self>, position: Position) -> Attempt {
+        let request = Arc::clone(self);
+        Box::pin(async move {
+            let exchange = &request.exchange;
+            let response = match exchange.responded.until(|| exchange.response.get()).await {
+                Ok(response) => response,
+                Err(error) => return Err(error.clone()),
+            };
+            let missing = || Error::InvalidRequest { reason: "a produce response omits a batch".to_owned() };
+            let topic = response.responses.get(position.topic).ok_or_else(missing)?;
+            let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
+            if let Some(error) = &result.error {
+                return Err(error.clone());
+            }
+            Ok(Acknowledgement {
+                base_offset: result.base_offset.ok_or_else(missing)?,
+                append_time: result.log_append_time,
+            })
+        })
+    }
+}
+
+#[derive(Default)]
+struct RequestBatches {
+    topics: Vec<TopicProduceData>,
+    count: usize,
+    bytes: usize,
+}
+
+impl RequestBatches {
+    fn has_room(&self, data: &PartitionProduceData) -> bool {
+        self.count < MAX_REQUEST_BATCHES && self.bytes + data.records.len() <= MAX_REQUEST_BYTES
+    }
+
+    fn push(&mut self, topic_id: TopicId, data: PartitionProduceData) -> Position {
+        self.count += 1;
+        self.bytes += data.records.len();
+        let topic = if let Some(index) = self.topics.iter().position(|topic| topic.topic_id == topic_id) {
+            index
+        } else {
+            self.topics.push(TopicProduceData { topic_id, ..TopicProduceData::default() });
+            self.topics.len() - 1
+        };
+        let batches = &mut self.topics[topic].partition_data;
+        batches.push(data);
+        Position { topic, batch: batches.len() - 1 }
+    }
+}

@@ -1,0 +1,215 @@
+//! A thread that runs one client's blocking calls and callbacks, in the order in which they were submitted.
+//!
+//! Each client that needs such a thread has its own, so a slow callback or an unreachable coordinator cannot delay
+//! other clients or heartbeats. The node treats the thread like an application thread: the thread is allowed to block
+//! on the disk and on other nodes, and closing the log does not wait for it.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::ThreadId;
+
+use crossbeam_channel::{Sender, bounded, unbounded};
+
+use super::environment::Environment;
+use super::scheduler::Scheduler;
+use super::thread_wait::ThreadWait;
+use crate::error::{Error, Result};
+use crate::util::sync::ProcessLocal;
+
+#[cfg(feature = "async")]
+pub(crate) use futures::Reply;
+
+type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
+
+/// A handle to a thread that owns a `T`. Once all handles are dropped, the thread finishes its jobs, drops the `T` and
+/// exits.
+pub(crate) struct ClientThread<T> {
+    env: Arc<Environment>,
+    jobs: ProcessLocal<Sender<Job<T>>>,
+    id: ThreadId,
+}
+
+impl<T: 'static> ClientThread<T> {
+    /// Starts a thread that creates its state with `init`. The thread exits immediately if `init` returns `None`.
+    pub(crate) fn start(
+        scheduler: &Scheduler,
+        name: &str,
+        init: impl FnOnce() -> Option<T> + Send + 'static,
+    ) -> Result<Self> {
+        let env = Arc::clone(scheduler.env());
+        env.check_open()?;
+        if !scheduler.has_background_threads() {
+            let reason = "must be enabled to use futures or delivery callbacks".to_owned();
+            return Err(Error::InvalidConfig { setting: "background_threads", reason });
+        }
+        let (jobs, receiver) = unbounded::<Job<T>>();
+        let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let Some(mut state) = init() else { return };
+            for job in receiver {
+                // Ignore a panic, which the panic hook has already reported.
+                let _ = catch_unwind(AssertUnwindSafe(|| job(&mut state)));
+            }
+        });
+        let handle = spawned.map_err(|error| Error::io("start a thread for", env.directory(), error))?;
+        let id = handle.thread().id();
+        Ok(Self { env, jobs: ProcessLocal::new(jobs), id })
+    }
+
+    /// Fails in a forked child process, where the thread does not exist.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        self.env.check_not_forked()
+    }
+
+    /// Queues `job` without blocking. A panic ends only that job.
+    pub(crate) fn submit(&self, job: impl FnOnce(&mut T) + Send + 'static) {
+        // The send cannot fail, because the thread keeps receiving while any handle exists.
+        let _ = self.jobs.send(Box::new(job));
+    }
+
+    pub(crate) fn queued_jobs(&self) -> usize {
+        self.jobs.len()
+    }
+
+    /// Blocks until the jobs submitted so far have run. Returns immediately if that would deadlock, because the caller
+    /// is one of the jobs, or one of them waits for the caller.
+    pub(crate) fn wait_for_jobs(&self) {
+        if self.check_running().is_err() {
+            return;
+        }
+        let Some(_wait) = ThreadWait::begin(self.id) else { return };
+        let (sender, receiver) = bounded::<()>(0);
+        self.submit(move |_| drop(sender));
+        // Nothing is ever sent, so this returns an error as soon as the job has dropped the sender.
+        let _ = receiver.recv();
+    }
+}
+
+#[cfg(feature = "async")]
+impl<T> ClientThread<T> {
+    /// Returns whether this is a forked child process, in which a destructor must do nothing.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.jobs.is_inherited()
+    }
+}
+
+impl<T> Clone for ClientThread<T> {
+    fn clone(&self) -> Self {
+        Self { env: Arc::clone(&self.env), jobs: self.jobs.clone(), id: self.id }
+    }
+}
+
+impl<T> fmt::Debug for ClientThread<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClientThread").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Passes results to the application's futures. Their wakers are never called under a lock.
+#[cfg(feature = "async")]
+mod futures {
+    use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+    use std::pin::Pin;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+
+    use super::{ClientThread, Scheduler};
+    use crate::error::{CloseReason, Result};
+    use crate::log::runtime::executor::TaskOutput;
+    use crate::util::sync::ProcessLocal;
+
+    /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
+    /// cancel the job.
+    pub(crate) struct Reply<R>(Arc<TaskOutput<std::thread::Result<Result<R>>>>);
+
+    impl<R> Reply<R> {
+        /// Returns a reply, and a second handle on which to call [`Self::complete_with`].
+        pub(crate) fn pair() -> (Self, Self) {
+            let output = TaskOutput::new();
+            (Self(Arc::clone(&output)), Self(output))
+        }
+
+        pub(crate) fn complete_with(self, job: impl FnOnce() -> Result<R>) {
+            self.0.set(catch_unwind(AssertUnwindSafe(job)));
+        }
+    }
+
+    impl<R> Future for Reply<R> {
+        type Output = Result<R>;
+
+        fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<R>> {
+            match self.0.poll(context) {
+                Poll::Ready(Ok(result)) => Poll::Ready(result),
+                Poll::Ready(Err(panic)) => resume_unwind(panic),
+                Poll::Pending => Poll::Pending,
+            }
+        }
+    }
+
+    impl<T: 'static> ClientThread<T> {
+        /// Starts a thread that creates its state with `open`, and waits for the result.
+        pub(crate) async fn open(
+            scheduler: &Scheduler,
+            name: &str,
+            open: impl FnOnce() -> Result<T> + Send + 'static,
+        ) -> Result<Self> {
+            let (reply, responder) = Reply::pair();
+            let thread = Self::start(scheduler, name, move || {
+                let mut state = None;
+                responder.complete_with(|| {
+                    state = Some(open()?);
+                    Ok(())
+                });
+                state
+            })?;
+            reply.await?;
+            Ok(thread)
+        }
+
+        /// Queues `job`, and returns a future for its result.
+        pub(crate) fn call<R: Send + 'static>(
+            &self,
+            job: impl FnOnce(&mut T) -> Result<R> + Send + 'static,
+        ) -> Reply<R> {
+            let (reply, responder) = Reply::pair();
+            match self.check_running() {
+                Ok(()) => self.submit(move |state| responder.complete_with(|| job(state))),
+                Err(error) => responder.complete_with(|| Err(error)),
+            }
+            reply
+        }
+    }
+
+    impl Scheduler {
+        /// Runs `future` on the node's executor, and waits for it without blocking. This is the counterpart of
+        /// [`Self::block_on`], and also fails if the node closes first. Dropping the returned future cancels `future`.
+        pub(crate) async fn run_for_client<R: Send + 'static>(
+            &self,
+            future: impl Future<Output = R> + Send + 'static,
+        ) -> Result<R> {
+            /// Delivers the result when the task ends, even if the executor drops it at shutdown.
+            struct Guard<R> {
+                output: Arc<TaskOutput<Option<R>>>,
+                result: Option<R>,
+            }
+
+            impl<R> Drop for Guard<R> {
+                fn drop(&mut self) {
+                    self.output.set(self.result.take());
+                }
+            }
+
+            self.env().check_open()?;
+            let output = TaskOutput::new();
+            let guard = Guard { output: Arc::clone(&output), result: None };
+            let task = self.executor().spawn(async move {
+                let mut guard = guard;
+                guard.result = Some(future.await);
+                drop(guard);
+            });
+            let _task = ProcessLocal::new(task);
+            let result = std::future::poll_fn(|context| output.poll(context)).await;
+            result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
+        }
+    }
+}

@@ -1,0 +1,628 @@
+//! Runs the futures that wait for other nodes.
+//!
+//! Retries, long polls and requests with several steps are written as `async` functions. The executor has no threads:
+//! the timer thread, the network thread or a caller of `Log::tick` polls the tasks that are ready. Only one thread does
+//! so at a time, in the order in which the tasks were woken, so a run without background threads is deterministic.
+//!
+//! A task delays all others while it runs. It must pass slow work to [`Executor::run_blocking`]. Appends are
+//! the exception, because a hand-off to another thread would cost more than the write. An append can still stall, for
+//! example in the fsync of a segment roll. With background threads, the *control tasks* that handle heartbeats and the
+//! metadata quorum therefore have a queue of their own, which another thread can run in the meantime.
+
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
+
+use super::next_deadline::NextDeadline;
+use crate::clock::{Clock, MonotonicTime};
+use crate::util::sync::{Mutex, Notify};
+
+/// The number of polls after which a thread returns to its other work, such as receiving frames.
+const MAX_POLLS_PER_RUN: usize = 128;
+/// The number of threads of the blocking pool that [`Executor::run_scan`] may occupy.
+pub(crate) const MAX_SCANS: usize = 2;
+
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub(crate) type BlockingJob = Box<dyn FnOnce() + Send>;
+type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
+
+/// A set of tasks and their timers.
+pub(crate) struct Executor {
+    clock: Arc<dyn Clock>,
+    queue: Arc<RunQueue>,
+    /// The queue of the control tasks. It is unset without background threads, and control tasks then use `queue`.
+    control_queue: OnceLock<Arc<RunQueue>>,
+    tasks: Mutex<Tasks>,
+    /// The wakers of the sleeping futures, by deadline and timer id.
+    timers: Mutex<BTreeMap<(MonotonicTime, u64), Waker>>,
+    next_timer: NextDeadline,
+    next_id: AtomicU64,
+    blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
+    panic_handler: OnceLock<PanicHandler>,
+    /// The number of jobs that `run_scan` has in the blocking pool.
+    running_scans: Arc<Mutex<usize>>,
+    scan_finished: Notify,
+}
+
+#[derive(Default)]
+struct Tasks {
+    /// A value is `None` while its task is being polled.
+    by_id: BTreeMap<u64, Option<BoxFuture<'static, ()>>>,
+    is_shut_down: bool,
+}
+
+impl Executor {
+    /// Creates an executor. Whenever [`Self::deadline`] becomes earlier, it calls `wake_driver`, which must wake a
+    /// thread that calls [`Self::run`].
+    pub(crate) fn new(clock: Arc<dyn Clock>, wake_driver: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            clock,
+            queue: Arc::new(RunQueue { state: Mutex::default(), wake_driver: Arc::new(wake_driver) }),
+            control_queue: OnceLock::new(),
+            tasks: Mutex::default(),
+            timers: Mutex::default(),
+            next_timer: NextDeadline::never(),
+            next_id: AtomicU64::new(0),
+            blocking_jobs: Mutex::new(None),
+            panic_handler: OnceLock::new(),
+            running_scans: Arc::default(),
+            scan_finished: Notify::default(),
+        })
+    }
+
+    /// Gives the control tasks that are spawned from now on a queue of their own.
+    pub(crate) fn enable_control_queue(&self) {
+        let wake_driver = Arc::clone(&self.queue.wake_driver);
+        self.control_queue.get_or_init(|| Arc::new(RunQueue { state: Mutex::default(), wake_driver }));
+    }
+
+    /// Sets the function that receives the panics of tasks and of [`Self::catch_panic`]. Without one, they propagate.
+    pub(crate) fn set_panic_handler(&self, handler: PanicHandler) {
+        self.panic_handler.get_or_init(|| handler);
+    }
+
+    /// Runs `work`. If it panics, calls the panic handler and returns `None`.
+    pub(crate) fn catch_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(output) => Some(output),
+            Err(panic) => {
+                let Some(handler) = self.panic_handler.get() else { resume_unwind(panic) };
+                handler(panic);
+                None
+            }
+        }
+    }
+
+    pub(crate) fn now(&self) -> MonotonicTime {
+        self.clock.monotonic()
+    }
+
+    /// Queues `future` as a new task. A task that has not finished at shutdown is dropped and never has a result.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        self.spawn_boxed(&self.queue, Box::pin(future))
+    }
+
+    /// Like [`Self::spawn`], for a control task, which must continue while an ordinary task waits for the disk. It can
+    /// run at the same time as an ordinary task. It must not access the disk, or lock a replica, partition or
+    /// coordinator.
+    pub(crate) fn spawn_control<T: Send + 'static>(
+        self: &Arc<Self>,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        let queue = self.control_queue.get().unwrap_or(&self.queue);
+        self.spawn_boxed(queue, Box::pin(future))
+    }
+
+    fn spawn_boxed<T: Send + 'static>(
+        self: &Arc<Self>,
+        queue: &Arc<RunQueue>,
+        future: BoxFuture<'static, T>,
+    ) -> Task<T> {
+        let output = TaskOutput::new();
+        let sender = Arc::clone(&output);
+        let id = self.insert(queue, Box::pin(async move { sender.set(future.await) }));
+        Task { executor: Arc::downgrade(self), id, output }
+    }
+
+    fn insert(&self, queue: &Arc<RunQueue>, future: BoxFuture<'static, ()>) -> u64 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let mut tasks = self.tasks.lock();
+        if !tasks.is_shut_down {
+            tasks.by_id.insert(id, Some(future));
+            drop(tasks);
+            let waker = Arc::new(TaskWaker { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false) });
+            waker.wake();
+        }
+        id
+    }
+
+    /// Runs `work` on the blocking pool, or on the current thread if there is no pool.
+    pub(crate) async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let pool = self.blocking_jobs.lock().clone();
+        let output = TaskOutput::new();
+        let sender = Arc::clone(&output);
+        let job: BlockingJob = Box::new(move || sender.set(work()));
+        match pool {
+            Some(pool) => {
+                if let Err(SendError(job)) = pool.send(job) {
+                    // The threads of the pool have exited.
+                    job();
+                }
+            }
+            None => job(),
+        }
+        poll_fn(|context| output.poll(context)).await
+    }
+
+    /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. At most [`MAX_SCANS`] of them are
+    /// in the pool at a time, so that they cannot delay metadata updates or heartbeats. Any further scan waits here
+    /// before it is queued, so cancelling its task leaves no job in the pool's queue.
+    pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if self.blocking_jobs.lock().is_none() {
+            return work();
+        }
+        let try_start = || {
+            let mut running = self.running_scans.lock();
+            if *running >= MAX_SCANS {
+                return None;
+            }
+            *running += 1;
+            Some(())
+        };
+        self.scan_finished.until(try_start).await;
+        let running = Arc::clone(&self.running_scans);
+        let finished = self.scan_finished.clone();
+        let scan = move || {
+            let output = work();
+            *running.lock() -= 1;
+            finished.notify();
+            output
+        };
+        self.run_blocking(scan).await
+    }
+
+    pub(crate) fn sleep(&self, duration: Duration) -> Sleep<'_> {
+        self.sleep_until(self.now().after(duration))
+    }
+
+    pub(crate) const fn sleep_until(&self, deadline: MonotonicTime) -> Sleep<'_> {
+        Sleep { executor: self, deadline, id: None }
+    }
+
+    /// Returns the output of `future`, or `None` if `deadline` passes first. The future is polled at least once.
+    pub(crate) async fn timeout_at<T>(&self, deadline: MonotonicTime, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        let mut timeout = self.sleep_until(deadline);
+        poll_fn(|context| {
+            if let Poll::Ready(output) = future.as_mut().poll(context) {
+                return Poll::Ready(Some(output));
+            }
+            match Pin::new(&mut timeout).poll(context) {
+                Poll::Ready(()) => Poll::Ready(None),
+                Poll::Pending => Poll::Pending,
+            }
+        })
+        .await
+    }
+
+    /// Calls `wake_tasks`, then polls the ready tasks on this thread unless another thread is doing so. This saves
+    /// waking the timer thread. The caller must hold no locks.
+    pub(crate) fn call_then_poll_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
+        let runner = self.queue.try_start();
+        let output = wake_tasks();
+        self.poll_control_tasks();
+        self.poll_ready_tasks(runner);
+        output
+    }
+
+    fn poll_control_tasks(&self) {
+        if let Some(queue) = self.control_queue.get()
+            && queue.needs_runner()
+        {
+            self.poll_ready_tasks(queue.try_start());
+        }
+    }
+
+    /// Polls the ready tasks of the runner's queue. Does nothing without a runner, because another thread then has it.
+    fn poll_ready_tasks(&self, runner: Option<Runner<'_>>) {
+        let Some(runner) = runner else { return };
+        for _ in 0..MAX_POLLS_PER_RUN {
+            let Some(task) = runner.pop() else { break };
+            self.poll_task(task);
+        }
+    }
+
+    /// Like [`Self::run`], but polls only control tasks, and therefore never waits for the disk.
+    pub(crate) fn run_control_tasks(&self) {
+        self.fire_timers(self.now());
+        self.poll_control_tasks();
+    }
+
+    /// Fires the expired timers and polls the ready tasks.
+    pub(crate) fn run(&self, now: MonotonicTime) {
+        self.call_then_poll_tasks(|| self.fire_timers(now));
+    }
+
+    /// Returns the time at which [`Self::run`] must next be called.
+    pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
+        let has_ready_control_tasks = self.control_queue.get().is_some_and(|queue| queue.needs_runner());
+        let has_ready_tasks = has_ready_control_tasks || self.queue.needs_runner();
+        if has_ready_tasks { Some(MonotonicTime::default()) } else { self.next_timer.get() }
+    }
+
+    /// Returns the channel from which the threads of the blocking pool must take their jobs. It is closed at shutdown.
+    pub(crate) fn enable_blocking_pool(&self) -> Receiver<BlockingJob> {
+        let (sender, receiver) = unbounded();
+        *self.blocking_jobs.lock() = Some(sender);
+        receiver
+    }
+
+    /// Drops all tasks, which releases the components that they hold.
+    pub(crate) fn shut_down(&self) {
+        let no_tasks = Tasks { by_id: BTreeMap::new(), is_shut_down: true };
+        let tasks = std::mem::replace(&mut *self.tasks.lock(), no_tasks);
+        drop(tasks);
+        *self.blocking_jobs.lock() = None;
+    }
+
+    fn fire_timers(&self, now: MonotonicTime) {
+        if !self.next_timer.clear_if_expired(now) {
+            return;
+        }
+        let mut timers = self.timers.lock();
+        while let Some(timer) = timers.first_entry() {
+            let (deadline, _) = *timer.key();
+            if deadline > now {
+                self.schedule_timer(deadline);
+                return;
+            }
+            timer.remove().wake();
+        }
+    }
+
+    fn schedule_timer(&self, deadline: MonotonicTime) {
+        if self.next_timer.schedule(deadline) {
+            (self.queue.wake_driver)();
+        }
+    }
+
+    fn poll_task(&self, task: Arc<TaskWaker>) {
+        let id = task.id;
+        // A thread that wakes an already queued task writes this flag, but does not lock the queue. A swap, unlike a
+        // store, synchronizes with that write, so this poll sees the changes that the thread made before the wake.
+        task.is_queued.swap(false, Ordering::AcqRel);
+        let future = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take);
+        let Some(mut future) = future else { return };
+        let poll = self.catch_panic(|| {
+            let waker = Waker::from(task);
+            future.as_mut().poll(&mut Context::from_waker(&waker))
+        });
+        // `tasks` is dropped before `future`. This matters because dropping `future` can cancel other tasks, which
+        // takes this lock.
+        let mut tasks = self.tasks.lock();
+        if poll == Some(Poll::Pending)
+            && let Some(slot) = tasks.by_id.get_mut(&id)
+        {
+            *slot = Some(future);
+        } else {
+            // The task has finished, has panicked, or was cancelled while it was being polled.
+            tasks.by_id.remove(&id);
+        }
+    }
+
+    fn cancel(&self, id: u64) {
+        let _dropped_after_unlock = self.tasks.lock().by_id.remove(&id);
+    }
+}
+
+impl fmt::Debug for Executor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Executor").finish_non_exhaustive()
+    }
+}
+
+/// A handle to a task, which resolves to the task's output. Dropping it cancels the task.
+#[must_use = "dropping the handle cancels the task"]
+pub(crate) struct Task<T> {
+    executor: Weak<Executor>,
+    id: u64,
+    output: Arc<TaskOutput<T>>,
+}
+
+impl<T> Task<T> {
+    /// Lets the task continue without a handle.
+    pub(crate) fn detach(mut self) {
+        self.executor = Weak::new();
+    }
+
+    /// Takes the output if the task has finished.
+    pub(crate) fn try_take(&self) -> Option<T> {
+        self.output.state.lock().value.take()
+    }
+}
+
+impl<T> Future for Task<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        self.output.poll(context)
+    }
+}
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        if let Some(executor) = self.executor.upgrade() {
+            executor.cancel(self.id);
+        }
+    }
+}
+
+impl<T> fmt::Debug for Task<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// A task's output, and the waker of the future that waits for it.
+pub(crate) struct TaskOutput<T> {
+    state: Mutex<OutputState<T>>,
+}
+
+/// The state is replaced as a whole, so that the previous waker is woken or dropped outside the lock.
+struct OutputState<T> {
+    value: Option<T>,
+    waker: Option<Waker>,
+}
+
+impl<T> TaskOutput<T> {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self { state: Mutex::new(OutputState { value: None, waker: None }) })
+    }
+
+    pub(crate) fn set(&self, value: T) {
+        let finished = OutputState { value: Some(value), waker: None };
+        let previous = std::mem::replace(&mut *self.state.lock(), finished);
+        if let Some(waker) = previous.waker {
+            waker.wake();
+        }
+    }
+
+    pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<T> {
+        let waiting = OutputState { value: None, waker: Some(context.waker().clone()) };
+        let previous = std::mem::replace(&mut *self.state.lock(), waiting);
+        match previous.value {
+            Some(value) => Poll::Ready(value),
+            None => Poll::Pending,
+        }
+    }
+}
+
+/// A future that completes at a deadline.
+#[must_use]
+pub(crate) struct Sleep<'a> {
+    executor: &'a Executor,
+    deadline: MonotonicTime,
+    /// Set once the timer is registered.
+    id: Option<u64>,
+}
+
+impl Future for Sleep<'_> {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let executor = self.executor;
+        let deadline = self.deadline;
+        if executor.now() >= deadline {
+            return Poll::Ready(());
+        }
+        let id = *self.id.get_or_insert_with(|| executor.next_id.fetch_add(1, Ordering::Relaxed));
+        executor.timers.lock().insert((deadline, id), context.waker().clone());
+        executor.schedule_timer(deadline);
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            self.executor.timers.lock().remove(&(self.deadline, id));
+        }
+    }
+}
+
+/// Returns the waker of the current task. A task keeps the same waker until it ends.
+pub(crate) async fn current_waker() -> Waker {
+    poll_fn(|context| Poll::Ready(context.waker().clone())).await
+}
+
+/// Lets the other ready tasks run before the current one continues.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if has_yielded {
+            return Poll::Ready(());
+        }
+        has_yielded = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Returns the output of the future that finishes first, preferring `first`, and drops the other.
+pub(crate) async fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+    poll_fn(|context| match first.as_mut().poll(context) {
+        Poll::Ready(output) => Poll::Ready(output),
+        Poll::Pending => second.as_mut().poll(context),
+    })
+    .await
+}
+
+/// Runs the futures concurrently and returns their outputs in order.
+pub(crate) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+    let mut slots: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
+    poll_fn(|context| {
+        for (future, output) in slots.iter_mut().filter(|(_, output)| output.is_none()) {
+            if let Poll::Ready(value) = future.as_mut().poll(context) {
+                *output = Some(value);
+            }
+        }
+        if slots.iter().all(|(_, output)| output.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    slots.into_iter().filter_map(|(_, output)| output).collect()
+}
+
+/// The tasks that have been woken.
+struct RunQueue {
+    state: Mutex<RunQueueState>,
+    wake_driver: Arc<dyn Fn() + Send + Sync>,
+}
+
+#[derive(Default)]
+struct RunQueueState {
+    ready: VecDeque<Arc<TaskWaker>>,
+    /// Whether a thread holds the `Runner` of this queue.
+    has_runner: bool,
+}
+
+impl RunQueue {
+    fn push(&self, task: Arc<TaskWaker>) {
+        let mut state = self.state.lock();
+        let was_idle = state.ready.is_empty() && !state.has_runner;
+        state.ready.push_back(task);
+        drop(state);
+        if was_idle {
+            (self.wake_driver)();
+        }
+    }
+
+    /// Returns `true` if tasks are ready and no thread is polling them.
+    fn needs_runner(&self) -> bool {
+        let state = self.state.lock();
+        !state.ready.is_empty() && !state.has_runner
+    }
+
+    fn try_start(&self) -> Option<Runner<'_>> {
+        let had_runner = std::mem::replace(&mut self.state.lock().has_runner, true);
+        if had_runner { None } else { Some(Runner(self)) }
+    }
+}
+
+/// The exclusive right to poll tasks.
+struct Runner<'a>(&'a RunQueue);
+
+impl Runner<'_> {
+    fn pop(&self) -> Option<Arc<TaskWaker>> {
+        self.0.state.lock().ready.pop_front()
+    }
+}
+
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().has_runner = false;
+        if self.0.needs_runner() {
+            (self.0.wake_driver)();
+        }
+    }
+}
+
+struct TaskWaker {
+    queue: Weak<RunQueue>,
+    id: u64,
+    is_queued: AtomicBool,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
+        if !was_queued && let Some(queue) = self.queue.upgrade() {
+            queue.push(self);
+        }
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::types::Timestamp;
+    use crate::util::sync::Notify;
+
+    fn executor() -> (Arc<Executor>, Arc<ManualClock>) {
+        let clock = Arc::new(ManualClock::at(Timestamp(0)));
+        (Executor::new(Arc::clone(&clock) as _, || {}), clock)
+    }
+
+    #[test]
+    fn scans_cannot_fill_the_blocking_pool() {
+        let executor = Executor::new(Arc::new(ManualClock::default()), || {});
+        let jobs = executor.enable_blocking_pool();
+        for scanner in std::iter::repeat_n(Arc::clone(&executor), 10) {
+            executor.spawn(async move { scanner.run_scan(|| ()).await }).detach();
+        }
+        for remaining in (1..=10).rev() {
+            executor.run(executor.now());
+            assert_eq!(jobs.len(), MAX_SCANS.min(remaining));
+            jobs.recv().unwrap()();
+        }
+        executor.shut_down();
+    }
+
+    #[test]
+    fn timeout_fires_at_its_deadline() {
+        let (executor, clock) = executor();
+        let timers = Arc::clone(&executor);
+        let deadline = executor.now().after(Duration::from_secs(1));
+        let task = executor.spawn(async move { timers.timeout_at(deadline, std::future::pending::<()>()).await });
+        executor.run(executor.now());
+        assert_eq!((task.try_take(), executor.deadline()), (None, Some(deadline)));
+        clock.advance(Duration::from_secs(1));
+        executor.run(executor.now());
+        assert_eq!((task.try_take(), executor.deadline()), (Some(None), None));
+    }
+
+    #[test]
+    fn notification_wakes_a_waiting_task() {
+        let (executor, _) = executor();
+        let shared = Arc::new((Notify::default(), Mutex::new(None)));
+        let waiter = Arc::clone(&shared);
+        let task = executor.spawn(async move { waiter.0.until(|| *waiter.1.lock()).await });
+        executor.run(executor.now());
+        *shared.1.lock() = Some(7);
+        executor.call_then_poll_tasks(|| shared.0.notify());
+        assert_eq!(task.try_take(), Some(7));
+    }
+
+    #[test]
+    fn cancellation_and_shutdown_release_what_tasks_hold() {
+        let ((executor, _), held) = (executor(), Arc::new(()));
+        let [cancelled, detached] = [Arc::clone(&held), Arc::clone(&held)].map(|held| {
+            executor.spawn(async move {
+                while Arc::strong_count(&held) > 0 {
+                    yield_now().await;
+                }
+            })
+        });
+        executor.run(executor.now());
+        drop(cancelled);
+        detached.detach();
+        assert_eq!(Arc::strong_count(&held), 2);
+        executor.shut_down();
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+}

@@ -1,0 +1,716 @@
+//! Schedules background tasks: flushing, timers, retention and compaction.
+//!
+//! | Thread | Woken by | Work |
+//! |---|---|---|
+//! | flush (2) | a partition with unsynced data | syncs appends that no caller waits for |
+//! | timer | a deadline or [`Scheduler::wake`] | runs scheduled tasks, the coordinators and the [`Executor`] |
+//! | cleaner | its backoff or throttle expiring | compaction |
+//! | maintenance | a fixed interval | reconciliation, retention, checkpoints, metrics |
+//! | lag (one per lag monitor) | its interval or a response | checks and alert callbacks |
+//! | network (in a cluster) | a frame | dispatches it, then runs the [`Executor`] |
+//! | standby (in a cluster) | a fixed interval | runs control tasks if the timer or network thread waits for the disk |
+//! | blocking (5, in a cluster) | [`Executor::run_blocking`] | slow disk operations |
+//!
+//! *Control tasks* handle heartbeats and the metadata quorum, so they must keep running while the disk stalls.
+//! *Reconciliation* updates the local partitions to match the metadata. A *frame* is a message from another node.
+//!
+//! Without background threads, [`Scheduler::tick`] does all of this work.
+//!
+//! A panic in a task or a background thread fails the node, and releases everything that waits for it. In a cluster,
+//! other nodes then take over its partitions.
+//!
+//! Tasks hold a strong reference to the scheduler in order to wake it. To avoid a cycle, the scheduler holds only weak
+//! references to tasks. It holds no lock while a task runs.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, Waker};
+use std::thread::{JoinHandle, ThreadId};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+
+use super::client_tasks::ClientTasks;
+use super::environment::Environment;
+use super::executor::{Executor, MAX_SCANS, join_all};
+use super::scheduled_task::ScheduledTask;
+use super::thread_wait::ThreadWait;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::cluster::transport::Spinner;
+use crate::error::{Error, Result};
+use crate::log::manager::flush_queue::FlushQueue;
+use crate::util::sync::{self, Event, Mutex, Signal, signal_waker};
+use crate::util::trace;
+
+/// The interval at which a task checks on a write or a response that no thread waits for.
+pub(crate) const COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const PANICKED: &str = "the node stopped because a background task panicked; close the log and open it again";
+const FLUSH_THREADS: usize = 2;
+/// The size of the blocking pool: one thread each for applying metadata, syncing the metadata log and recovering
+/// replicas, plus the threads for [`Executor::run_scan`].
+const BLOCKING_THREADS: usize = 3 + MAX_SCANS;
+/// The longest that the network thread waits for a frame before it checks for shutdown.
+const NETWORK_THREAD_WAIT: Duration = Duration::from_millis(100);
+/// The interval at which the standby thread runs. A stalled disk delays control tasks by up to two intervals.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(25);
+/// The longest that the standby thread waits for a frame while it replaces the network thread.
+const STANDBY_NETWORK_WAIT: Duration = Duration::from_millis(2);
+/// The longest that a blocking call waits for a frame if there is no network thread. The limit is short because raising
+/// the caller's `Signal` does not interrupt this wait.
+const CALLER_NETWORK_WAIT: Duration = Duration::from_millis(20);
+/// Bounds the duration of [`Scheduler::tick`] under continuous traffic.
+const MAX_FRAMES_PER_TICK: usize = 1024;
+/// The timer thread's pause between runs while it is busy. The thread counts as awake during the pause, so producers
+/// need not wake it. This matters because a wake-up costs more than appending a record.
+const COALESCE_DELAY: Duration = Duration::from_micros(200);
+
+/// Recurring work that blocks on I/O, and therefore has its own thread.
+pub(crate) trait Worker: Send + Sync {
+    fn thread_name(&self) -> &'static str;
+
+    /// Returns the next time at which there is work.
+    fn next_run(&self) -> MonotonicTime;
+
+    /// Returns how long the worker's thread sleeps before the next run.
+    fn sleep_duration(&self, clock: &dyn Clock) -> Duration {
+        self.next_run().since(clock.monotonic())
+    }
+
+    /// Does the work whose deadline has passed, if there is any.
+    fn run(&self, now: ClockReading);
+
+    /// Like [`ScheduledTask::fail`].
+    fn fail(&self, _error: &Error) {}
+}
+
+/// Receives frames from other nodes.
+pub(crate) trait NetworkPoller: Send + Sync {
+    /// Waits up to `timeout` for one frame and dispatches it. Returns `false` if none arrived.
+    fn poll(&self, timeout: Duration) -> bool;
+
+    /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
+    fn receive(&self, timeout: Duration);
+
+    /// While [`Self::poll`] runs tasks, returns a number that identifies that call, so that another thread can detect
+    /// that the call is stuck. Meaningful only if a single thread calls `poll`.
+    fn current_dispatch(&self) -> Option<u64>;
+
+    /// Interrupts [`Self::poll`] at shutdown.
+    fn close(&self);
+}
+
+/// The background work of the node's own components. Each list is in the order in which it runs.
+pub(crate) struct NodeTasks {
+    pub(crate) coordinators: Vec<Weak<dyn ScheduledTask>>,
+    pub(crate) flush_queue: Arc<FlushQueue>,
+    pub(crate) network: Option<Weak<dyn NetworkPoller>>,
+    pub(crate) workers: Vec<Weak<dyn Worker>>,
+}
+
+/// Runs tasks at their deadlines, on its own threads or on the threads that call [`Self::tick`] and [`Self::wait`].
+pub(crate) struct Scheduler {
+    env: Arc<Environment>,
+    background_threads: bool,
+    client_tasks: ClientTasks,
+    node_tasks: OnceLock<NodeTasks>,
+    executor: Arc<Executor>,
+    /// Raises the signals passed to `listen`.
+    listeners: Arc<Event>,
+    timer_waker: Arc<TimerWaker>,
+    threads: Mutex<Threads>,
+    stopping: AtomicBool,
+    /// Lets `block_on` poll briefly for its result before it puts the thread to sleep.
+    spinner: Spinner,
+}
+
+#[derive(Default)]
+struct Threads {
+    handles: Vec<JoinHandle<()>>,
+    /// Unlike the handles, the ids remain available while the threads are being joined.
+    ids: Vec<ThreadId>,
+    /// Dropping this stops the worker threads.
+    stop_sender: Option<Sender<()>>,
+}
+
+impl Scheduler {
+    pub(crate) fn new(env: Arc<Environment>, background_threads: bool) -> Self {
+        let listeners = Arc::new(Event::new());
+        let timer_waker = Arc::new(TimerWaker::new());
+        let executor = Executor::new(Arc::clone(env.clock()), {
+            let listeners = Arc::clone(&listeners);
+            let timer_waker = Arc::clone(&timer_waker);
+            move || {
+                if background_threads {
+                    timer_waker.force_wake();
+                } else {
+                    listeners.notify();
+                }
+            }
+        });
+        if env.cluster().is_some() && background_threads {
+            executor.enable_control_queue();
+        }
+        Self {
+            env,
+            background_threads,
+            client_tasks: ClientTasks::default(),
+            node_tasks: OnceLock::new(),
+            executor,
+            listeners,
+            timer_waker,
+            threads: Mutex::new(Threads::default()),
+            stopping: AtomicBool::new(false),
+            spinner: Spinner::default(),
+        }
+    }
+
+    /// Schedules the node's own tasks, and starts the background threads if they are enabled.
+    pub(crate) fn start(self: &Arc<Self>, tasks: NodeTasks) -> Result<()> {
+        let tasks = self.node_tasks.get_or_init(|| tasks);
+        let scheduler = Arc::downgrade(self);
+        let background_threads = self.background_threads;
+        self.executor.set_panic_handler(Box::new(move |panic| {
+            if let Some(scheduler) = scheduler.upgrade() {
+                scheduler.fail_after_panic();
+            }
+            if !background_threads {
+                resume_unwind(panic);
+            }
+        }));
+        if !self.background_threads {
+            return Ok(());
+        }
+        let result = self.start_threads(tasks);
+        if result.is_err() {
+            self.stop_threads();
+        }
+        result
+    }
+
+    /// Runs background work on a client's thread. A panic fails the node, and is returned as an error. The caller must
+    /// hold no locks.
+    pub(crate) fn fail_on_panic<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.executor.catch_panic(work).unwrap_or(Err(Error::Internal(PANICKED)))
+    }
+
+    /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
+    fn fail_after_panic(&self) {
+        let error = Error::Internal(PANICKED);
+        trace::warn(self.env.directory(), || PANICKED);
+        self.env.fail(error.clone());
+        self.notify_listeners();
+        // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
+        // that the remaining waiters are still released.
+        if let Some(tasks) = self.node_tasks.get() {
+            for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+                let _ = catch_unwind(AssertUnwindSafe(|| worker.fail(&error)));
+            }
+        }
+        // The coordinators come first, because a producer may hold a lock while it waits for one.
+        for task in self.coordinators().chain(self.client_tasks.all()) {
+            let _ = catch_unwind(AssertUnwindSafe(|| task.fail(&error)));
+        }
+    }
+
+    pub(crate) const fn env(&self) -> &Arc<Environment> {
+        &self.env
+    }
+
+    pub(crate) const fn has_background_threads(&self) -> bool {
+        self.background_threads
+    }
+
+    pub(crate) const fn executor(&self) -> &Arc<Executor> {
+        &self.executor
+    }
+
+    /// In a cluster, lets all tasks finish the work that needs other nodes. They do so concurrently, so that an
+    /// unreachable node does not use up the time of unrelated clients.
+    pub(crate) fn drain(self: &Arc<Self>) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let Some(cluster) = self.env.cluster() else { return };
+        let deadline = self.executor.now().after(cluster.shutdown_timeout);
+        let tasks: Vec<_> = self.client_tasks.all().into_iter().chain(self.coordinators()).collect();
+        let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
+        // The shutdown continues even if the tasks time out or the node fails meanwhile.
+        let _ = self.block_on(self.executor.timeout_at(deadline, drained));
+    }
+
+    /// Closes the coordinators and the client tasks, then stops the threads. The caller must not hold the
+    /// `ControllerClient`'s admin lock, because the threads may be waiting for it.
+    pub(crate) fn close(&self) {
+        for coordinator in self.coordinators() {
+            coordinator.close();
+        }
+        for task in &self.client_tasks.all() {
+            task.close();
+        }
+        self.notify_listeners();
+        self.stop_threads();
+    }
+
+    pub(crate) fn is_background_thread(&self) -> bool {
+        self.threads.lock().ids.contains(&std::thread::current().id())
+    }
+
+    /// Runs `task` at each of its deadlines until it is dropped.
+    pub(crate) fn register(&self, task: Weak<dyn ScheduledTask>) {
+        self.client_tasks.register(task);
+        self.wake();
+    }
+
+    /// Reports the new deadline of a task that [activates itself](ScheduledTask::activates_itself).
+    pub(crate) fn activate(&self, task: &Weak<dyn ScheduledTask>) {
+        self.client_tasks.activate(task);
+        self.wake();
+    }
+
+    /// Makes the scheduler check the deadlines of all tasks.
+    pub(crate) fn activate_all(&self) {
+        self.client_tasks.activate_all();
+        self.wake();
+    }
+
+    /// Like [`Self::register`], for a task that may be slow. With background threads, the task gets a thread of its
+    /// own, and must raise `signal` when its deadline becomes earlier and when it is dropped.
+    pub(crate) fn register_slow(
+        self: &Arc<Self>,
+        thread_name: &str,
+        task: Weak<dyn ScheduledTask>,
+        signal: sync::Arc<Signal>,
+    ) -> Result<()> {
+        if !self.background_threads {
+            self.register(task);
+            return Ok(());
+        }
+        let shutdown_listener = self.listen(&signal);
+        self.spawn(thread_name, move |scheduler| {
+            while let Some(task) = task.upgrade() {
+                if scheduler.env.check_open().is_err() {
+                    break;
+                }
+                let now = scheduler.env.now();
+                let deadline = task.deadline().unwrap_or(MonotonicTime(u64::MAX));
+                if deadline <= now.monotonic {
+                    task.run(now);
+                } else {
+                    drop(task);
+                    scheduler.wait(&signal, deadline);
+                }
+            }
+            drop(shutdown_listener);
+        })
+    }
+
+    /// Notifies the scheduler that a deadline has become earlier. This is cheap if the timer thread is awake.
+    ///
+    /// Without background threads, it raises the signals passed to [`Self::listen`], so that a thread blocked in
+    /// [`Self::wait`] runs the tasks.
+    pub(crate) fn wake(&self) {
+        if self.background_threads {
+            self.timer_waker.wake();
+        } else {
+            self.listeners.notify();
+        }
+    }
+
+    /// Raises `signal` on every topic change and at shutdown, until the guard is dropped. Check the state after this
+    /// call, because earlier changes are not signalled.
+    pub(crate) fn listen(self: &Arc<Self>, signal: &sync::Arc<Signal>) -> NodeListenerGuard {
+        self.listeners.listen(|| true, signal);
+        NodeListenerGuard { scheduler: Arc::clone(self), signal: sync::Arc::clone(signal) }
+    }
+
+    /// Raises the signals passed to [`Self::listen`].
+    pub(crate) fn notify_listeners(&self) {
+        self.listeners.notify();
+    }
+
+    /// Blocks until `signal` is raised or `deadline` passes, and returns `true` if it was raised. Without background
+    /// threads, runs scheduled tasks while waiting.
+    pub(crate) fn wait(&self, signal: &Signal, deadline: MonotonicTime) -> bool {
+        if self.background_threads {
+            return signal.wait(deadline.since(self.env.clock().monotonic()));
+        }
+        loop {
+            self.tick();
+            let now = self.env.clock().monotonic();
+            let wake_at = match self.next_tick() {
+                Some(next_tick) => next_tick.min(deadline),
+                None => deadline,
+            };
+            if self.wait_or_receive(signal, wake_at.since(now)) {
+                return true;
+            }
+            if self.env.clock().monotonic() >= deadline {
+                return false;
+            }
+        }
+    }
+
+    /// Waits for `signal` or, in a cluster, for a frame. Returns `true` if the signal was raised.
+    fn wait_or_receive(&self, signal: &Signal, timeout: Duration) -> bool {
+        if let Some(network) = self.network()
+            && self.env.check_open().is_ok()
+        {
+            if signal.wait(Duration::ZERO) {
+                return true;
+            }
+            network.poll(timeout.min(CALLER_NETWORK_WAIT));
+            return signal.wait(Duration::ZERO);
+        }
+        signal.wait(timeout)
+    }
+
+    /// Runs `future` on the calling thread, which must belong to the application and hold no locks. Fails if the node
+    /// closes first.
+    pub(crate) fn block_on<T>(self: &Arc<Self>, future: impl Future<Output = T>) -> Result<T> {
+        self.block_on_pinned(pin!(future))
+    }
+
+    fn block_on_pinned<T>(self: &Arc<Self>, mut future: Pin<&mut (dyn Future<Output = T> + '_)>) -> Result<T> {
+        // Local requests usually finish without waiting.
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return Ok(output);
+        }
+        let signal = sync::Arc::new(Signal::new());
+        let waker = signal_waker(&signal);
+        let _listener = self.listen(&signal);
+        loop {
+            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Ok(output);
+            }
+            self.env.check_open()?;
+            if self.background_threads && self.spin_until_raised(&signal) {
+                continue;
+            }
+            self.wait(&signal, MonotonicTime(u64::MAX));
+        }
+    }
+
+    /// Polls `signal` briefly without sleeping. Returns `true` if it was raised.
+    fn spin_until_raised(&self, signal: &Signal) -> bool {
+        let poll_signal = || signal.wait(Duration::ZERO).then_some(());
+        self.spinner.spin(&**self.env.clock(), poll_signal).is_some()
+    }
+
+    /// Runs all background work whose deadline has passed, on the calling thread.
+    pub(crate) fn tick(&self) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let Some(tasks) = self.node_tasks.get() else { return };
+        if !self.background_threads
+            && let Some(network) = self.network()
+        {
+            for _ in 0..MAX_FRAMES_PER_TICK {
+                if !network.poll(Duration::ZERO) {
+                    break;
+                }
+            }
+        }
+        let now = self.env.now();
+        self.run_expired_timers(now);
+        if !self.background_threads {
+            tasks.flush_queue.tick(now.monotonic);
+            self.executor.run(now.monotonic);
+        }
+        for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+            worker.run(now);
+        }
+    }
+
+    /// Returns the next time at which [`Self::tick`] has work.
+    pub(crate) fn next_tick(&self) -> Option<MonotonicTime> {
+        let tasks = self.node_tasks.get()?;
+        if self.env.failure().is_some() {
+            return None;
+        }
+        let workers = tasks.workers.iter().filter_map(Weak::upgrade).map(|worker| worker.next_run());
+        workers.chain(tasks.flush_queue.next_deadline()).chain(self.next_timer_deadline()).min()
+    }
+
+    /// Applies `operation` to each item and returns the results in order. Runs in parallel only if background threads
+    /// are enabled.
+    pub(crate) fn parallel_map<T: Sync, R: Send>(&self, items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        // The work mostly waits for syncs, so use more threads than cores, but no more than one for every 8 items.
+        let threads = (cores * 4).min(items.len().div_ceil(8));
+        if threads <= 1 || !self.background_threads {
+            return items.iter().map(operation).collect();
+        }
+        let operation = &operation;
+        let chunk_size = items.len().div_ceil(threads);
+        std::thread::scope(|scope| {
+            let mut handles = Vec::new();
+            for chunk in items.chunks(chunk_size) {
+                handles.push(scope.spawn(move || chunk.iter().map(operation).collect::<Vec<R>>()));
+            }
+            let mut results = Vec::new();
+            for handle in handles {
+                results.extend(handle.join().expect("partition worker thread panicked"));
+            }
+            results
+        })
+    }
+
+    fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
+        self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
+    }
+
+    /// Returns the coordinators, or none if the node has failed. A failed node's coordinators do no work, so their
+    /// expired deadlines would keep the timer thread spinning.
+    fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
+        // The check is repeated for each coordinator, because running one can fail the node.
+        self.coordinators().take_while(|_| self.env.failure().is_none())
+    }
+
+    fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
+        self.node_tasks.get()?.network.as_ref()?.upgrade()
+    }
+
+    fn next_timer_deadline(&self) -> Option<MonotonicTime> {
+        let tasks = self.client_tasks.active().into_iter().chain(self.running_coordinators());
+        tasks.filter_map(|task| task.deadline()).chain(self.executor.deadline()).min()
+    }
+
+    /// Runs the tasks and coordinators whose deadline has passed. Returns `true` if any ran. Also runs the executor.
+    fn run_expired_timers(&self, now: ClockReading) -> bool {
+        let is_expired =
+            |task: &Arc<dyn ScheduledTask>| task.deadline().is_some_and(|deadline| deadline <= now.monotonic);
+        let expired: Vec<_> = self.client_tasks.active().into_iter().filter(is_expired).collect();
+        for task in &expired {
+            task.run(now);
+        }
+        let mut any_ran = !expired.is_empty();
+        // Check each coordinator's deadline just before running it, because the tasks and coordinators that ran earlier
+        // may have given it work.
+        for coordinator in self.running_coordinators().filter(is_expired) {
+            coordinator.run(now);
+            any_ran = true;
+        }
+        self.executor.run(now.monotonic);
+        any_ran
+    }
+
+    fn timer_loop(&self) {
+        while !self.stopping.load(Ordering::Acquire) {
+            if self.run_expired_timers(self.env.now()) {
+                self.timer_waker.signal.wait(COALESCE_DELAY);
+                continue;
+            }
+            // Use a swap, not a store, so that this thread sees the deadlines that were set before any earlier `wake`
+            // call. A later `wake` call finds `awake` cleared and raises the signal.
+            self.timer_waker.awake.swap(false, Ordering::AcqRel);
+            let next_deadline = self.next_timer_deadline();
+            let now = self.env.clock().monotonic();
+            let is_due = next_deadline.is_some_and(|deadline| deadline <= now);
+            if !is_due && !self.stopping.load(Ordering::Acquire) {
+                let timeout = match next_deadline {
+                    Some(deadline) => deadline.since(now),
+                    None => Duration::MAX,
+                };
+                self.timer_waker.signal.wait(timeout);
+            }
+            self.timer_waker.awake.store(true, Ordering::Release);
+        }
+    }
+
+    /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
+    /// stuck in a task.
+    fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Receiver<()>) {
+        let mut previous_dispatch = None;
+        while stop.recv_timeout(STANDBY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            self.executor.run_control_tasks();
+            if let Some(dispatch) = previous_dispatch {
+                // The network thread is stuck if it is still in the same dispatch as one interval ago.
+                while network.current_dispatch() == Some(dispatch) && !self.stopping.load(Ordering::Acquire) {
+                    network.receive(STANDBY_NETWORK_WAIT);
+                    self.executor.run_control_tasks();
+                }
+            }
+            previous_dispatch = network.current_dispatch();
+        }
+    }
+
+    fn start_threads(self: &Arc<Self>, tasks: &NodeTasks) -> Result<()> {
+        for _ in 0..FLUSH_THREADS {
+            let queue = Arc::clone(&tasks.flush_queue);
+            self.spawn("taffrail-flush", move |scheduler| queue.run(&**scheduler.env.clock()))?;
+        }
+        if let Some(network) = self.network() {
+            let jobs = self.executor.enable_blocking_pool();
+            for jobs in std::iter::repeat_n(jobs, BLOCKING_THREADS) {
+                self.spawn("taffrail-block", move |scheduler| {
+                    for job in jobs {
+                        scheduler.executor.catch_panic(job);
+                    }
+                })?;
+            }
+            self.spawn("taffrail-net", move |scheduler| {
+                while !scheduler.stopping.load(Ordering::Acquire) {
+                    network.poll(NETWORK_THREAD_WAIT);
+                }
+            })?;
+        }
+        self.spawn("taffrail-timer", Self::timer_loop)?;
+        let (stop_sender, stop_receiver) = bounded(0);
+        self.threads.lock().stop_sender = Some(stop_sender);
+        if let Some(network) = self.network() {
+            let stop_receiver = stop_receiver.clone();
+            self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop_receiver))?;
+        }
+        for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
+            let stop_receiver = stop_receiver.clone();
+            self.spawn(worker.thread_name(), move |scheduler| {
+                let clock = &**scheduler.env.clock();
+                while stop_receiver.recv_timeout(worker.sleep_duration(clock)) == Err(RecvTimeoutError::Timeout) {
+                    worker.run(clock.now());
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Self) + Send + 'static) -> Result<()> {
+        let scheduler = Arc::clone(self);
+        // Lock first, so that the new thread is known as a background thread from its start.
+        let threads = &mut *self.threads.lock();
+        let handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            scheduler.executor.catch_panic(|| run(&scheduler));
+        });
+        let handle = handle.map_err(|error| Error::io("start a thread for", self.env.directory(), error))?;
+        for finished in threads.handles.extract_if(.., |handle| handle.is_finished()) {
+            threads.ids.retain(|id| *id != finished.thread().id());
+        }
+        threads.ids.push(handle.thread().id());
+        threads.handles.push(handle);
+        Ok(())
+    }
+
+    /// Stops the executor, the network and the threads, and joins the threads.
+    fn stop_threads(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.executor.shut_down();
+        if let Some(network) = self.network() {
+            network.close();
+        }
+        if !self.background_threads {
+            return;
+        }
+        let Some(tasks) = self.node_tasks.get() else { return };
+        let handles = {
+            let mut threads = self.threads.lock();
+            threads.stop_sender = None;
+            std::mem::take(&mut threads.handles)
+        };
+        for _ in 0..FLUSH_THREADS {
+            tasks.flush_queue.stop_one_thread();
+        }
+        self.timer_waker.force_wake();
+        for handle in handles {
+            // A lag callback can close the log, or wait for the thread that does. Its thread then exits afterwards.
+            let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
+            if handle.join().is_err() {
+                trace::warn(self.env.directory(), || "a background thread panicked");
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Scheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scheduler").finish_non_exhaustive()
+    }
+}
+
+/// Unregisters a signal passed to [`Scheduler::listen`] when dropped.
+#[derive(Debug)]
+pub(crate) struct NodeListenerGuard {
+    scheduler: Arc<Scheduler>,
+    signal: sync::Arc<Signal>,
+}
+
+impl Drop for NodeListenerGuard {
+    fn drop(&mut self) {
+        self.scheduler.listeners.unlisten(&self.signal);
+    }
+}
+
+/// Wakes the timer thread, without taking a lock if it is already awake.
+#[derive(Debug)]
+struct TimerWaker {
+    awake: AtomicBool,
+    signal: Signal,
+}
+
+impl TimerWaker {
+    fn new() -> Self {
+        Self { awake: AtomicBool::new(true), signal: Signal::new() }
+    }
+
+    /// Wakes the thread if it is asleep. Call this after publishing the new deadline.
+    fn wake(&self) {
+        let was_awake = self.awake.swap(true, Ordering::AcqRel);
+        if !was_awake {
+            self.signal.raise();
+        }
+    }
+
+    fn force_wake(&self) {
+        self.awake.store(true, Ordering::Release);
+        self.signal.raise();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::SystemClock;
+    use crate::log::manager::flush_queue::PartitionFlusher;
+    use crate::partition::FlushListener;
+    use crate::storage::MemoryStorage;
+
+    /// If `tick` consumed the flush threads' messages, it would delay a flush or hang shutdown.
+    #[test]
+    fn tick_drains_the_flush_queue_only_without_background_threads() {
+        for background_threads in [false, true] {
+            let env = Environment::new(
+                crate::types::NodeId(0),
+                None,
+                "/log".into(),
+                MemoryStorage::new(1).shared(),
+                Arc::new(SystemClock),
+                0,
+            );
+            let scheduler = Scheduler::new(Arc::new(env), background_threads);
+            let flush_queue = Arc::new(FlushQueue::new());
+            let flusher = PartitionFlusher::new(&flush_queue);
+            scheduler.node_tasks.get_or_init(|| NodeTasks {
+                network: None,
+                coordinators: vec![],
+                flush_queue,
+                workers: vec![],
+            });
+
+            flusher.on_flush_needed();
+            scheduler.tick();
+            let is_queued = Arc::strong_count(&flusher) > 1;
+            assert_eq!(is_queued, background_threads);
+        }
+    }
+
+    #[test]
+    fn timer_thread_of_a_failed_node_is_idle() {
+        let node = crate::log::node::Node::new(Arc::new(SystemClock));
+        node.groups().members().notify_response();
+        node.env().fail(Error::Internal(PANICKED));
+        assert!(!node.scheduler().run_expired_timers(node.env().now()));
+        assert_eq!(node.scheduler().next_timer_deadline(), None);
+    }
+}

@@ -1,0 +1,199 @@
+//! Ends the transactions that an unclean election has left open in a partition (see KIP-664).
+//!
+//! Such an election can lose a transaction's marker, or the coordinator's record of the transaction. No coordinator
+//! would then end it, and the partition's last stable offset would never advance again.
+//!
+//! The partition's leader therefore asks the coordinators about the transactions that were open after the election,
+//! until each has ended. If no coordinator is going to write the marker, the leader writes it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::cluster::ClusterCoordinator;
+use crate::cluster::replica::PartitionId;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{Executor, join_all};
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::state_machine::STATE_TOPIC;
+use crate::partition::{OpenTransaction, Partition};
+use crate::protocol::ResolveTransactionRequest;
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::types::{LeaderEpoch, ProducerEpoch, TopicId};
+use crate::util::trace;
+
+/// The delay before each check. Most transactions end normally in this time, and then need no request.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Finds and ends the hanging transactions in the partitions that this node leads.
+pub(super) struct HangingTransactions {
+    pub(super) env: Arc<Environment>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) router: Arc<Router>,
+    pub(super) metadata: Arc<MetadataCache>,
+    pub(super) topics: Arc<LocalTopics>,
+    pub(super) coordinator: Arc<ClusterCoordinator>,
+}
+
+/// The transactions that may be hanging in one partition.
+struct Suspects {
+    /// The leader epoch in which the transactions were listed.
+    leader_epoch: LeaderEpoch,
+    transactions: Vec<OpenTransaction>,
+}
+
+impl HangingTransactions {
+    pub(super) async fn run(self) {
+        let mut suspects = BTreeMap::new();
+        let mut state_topic_unclean_epochs = Vec::new();
+        loop {
+            let version = self.topics.version();
+            let image = self.metadata.image();
+            let latest_unclean_epochs: Vec<_> = match image.topic(STATE_TOPIC) {
+                Some(topic) => topic.partitions.iter().filter_map(|partition| partition.unclean_leader_epoch).collect(),
+                None => Vec::new(),
+            };
+            if latest_unclean_epochs != state_topic_unclean_epochs {
+                state_topic_unclean_epochs = latest_unclean_epochs;
+                suspects.clear();
+            }
+            suspects = self.find_suspects(&image, !state_topic_unclean_epochs.is_empty(), suspects);
+            if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
+                self.topics.changed().until(|| (self.topics.version() != version).then_some(())).await;
+                continue;
+            }
+            self.executor.sleep(CHECK_INTERVAL).await;
+            for (id, suspects) in &suspects {
+                for transaction in &suspects.transactions {
+                    // A failed attempt is repeated in the next round.
+                    let _ = self.end_if_hanging(*id, *transaction).await;
+                }
+            }
+        }
+    }
+
+    /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
+    /// A partition is affected if this node leads it, and it or the state topic has had an unclean election.
+    fn find_suspects(
+        &self,
+        image: &MetadataImage,
+        state_topic_had_unclean_election: bool,
+        mut previous: BTreeMap<PartitionId, Suspects>,
+    ) -> BTreeMap<PartitionId, Suspects> {
+        let mut suspects = BTreeMap::new();
+        // Skip topics that were found on disk and have not been configured since (`imported`). Also skip producer ids
+        // that the controller did not allocate. The application is responsible for ending those transactions.
+        for topic in image.topics().filter(|topic| !topic.imported) {
+            for (index, metadata) in (0..).zip(&topic.partitions) {
+                let is_affected = state_topic_had_unclean_election || metadata.unclean_leader_epoch.is_some();
+                if !is_affected {
+                    continue;
+                }
+                let id = (topic.id, index);
+                let Ok(partition) = self.local_leader(id) else { continue };
+                let leader_epoch = metadata.state.leader_epoch;
+                let mut transactions = partition.open_transactions();
+                transactions.retain(|open| open.producer_id < image.next_producer_id());
+                let listed = previous.remove(&id);
+                if let Some(listed) = listed
+                    && listed.leader_epoch == leader_epoch
+                {
+                    transactions.retain(|open| listed.transactions.contains(open));
+                }
+                suspects.insert(id, Suspects { leader_epoch, transactions });
+            }
+        }
+        suspects
+    }
+
+    fn local_leader(&self, (topic_id, index): PartitionId) -> Result<Partition> {
+        let replica = Arc::clone(self.topics.get_by_id(topic_id)?.replica(index)?);
+        replica.check_leader(None)?;
+        Ok(replica.partition().clone())
+    }
+
+    async fn end_if_hanging(&self, id: PartitionId, transaction: OpenTransaction) -> Result<()> {
+        let partition = self.local_leader(id)?;
+        let (topic_id, _) = id;
+        let OpenTransaction { producer_id, epoch } = transaction;
+        // Before KIP-890, a producer's next transaction has the same epoch, so compare the first offset too.
+        let first_offset = partition.open_transaction_offset(producer_id);
+        let is_open = || {
+            partition.open_transaction_epoch(producer_id) == Some(epoch)
+                && partition.open_transaction_offset(producer_id) == first_offset
+        };
+        if !is_open() {
+            return Ok(());
+        }
+        let Some(result) = self.ask_coordinators(&partition, transaction).await? else { return Ok(()) };
+        // The transaction may have ended while the coordinators were asked.
+        if !is_open() {
+            return Ok(());
+        }
+        let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
+        let mut marker =
+            TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
+        match self.write(marker, topic_id, &partition).await {
+            Ok(()) => {}
+            // This node is not the coordinator, so it first tried the lowest coordinator epoch. Retry with exactly the
+            // coordinator epoch of the producer's previous marker, because a higher epoch could fence the real
+            // coordinator.
+            Err(Error::CoordinatorFenced { current, .. }) => {
+                marker.coordinator_epoch = LeaderEpoch(current);
+                self.write(marker, topic_id, &partition).await?;
+            }
+            Err(error) => return Err(error),
+        }
+        trace::warn(partition.path(), || {
+            format!("ended the hanging transaction of producer {} with result {result:?}", producer_id.0)
+        });
+        Ok(())
+    }
+
+    /// Returns whether to commit or abort the transaction, or `None` if a coordinator will end it. A partition does not
+    /// know the transactional id, so all coordinators are asked.
+    async fn ask_coordinators(
+        &self,
+        partition: &Partition,
+        transaction: OpenTransaction,
+    ) -> Result<Option<TransactionResult>> {
+        let state_topic = self.topics.get(STATE_TOPIC)?;
+        let deadline = self.env.request_deadline();
+        let ask = |state_partition| {
+            self.router.call_leader(&self.topics, state_topic.id, state_partition, deadline, move |leader| async move {
+                let request = ResolveTransactionRequest {
+                    state_partition,
+                    producer_id: transaction.producer_id,
+                    producer_epoch: transaction.epoch,
+                    topic: partition.name().topic.clone(),
+                    partition: partition.name().partition,
+                };
+                self.router.call(leader.node, &request, deadline).await
+            })
+        };
+        let responses = join_all((0..state_topic.partition_count()).map(ask).collect()).await;
+        if responses.iter().flatten().any(|response| response.is_committed) {
+            return Ok(Some(TransactionResult::Committed));
+        }
+        let responses = responses.into_iter().collect::<Result<Vec<_>>>()?;
+        if responses.iter().any(|response| response.is_pending) {
+            return Ok(None);
+        }
+        Ok(Some(TransactionResult::Aborted))
+    }
+
+    async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
+        let write = self.coordinator.markers().write(marker, vec![(topic_id, partition.name().clone())]);
+        let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
+        for (_, result) in results {
+            result?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,243 @@
+//! Delivers transaction markers to the leaders of their partitions (Kafka: `TransactionMarkerChannelManager`).
+//!
+//! A marker is sent until a leader reports that it is committed, or until this node's metadata shows that the topic was
+//! deleted. An unknown-topic error from another node does not prove a deletion, because that node's metadata may be
+//! older.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::clock::MonotonicTime;
+use crate::cluster::replica::Replica;
+use crate::cluster::rpc::router::{Router, is_routing_error};
+use crate::error::{Error, Result};
+use crate::log::coordinator::shard_driver::check_can_commit;
+use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::log::group::coordinator::GroupCoordinator;
+use crate::log::group::state_machine::OFFSETS_TOPIC;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{Executor, race};
+use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
+use crate::util::{mutants, trace};
+
+/// Partitions, by their current leader.
+type Destinations = BTreeMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
+type MarkerResults = Vec<(TopicPartition, Result<()>)>;
+
+/// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
+/// node leads.
+pub(crate) struct MarkerChannel {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    router: Arc<Router>,
+    groups: Arc<GroupCoordinator>,
+}
+
+impl MarkerChannel {
+    pub(super) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        topics: Arc<LocalTopics>,
+        router: Arc<Router>,
+        groups: Arc<GroupCoordinator>,
+    ) -> Arc<Self> {
+        Arc::new(Self { env, executor, topics, router, groups })
+    }
+
+    /// Retries until the marker is committed in every partition that still exists. Fails only with
+    /// [`Error::CoordinatorFenced`].
+    pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
+        let mut remaining: BTreeSet<_> = partitions.into_iter().collect();
+        let mut backoff = self.router.backoff();
+        let mut has_warned = false;
+        loop {
+            for (name, result) in self.send_once(marker, &remaining).await {
+                match result {
+                    Ok(()) => {
+                        remaining.remove(&name);
+                    }
+                    Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
+                    Err(error) if has_warned || is_routing_error(&error) => {}
+                    Err(error) => {
+                        has_warned = true;
+                        trace::warn(self.env.directory(), || {
+                            format!("failed to write transaction marker to {name}, will retry: {error}")
+                        });
+                    }
+                }
+            }
+            if self.destinations(&remaining).is_empty() {
+                return Ok(());
+            }
+            self.executor.sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Finds the leaders of `partitions`, omitting deleted partitions.
+    fn destinations(&self, partitions: &BTreeSet<TopicPartition>) -> Destinations {
+        let topics = self.topics.snapshot();
+        let mut destinations = Destinations::new();
+        for name in partitions {
+            if let Some(topic) = topics.get(name.topic.as_str())
+                && let Ok(route) = topic.route(name.partition)
+            {
+                destinations.entry(route.state.leader).or_default().push((topic.id, name.clone()));
+            }
+        }
+        destinations
+    }
+
+    /// Sends one request to each leader. Returns the results that arrive before the timeout or a change of leader.
+    async fn send_once(
+        self: &Arc<Self>,
+        marker: TxnMarkerEntry,
+        partitions: &BTreeSet<TopicPartition>,
+    ) -> MarkerResults {
+        let destinations = self.destinations(partitions);
+        let deadline = self.env.request_deadline();
+        let mut requests = Vec::new();
+        for (leader, leader_partitions) in &destinations {
+            let Some(leader) = *leader else { continue };
+            let request = Arc::clone(self).send_to(leader, marker, leader_partitions.clone(), deadline);
+            requests.push(self.executor.spawn(request));
+        }
+        let mut results = Vec::new();
+        let all_responded = async {
+            for request in &mut requests {
+                results.extend(request.await);
+            }
+        };
+        let has_new_leader = || self.destinations(partitions) != destinations;
+        let leader_changed = self.topics.changed().until(|| has_new_leader().then_some(()));
+        self.executor.timeout_at(deadline, race(all_responded, leader_changed)).await;
+        // The requests were awaited in order, so later ones may have finished while an earlier one was pending.
+        for request in &requests {
+            if let Some(finished) = request.try_take() {
+                results.extend(finished);
+            }
+        }
+        results
+    }
+
+    async fn send_to(
+        self: Arc<Self>,
+        leader: NodeId,
+        marker: TxnMarkerEntry,
+        partitions: Vec<(TopicId, TopicPartition)>,
+        deadline: MonotonicTime,
+    ) -> MarkerResults {
+        if leader == self.env.node_id() {
+            return self.write(marker, partitions).await;
+        }
+        let request = to_request(marker, &partitions);
+        let for_all = |result: Result<()>| partitions.into_iter().map(|(_, name)| (name, result.clone())).collect();
+        if mutants::is_enabled(mutants::CLUSTER_SKIPPED_REMOTE_MARKER) {
+            return for_all(Ok(()));
+        }
+        let response = match self.router.call(leader, &request, deadline).await {
+            Ok(response) => response,
+            Err(error) => return for_all(Err(error)),
+        };
+        let mut results = Vec::new();
+        for topic in response.markers.into_iter().flat_map(|marker| marker.topics) {
+            // Skip unknown topics, because a peer could send a huge name that would be copied for each partition.
+            if self.topics.get(&topic.name).is_err() {
+                continue;
+            }
+            for partition in topic.partitions {
+                let name = TopicPartition::from((topic.name.as_str(), partition.partition_index));
+                let result = match partition.error {
+                    Some(error) => Err(error),
+                    None => Ok(()),
+                };
+                results.push((name, result));
+            }
+        }
+        results
+    }
+
+    /// Appends the marker to partitions that this node leads, and waits until it is committed. Returns one result per
+    /// partition, in order.
+    pub(crate) async fn write(
+        &self,
+        marker: TxnMarkerEntry,
+        partitions: Vec<(TopicId, TopicPartition)>,
+    ) -> MarkerResults {
+        let writes: Vec<_> = partitions.iter().map(|(id, name)| self.append(marker, *id, name)).collect();
+        let mut results = Vec::new();
+        for ((_, name), write) in partitions.into_iter().zip(writes) {
+            let result = match write {
+                Ok(write) => write.committed().await,
+                Err(error) => Err(error),
+            };
+            results.push((name, result));
+        }
+        results
+    }
+
+    fn append(&self, marker: TxnMarkerEntry, topic_id: TopicId, name: &TopicPartition) -> Result<MarkerWrite> {
+        let topic = self.topics.get(&name.topic)?;
+        let now = self.env.now();
+        if topic.id != topic_id {
+            return Err(Error::UnknownTopicId { id: topic_id });
+        }
+        let replica = Arc::clone(topic.replica(name.partition)?);
+        let epoch = topic.route(name.partition)?.state.leader_epoch;
+        check_can_commit(&replica, epoch)?;
+        let delegated = if name.topic == OFFSETS_TOPIC {
+            let responder = self.groups.submit_marker(name, marker, now);
+            Some(responder.ok_or_else(|| Error::NotCoordinator { partition: name.clone() })?)
+        } else {
+            marker.write(replica.partition(), Some(epoch), now, |_, _| {})?;
+            replica.partition().request_flush();
+            None
+        };
+        Ok(MarkerWrite { replica, epoch, delegated })
+    }
+}
+
+/// A marker that was given to a local leader.
+struct MarkerWrite {
+    replica: Arc<Replica>,
+    epoch: LeaderEpoch,
+    /// The result of the append, if the group coordinator performs it.
+    delegated: Option<MarkerResponder>,
+}
+
+impl MarkerWrite {
+    /// Waits until the partition is committed up to its current log end offset. This is necessary even if nothing was
+    /// appended because the partition already has this marker or a newer producer epoch: that earlier batch may not be
+    /// committed yet.
+    async fn committed(self) -> Result<()> {
+        if let Some(responder) = &self.delegated {
+            responder.wait_async().await?;
+        }
+        let ticket = self.replica.partition().log_end_ticket();
+        // Check that the leader epoch is unchanged. If it has changed, the log may have been truncated since the
+        // append.
+        self.replica.check_leader(Some(self.epoch))?;
+        self.replica.committed(ticket).await
+    }
+}
+
+fn to_request(marker: TxnMarkerEntry, partitions: &[(TopicId, TopicPartition)]) -> WriteTxnMarkersRequest {
+    let entries = partitions.iter().map(|(id, name)| ((*id, &name.topic), name.partition));
+    let topics = group_by_topic(entries).map(|((id, name), partition_indexes)| WritableTxnMarkerTopic {
+        name: name.clone(),
+        partition_indexes,
+        topic_id: Some(id),
+    });
+    let marker = WritableTxnMarker {
+        producer_id: marker.producer.id,
+        producer_epoch: marker.producer.epoch,
+        transaction_result: marker.result == TransactionResult::Committed,
+        topics: topics.collect(),
+        coordinator_epoch: marker.coordinator_epoch,
+        keeps_epoch: marker.version == TransactionVersion::V1,
+    };
+    WriteTxnMarkersRequest { markers: vec![marker] }
+}

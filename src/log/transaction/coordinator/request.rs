@@ -1,0 +1,70 @@
+//! The requests that producers send to a transaction coordinator.
+
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::Topics;
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::state_machine::Command;
+use crate::record::control::TransactionResult;
+use crate::types::{ProducerId, TopicId, TopicPartition};
+
+/// A request for one transactional id. See the [`Command`] of the same name.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum TxnRequest<'a> {
+    InitProducerId {
+        timeout: Duration,
+        expected: Option<ProducerIdentity>,
+    },
+    AddPartitions {
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+    },
+    EndTxn {
+        producer: ProducerIdentity,
+        outcome: TransactionResult,
+    },
+    #[cfg_attr(not(feature = "wire"), expect(dead_code, reason = "only Kafka clients use the older protocol"))]
+    EndTxnInEpoch {
+        producer: ProducerIdentity,
+        outcome: TransactionResult,
+    },
+    VerifyPartitions {
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, TopicPartition)],
+    },
+}
+
+impl TxnRequest<'_> {
+    pub(super) fn to_command(self, id: &str, new_producer_id: Option<ProducerId>) -> Command {
+        let id = id.to_owned();
+        let names =
+            |partitions: &[(TopicId, TopicPartition)]| partitions.iter().map(|(_, name)| name.clone()).collect();
+        match self {
+            Self::InitProducerId { timeout, expected } => {
+                Command::InitProducerId { id, timeout, expected, new_producer_id }
+            }
+            Self::AddPartitions { producer, partitions } => {
+                Command::AddPartitions { id, producer, partitions: names(partitions) }
+            }
+            Self::VerifyPartitions { producer, partitions } => {
+                Command::VerifyPartitions { id, producer, partitions: names(partitions) }
+            }
+            Self::EndTxnInEpoch { producer, outcome } => Command::EndTxnInEpoch { id, producer, outcome },
+            Self::EndTxn { producer, outcome } => Command::EndTxn { id, producer, outcome, new_producer_id },
+        }
+    }
+
+    /// Fails if the request names a partition that is not in `topics`.
+    pub(crate) fn check_partitions(self, topics: &Topics) -> Result<()> {
+        let Self::AddPartitions { partitions, .. } = self else { return Ok(()) };
+        for (topic_id, name) in partitions {
+            let topic = match topics.get(name.topic.as_str()) {
+                Some(topic) if topic.id == *topic_id => topic,
+                _ => return Err(Error::UnknownTopic { name: name.topic.clone() }),
+            };
+            topic.route(name.partition)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,4 @@
+//! Transactions: their state machine, the coordinator that runs it, and the client that reaches the coordinator.
+
+pub(crate) mod coordinator;
+pub(crate) mod state_machine;

@@ -1,0 +1,519 @@
+//! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
+//! they modify is deadlines. A string named `id` is a transactional id.
+
+use std::time::Duration;
+
+use super::state::{
+    BumpReason, PartitionsByTopic, TRANSACTION_VERSION, TransactionCoordinatorShard, TransactionEntry,
+    TransactionMetadata, TransactionState,
+};
+use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result};
+use crate::log::state_machine::ProducerIdentity;
+use crate::record::control::TransactionResult;
+use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
+
+type CommandResult = Result<(Vec<Event>, Reply)>;
+
+/// The maximum number of transactional ids that one `Command::Expire` removes.
+const MAX_EXPIRED_PER_BATCH: usize = 1000;
+/// The maximum length of a string in Kafka's non-flexible encoding.
+const MAX_ID_BYTES: usize = i16::MAX as usize;
+
+pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
+    match command {
+        Command::InitProducerId { id, timeout, expected, new_producer_id } => {
+            init_producer_id(shard, now, id, timeout, expected, new_producer_id)
+        }
+        Command::AddPartitions { id, producer, partitions } => add_partitions(shard, now, id, producer, &partitions),
+        Command::EndTxn { id, producer, outcome, new_producer_id } => {
+            end_txn(shard, now, id, producer, outcome, new_producer_id)
+        }
+        Command::EndTxnInEpoch { id, producer, outcome } => end_txn_in_epoch(shard, now, id, producer, outcome),
+        Command::VerifyPartitions { id, producer, partitions } => verify_partitions(shard, &id, producer, &partitions),
+        Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
+        Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
+        Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
+    }
+}
+
+fn init_producer_id(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    timeout: Duration,
+    expected: Option<ProducerIdentity>,
+    new_producer_id: Option<ProducerId>,
+) -> CommandResult {
+    validate_id(&id)?;
+    let timeout_ms = validate_timeout(timeout)?;
+    let Some(transaction) = shard.transaction(&id) else {
+        let Some(producer_id) = new_producer_id else { return Ok(NEEDS_PRODUCER_ID) };
+        let metadata = TransactionMetadata { timeout_ms, ..empty_metadata(producer_id, ProducerEpoch(0), now.wall) };
+        return Ok(reply_with_identity(id, metadata, BumpReason::Unknown));
+    };
+    let metadata = &transaction.metadata;
+    match metadata.state {
+        TransactionState::Prepared(_) => Err(Error::ConcurrentTransactions),
+        TransactionState::Ongoing => {
+            let bump_reason = match expected {
+                None => BumpReason::Takeover,
+                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+                Some(expected) => return Err(fenced_error(metadata, expected)),
+            };
+            let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+            let event = update_event(id, next, Some(bump_reason));
+            Ok((vec![event], Reply::Aborting))
+        }
+        TransactionState::Empty | TransactionState::Complete(_) => {
+            let bump_reason = match expected {
+                None => BumpReason::Takeover,
+                Some(expected) if expected == identity(metadata) => BumpReason::OwnerRequest(expected.epoch),
+                Some(expected) if caused_last_bump(transaction, expected) => {
+                    // The producer caused the last epoch bump but never learned the new epoch, so return the current
+                    // producer id and epoch. The exception is the maximum epoch, which is never given to a producer.
+                    // In that case, the producer gets a new producer id below.
+                    if !metadata.is_epoch_reserved() {
+                        return Ok((Vec::new(), Reply::Identity(identity(metadata))));
+                    }
+                    BumpReason::OwnerRequest(expected.epoch)
+                }
+                Some(expected) => return Err(fenced_error(metadata, expected)),
+            };
+            let Some(next) = next_producer_metadata(metadata, now, new_producer_id) else {
+                return Ok(NEEDS_PRODUCER_ID);
+            };
+            Ok(reply_with_identity(id, TransactionMetadata { timeout_ms, ..next }, bump_reason))
+        }
+    }
+}
+
+/// Returns `true` if the current epoch resulted from this producer's last request or from the timeout of its
+/// transaction. No other producer holds the epoch in that case.
+fn caused_last_bump(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    let TransactionEntry { metadata, bump_reason } = transaction;
+    let is_same_id = metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id);
+    match bump_reason {
+        BumpReason::OwnerRequest(epoch) | BumpReason::Timeout(epoch) => is_same_id && *epoch == producer.epoch,
+        BumpReason::Takeover => false,
+        BumpReason::Unknown => owns_last_ended_txn(metadata, producer),
+    }
+}
+
+/// Returns `true` if the persisted state shows that the last ended transaction was this producer's. If another producer
+/// had acquired the transactional id since, the state would be `Empty` or describe the other producer's transaction.
+fn owns_last_ended_txn(metadata: &TransactionMetadata, producer: ProducerIdentity) -> bool {
+    let is_ended = matches!(metadata.state, TransactionState::Prepared(_) | TransactionState::Complete(_));
+    is_ended && metadata.bumps_epoch() && metadata.is_successor_of(producer)
+}
+
+/// Returns the metadata for the id's next producer instance, or `None` if a new producer id is needed but was not
+/// supplied.
+fn next_producer_metadata(
+    metadata: &TransactionMetadata,
+    now: ClockReading,
+    new_producer_id: Option<ProducerId>,
+) -> Option<TransactionMetadata> {
+    if !metadata.is_epoch_exhausted() {
+        return Some(empty_metadata(metadata.producer_id, metadata.next_epoch(), now.wall));
+    }
+    let mut next = empty_metadata(new_producer_id?, ProducerEpoch(0), now.wall);
+    next.previous_producer_id = Some(metadata.producer_id);
+    Some(next)
+}
+
+fn add_partitions(
+    shard: &mut TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+    partitions: &[TopicPartition],
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    check_owner(&id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    if matches!(metadata.state, TransactionState::Prepared(_)) {
+        return Err(Error::ConcurrentTransactions);
+    }
+    let is_ongoing = metadata.state == TransactionState::Ongoing;
+    if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
+        return Ok((Vec::new(), Reply::Done));
+    }
+    let mut merged = if is_ongoing { metadata.partitions.clone() } else { PartitionsByTopic::new() };
+    for TopicPartition { topic, partition } in partitions {
+        merged.entry(topic.clone()).or_default().insert(*partition);
+    }
+    let started_at = if is_ongoing { metadata.started_at } else { Some(now.wall) };
+    let next = TransactionMetadata {
+        state: TransactionState::Ongoing,
+        partitions: merged,
+        started_at,
+        ..prepare_update(metadata, now)
+    };
+    if !is_ongoing {
+        let deadline = now.monotonic.after(next.timeout());
+        shard.deadlines.insert(id.clone(), deadline);
+    }
+    Ok((vec![update_event(id, next, None)], Reply::Done))
+}
+
+fn end_txn(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+    new_producer_id: Option<ProducerId>,
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    let metadata = &transaction.metadata;
+    if is_end_retry(transaction, producer) {
+        return handle_end_retry(&id, transaction, producer, outcome);
+    }
+    check_owner(&id, transaction, producer)?;
+    match metadata.state {
+        TransactionState::Ongoing => {}
+        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
+        TransactionState::Empty | TransactionState::Complete(_) => {
+            if outcome == TransactionResult::Committed {
+                return Err(Error::InvalidTransactionState("there is no ongoing transaction to commit"));
+            }
+        }
+    }
+    if metadata.is_epoch_exhausted() && new_producer_id.is_none() {
+        return Ok(NEEDS_PRODUCER_ID);
+    }
+    let next_producer_id = if metadata.is_epoch_exhausted() { new_producer_id } else { None };
+    let next = prepare_end(metadata, now, outcome, next_producer_id);
+    let next_identity = match next.next_producer_id {
+        Some(id) => ProducerIdentity { id, epoch: ProducerEpoch(0) },
+        None => identity(&next),
+    };
+    let event = update_event(id, next, Some(BumpReason::OwnerRequest(producer.epoch)));
+    Ok((vec![event], Reply::Identity(next_identity)))
+}
+
+fn end_txn_in_epoch(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+) -> CommandResult {
+    let transaction = find_transaction(shard, &id)?;
+    check_owner(&id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    match metadata.state {
+        TransactionState::Ongoing => {
+            let state = TransactionState::Prepared(outcome);
+            let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
+            Ok((vec![update_event(id, next, None)], Reply::Done))
+        }
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        TransactionState::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Done)),
+        _ => Err(Error::InvalidTransactionState("there is no ongoing transaction to end")),
+    }
+}
+
+fn verify_partitions(
+    shard: &TransactionCoordinatorShard,
+    id: &str,
+    producer: ProducerIdentity,
+    partitions: &[TopicPartition],
+) -> CommandResult {
+    let transaction = find_transaction(shard, id)?;
+    check_owner(id, transaction, producer)?;
+    let metadata = &transaction.metadata;
+    if metadata.state == TransactionState::Ongoing && partitions.iter().all(|name| metadata.contains(name)) {
+        Ok((Vec::new(), Reply::Done))
+    } else {
+        Err(Error::InvalidTransactionState("the partition was not added to an ongoing transaction"))
+    }
+}
+
+/// Returns `true` if the transaction that `producer` asks to end has already been prepared, as after a lost reply or a
+/// timeout. A transaction that was aborted because another producer acquired the id does not count.
+fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
+}
+
+fn handle_end_retry(
+    id: &str,
+    transaction: &TransactionEntry,
+    producer: ProducerIdentity,
+    outcome: TransactionResult,
+) -> CommandResult {
+    let metadata = &transaction.metadata;
+    // A request to commit a timed-out transaction fails with the timeout. A request to abort it matches the result of
+    // the timeout, so the code below treats that request like a retried abort.
+    if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) {
+        return Err(timed_out_error(id, metadata));
+    }
+    match metadata.state {
+        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        // The maximum epoch is never given to a producer, so the caller must reinitialize.
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() && is_timed_out(transaction, producer) => {
+            Err(timed_out_error(id, metadata))
+        }
+        TransactionState::Prepared(TransactionResult::Aborted)
+        | TransactionState::Complete(TransactionResult::Aborted)
+            if outcome == TransactionResult::Committed =>
+        {
+            Err(Error::TransactionAborted)
+        }
+        TransactionState::Complete(_)
+            if metadata.is_epoch_reserved() && transaction.bump_reason == BumpReason::Unknown =>
+        {
+            Err(Error::TransactionAborted)
+        }
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() => Err(fenced_error(metadata, producer)),
+        TransactionState::Complete(decided) if decided == outcome => {
+            Ok((Vec::new(), Reply::Identity(identity(metadata))))
+        }
+        _ => Err(Error::InvalidTransactionState("the transaction has already ended with the opposite result")),
+    }
+}
+
+fn complete(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+) -> Vec<Event> {
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
+    let TransactionState::Prepared(outcome) = metadata.state else { return Vec::new() };
+    if identity(metadata) != producer {
+        return Vec::new();
+    }
+    let mut next = TransactionMetadata {
+        state: TransactionState::Complete(outcome),
+        partitions: PartitionsByTopic::new(),
+        version: metadata.version,
+        ..prepare_update(metadata, now)
+    };
+    if let Some(next_id) = metadata.next_producer_id {
+        next.producer_id = next_id;
+        next.producer_epoch = ProducerEpoch(0);
+        next.previous_producer_id = Some(metadata.producer_id);
+    }
+    vec![update_event(id, next, None)]
+}
+
+fn abort_timed_out(
+    shard: &TransactionCoordinatorShard,
+    now: ClockReading,
+    id: String,
+    producer: ProducerIdentity,
+) -> Vec<Event> {
+    let is_past_deadline = shard.deadlines.get(&id).is_some_and(|deadline| *deadline <= now.monotonic);
+    if !is_past_deadline {
+        return Vec::new();
+    }
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
+    if metadata.state != TransactionState::Ongoing || identity(metadata) != producer {
+        return Vec::new();
+    }
+    let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
+    vec![update_event(id, next, Some(BumpReason::Timeout(producer.epoch)))]
+}
+
+fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<String>) -> Vec<Event> {
+    // After a full batch, more ids may have expired, so the next scan stays due.
+    if ids.len() < MAX_EXPIRED_PER_BATCH {
+        shard.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
+    }
+    let mut events = Vec::new();
+    for id in ids {
+        if shard.transaction(&id).is_some_and(|entry| is_expired(&entry.metadata, now.wall)) {
+            events.push(Event::Removed { id });
+        }
+    }
+    events
+}
+
+fn is_expired(metadata: &TransactionMetadata, wall: Timestamp) -> bool {
+    let expiration_ms = i64::try_from(ID_EXPIRATION.as_millis()).unwrap_or(i64::MAX);
+    let is_idle = matches!(metadata.state, TransactionState::Empty | TransactionState::Complete(_));
+    is_idle && metadata.updated_at.0.saturating_add(expiration_ms) <= wall.0
+}
+
+impl TransactionCoordinatorShard {
+    /// Returns the marker writes, timeouts and expirations that are due at `now`.
+    pub(super) fn pending_actions(&self, now: ClockReading) -> Vec<Action> {
+        let mut actions: Vec<_> =
+            self.prepared().filter_map(|(id, entry)| write_markers_action(id, &entry.metadata)).collect();
+        for (id, deadline) in &self.deadlines {
+            if *deadline <= now.monotonic
+                && let Some(entry) = self.transaction(id)
+            {
+                actions.push(Action::AbortTimedOut { id: id.clone(), producer: identity(&entry.metadata) });
+            }
+        }
+        if self.has_ids() && self.next_expiry <= now.monotonic {
+            actions.push(Action::Expire { ids: self.expired_ids(now) });
+        }
+        actions
+    }
+
+    /// Returns the next batch of expired transactional ids.
+    fn expired_ids(&self, now: ClockReading) -> Vec<String> {
+        // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
+        // modify the detector, so it updates a copy. The resulting `Expire` command updates the original.
+        let mut jump_detector = self.jump_detector;
+        let wall = jump_detector.observe(now).earliest;
+        let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
+        expired.map(|(id, _)| id.clone()).take(MAX_EXPIRED_PER_BATCH).collect()
+    }
+
+    /// Rebuilds the deadlines after loading. Elapsed wall-clock time is deducted from each timeout. A transaction whose
+    /// start time is in the future gets its full timeout.
+    pub(super) fn restore_deadlines(&mut self, now: ClockReading) {
+        let ongoing = self.transactions().filter(|(_, entry)| entry.metadata.state == TransactionState::Ongoing);
+        let deadlines = ongoing.map(|(id, entry)| (id.clone(), timeout_deadline(&entry.metadata, now))).collect();
+        self.deadlines = deadlines;
+        // Delay the first scan for expired ids. In the meantime, producers can return after downtime, and a wall clock
+        // that was wrong during the load can be corrected.
+        self.next_expiry = now.monotonic.after(EXPIRY_INTERVAL);
+    }
+}
+
+fn timeout_deadline(metadata: &TransactionMetadata, now: ClockReading) -> MonotonicTime {
+    let started = metadata.started_at.unwrap_or(now.wall);
+    let elapsed_ms = u64::try_from(now.wall.0.saturating_sub(started.0)).unwrap_or(0);
+    let remaining = metadata.timeout().saturating_sub(Duration::from_millis(elapsed_ms));
+    now.monotonic.after(remaining)
+}
+
+fn write_markers_action(id: &str, metadata: &TransactionMetadata) -> Option<Action> {
+    let TransactionState::Prepared(outcome) = metadata.state else { return None };
+    Some(Action::WriteMarkers {
+        id: id.to_owned(),
+        producer: identity(metadata),
+        outcome,
+        partitions: metadata.topic_partitions().collect(),
+        is_epoch_bumped: metadata.bumps_epoch(),
+    })
+}
+
+/// Returns the metadata for the `Prepared` state. The epoch is bumped so that the markers fence late records (KIP-890).
+fn prepare_end(
+    metadata: &TransactionMetadata,
+    now: ClockReading,
+    outcome: TransactionResult,
+    next_producer_id: Option<ProducerId>,
+) -> TransactionMetadata {
+    let started_at = match metadata.started_at {
+        Some(started_at) if metadata.state == TransactionState::Ongoing => started_at,
+        _ => now.wall,
+    };
+    TransactionMetadata {
+        state: TransactionState::Prepared(outcome),
+        producer_epoch: metadata.next_epoch(),
+        next_producer_id,
+        started_at: Some(started_at),
+        ..prepare_update(metadata, now)
+    }
+}
+
+/// Returns a copy of `metadata` with a new update timestamp, as the base for a transition.
+fn prepare_update(metadata: &TransactionMetadata, now: ClockReading) -> TransactionMetadata {
+    TransactionMetadata {
+        previous_producer_id: None,
+        next_producer_id: None,
+        updated_at: now.wall,
+        version: TRANSACTION_VERSION,
+        ..metadata.clone()
+    }
+}
+
+fn empty_metadata(producer_id: ProducerId, producer_epoch: ProducerEpoch, wall: Timestamp) -> TransactionMetadata {
+    TransactionMetadata {
+        producer_id,
+        producer_epoch,
+        previous_producer_id: None,
+        next_producer_id: None,
+        timeout_ms: 0,
+        state: TransactionState::Empty,
+        partitions: PartitionsByTopic::new(),
+        updated_at: wall,
+        started_at: None,
+        version: TRANSACTION_VERSION,
+    }
+}
+
+fn update_event(id: String, metadata: TransactionMetadata, bump_reason: Option<BumpReason>) -> Event {
+    Event::Updated { id, metadata, bump_reason }
+}
+
+fn reply_with_identity(id: String, metadata: TransactionMetadata, bump_reason: BumpReason) -> (Vec<Event>, Reply) {
+    let reply = Reply::Identity(identity(&metadata));
+    (vec![update_event(id, metadata, Some(bump_reason))], reply)
+}
+
+/// The result that asks the caller to retry the command with an unused producer id.
+const NEEDS_PRODUCER_ID: (Vec<Event>, Reply) = (Vec::new(), Reply::NeedsProducerId);
+
+const fn identity(metadata: &TransactionMetadata) -> ProducerIdentity {
+    ProducerIdentity { id: metadata.producer_id, epoch: metadata.producer_epoch }
+}
+
+fn find_transaction<'a>(shard: &'a TransactionCoordinatorShard, id: &str) -> Result<&'a TransactionEntry> {
+    shard.transaction(id).ok_or_else(|| Error::InvalidProducerIdMapping { id: id.to_owned() })
+}
+
+/// Checks that `producer` currently holds the transactional id. The error tells the producer why it does not.
+fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdentity) -> Result<()> {
+    let metadata = &transaction.metadata;
+    if identity(metadata) == producer {
+        return Ok(());
+    }
+    if is_timed_out(transaction, producer) {
+        return Err(timed_out_error(id, metadata));
+    }
+    // The reason for the bump was lost in a reload, and no other producer has acquired the id since. Assume that the
+    // coordinator aborted the transaction.
+    if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
+        return Err(Error::TransactionAborted);
+    }
+    // The producer already uses its new producer id, which takes effect only when the transaction completes.
+    if metadata.next_producer_id == Some(producer.id) && producer.epoch == ProducerEpoch(0) {
+        return Err(Error::ConcurrentTransactions);
+    }
+    if metadata.producer_id == producer.id {
+        return Err(fenced_error(metadata, producer));
+    }
+    Err(Error::InvalidProducerIdMapping { id: id.to_owned() })
+}
+
+fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
+    transaction.metadata.producer_id == producer.id && transaction.bump_reason == BumpReason::Timeout(producer.epoch)
+}
+
+fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {
+    Error::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() }
+}
+
+const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity) -> Error {
+    Error::ProducerFenced { producer_id: producer.id, epoch: producer.epoch, current: metadata.producer_epoch }
+}
+
+pub(crate) fn validate_id(id: &str) -> Result<()> {
+    let invalid = |reason| Err(Error::InvalidName { name: id.to_owned(), reason });
+    match id.len() {
+        0 => invalid("transactional id must not be empty"),
+        length if length > MAX_ID_BYTES => invalid("transactional id must be at most 32,767 bytes long"),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn validate_timeout(timeout: Duration) -> Result<u32> {
+    if timeout <= MAX_TRANSACTION_TIMEOUT
+        && let Ok(millis) = u32::try_from(timeout.as_millis())
+        && millis > 0
+    {
+        return Ok(millis);
+    }
+    let reason = format!("must be between 1 ms and {MAX_TRANSACTION_TIMEOUT:?}, got {timeout:?}");
+    Err(Error::InvalidConfig { setting: "transaction_timeout", reason })
+}

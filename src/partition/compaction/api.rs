@@ -1,0 +1,106 @@
+//! The compaction API. The cleaner itself is in `compact`.
+
+use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
+use crate::clock::ClockReading;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+
+impl Partition {
+    /// Runs compaction for roughly `budget_bytes` of reads and writes.
+    ///
+    /// Continues the round in progress, or starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is
+    /// exceeded. Concurrent calls are serialized.
+    ///
+    /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
+    /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or
+    /// `min.compaction.lag.ms`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    ///
+    /// Other errors, such as [`Error::Io`] and [`Error::Corrupt`], are also reported by
+    /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
+    /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is
+    /// disabled until the partition is reopened.
+    pub fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.inner.cleaner.compact(now, budget_bytes)
+    }
+
+    /// Compacts everything that is currently cleanable, regardless of the dirty ratio.
+    ///
+    /// Finishes any round in progress first. Segments that are already clean are rewritten too, which removes expired
+    /// tombstones.
+    ///
+    /// ```
+    /// use taffrail::clock::{Clock, SystemClock};
+    /// use taffrail::config::CleanupPolicy;
+    /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("themes-0");
+    /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;
+    /// for (user, theme) in [("ana", "dark"), ("bo", "light"), ("ana", "light")] {
+    ///     let mut batch = BatchBuilder::new();
+    ///     batch.push(&Record::new(theme).key(user))?;
+    ///     partition.append(&mut batch)?.wait()?;
+    /// }
+    /// partition.roll()?;
+    /// let report = partition.compact_all(SystemClock.now())?;
+    /// assert_eq!((report.records_kept, report.records_dropped), (2, 1));
+    /// let data = partition.read(partition.log_start_offset(), ReadOptions::default())?;
+    /// assert_eq!(data.records().next().and_then(|record| record.value_str()), Some("light"));
+    /// # partition.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PolicyViolation`] if the cleanup policy does not include compaction. Otherwise fails like
+    /// [`Partition::compact`]. A full disk is reported as [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather
+    /// than as an error.
+    pub fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
+        self.inner.cleaner.compact_all(now)
+    }
+
+    /// Returns the most recent compaction error, if any.
+    ///
+    /// If its [kind](Error::kind) is [`ErrorKind::Retriable`], compaction is attempted up to ten times, and a
+    /// successful round clears the error. Otherwise compaction is disabled. [`Partition::reopen`] clears the error in
+    /// either case.
+    #[must_use]
+    pub fn compaction_error(&self) -> Option<Error> {
+        self.inner.cleaner.compaction_error()
+    }
+
+    /// Returns how much is left to compact, or `None` if the partition cannot be compacted at `now`. Waits for a
+    /// running compaction step.
+    pub(crate) fn compaction_backlog(
+        &self,
+        now: ClockReading,
+        early_removal: EarlyRemoval,
+    ) -> Option<CompactionBacklog> {
+        self.inner.cleaner.backlog(now, early_removal)
+    }
+
+    /// Runs one step like [`Self::compact`], but starts a round regardless of the dirty ratio.
+    pub(crate) fn force_compaction_step(
+        &self,
+        now: ClockReading,
+        early_removal: EarlyRemoval,
+    ) -> Result<CompactionStatus> {
+        self.inner.cleaner.force_step(now, early_removal)
+    }
+
+    /// Returns a number that changes whenever compaction may have removed markers or tombstones before their delete
+    /// horizon. A reader that was underway at that time may have missed them.
+    pub(crate) fn early_removal_count(&self) -> u64 {
+        self.inner.cleaner.early_removal_count()
+    }
+
+    /// Returns the dirty ratio, or `None` if the partition should not be compacted at `now`.
+    pub(crate) fn dirty_ratio(&self, now: ClockReading) -> Result<Option<DirtyRatio>> {
+        self.inner.cleaner.dirty_ratio(now)
+    }
+}

@@ -1,0 +1,391 @@
+//! The second compaction pass, which rewrites the log up to the end of the offset map.
+//!
+//! Segments are rewritten in groups. Each group is swapped in as soon as it is complete, and only the swap holds the
+//! writer lock. Transaction state carries over between segments and groups.
+//!
+//! Two kinds of batch keep their header even if all their records are removed. One is the last batch of the pass, which
+//! preserves the next offset. The other is the last batch of a group, if the output would otherwise contain nothing
+//! from the group's last segment. The output must reach into that segment, because recovery from an interrupted swap
+//! deletes only the old segments that overlap the output's offset range.
+
+use std::sync::Arc;
+
+use super::super::metadata::partition_dir::PartitionDir;
+use super::super::producers::snapshot_files::RemovedMarker;
+use super::deferred::DeferredBytes;
+use super::grouping::{GroupCandidate, first_group_len};
+use super::live_counts::LiveRecordCounts;
+use super::offset_map::OffsetMap;
+use super::plan::CompactionPlan;
+use super::record_filter::{BatchRetention, RecordFilter, TransactionTracker};
+use super::report::CompactionReport;
+use super::segment_writer::CleanedSegmentWriter;
+use crate::error::{Error, Result};
+use crate::record::batches::{Batch, Batches};
+use crate::record::header::BatchHeader;
+use crate::record::rewrite::BatchRewriter;
+use crate::segment::{Segment, SegmentReader};
+use crate::types::Offset;
+
+/// A run of unchanged batches of at least this size is written without buffering.
+const MIN_DIRECT_WRITE_BYTES: usize = 64 << 10;
+/// Buffered output is written once it reaches this size.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
+
+/// State of the copy pass.
+#[derive(Debug)]
+pub(super) struct CopyPass {
+    map: OffsetMap,
+    live_counts: LiveRecordCounts,
+    /// Exclusive end of the offsets that the map covers.
+    pub(super) map_end: Offset,
+    transactions: TransactionTracker,
+    pub(super) deferred: DeferredBytes,
+    rewriter: BatchRewriter,
+    /// Index of the first source segment that has not been grouped yet.
+    next_source: usize,
+    /// Number of source segments that start below `map_end`. Only these are rewritten.
+    source_count: usize,
+    group: Option<SegmentGroup>,
+}
+
+/// Consecutive source segments that are being rewritten together.
+#[derive(Debug)]
+struct SegmentGroup {
+    /// The group consists of `plan.sources[start_index..end_index]`.
+    start_index: usize,
+    end_index: usize,
+    /// Index of the group's last source that contains a batch.
+    last_non_empty: usize,
+    /// Whether no later group in this pass contains a batch.
+    is_final: bool,
+    /// Index of the source being read. `position` is the byte position within it.
+    index: usize,
+    position: u64,
+    /// The lowest offset at which the next source batch may start.
+    next_offset: Offset,
+    output: CleanedSegmentWriter,
+    /// Transaction markers that the swap will remove.
+    removed_markers: Vec<RemovedMarker>,
+    records_kept: u64,
+    records_dropped: u64,
+}
+
+/// Result of one step of the copy pass.
+pub(super) enum CopyStatus<'p> {
+    InProgress {
+        bytes: u64,
+    },
+    /// A group must be swapped in before the next step.
+    GroupReady(CleanedGroup<'p>),
+    /// No groups remain.
+    Complete,
+}
+
+/// The synced output of a group, and the segments that it replaces.
+pub(super) struct CleanedGroup<'p> {
+    pub(super) old: &'p [Arc<SegmentReader>],
+    pub(super) new: Vec<Segment>,
+    /// Exclusive end of the group's offset range.
+    pub(super) end: Offset,
+    pub(super) removed_markers: Vec<RemovedMarker>,
+    records_kept: u64,
+    records_dropped: u64,
+}
+
+impl CopyPass {
+    pub(super) fn new(map: OffsetMap, live_counts: LiveRecordCounts, map_end: Offset, plan: &CompactionPlan) -> Self {
+        let source_count = plan.sources.partition_point(|source| source.base_offset() < map_end);
+        Self {
+            map,
+            live_counts,
+            map_end,
+            transactions: TransactionTracker::default(),
+            deferred: DeferredBytes::default(),
+            rewriter: BatchRewriter::default(),
+            next_source: 0,
+            source_count,
+            group: None,
+        }
+    }
+
+    /// Copies one chunk, or returns the current group if it is complete.
+    pub(super) fn step<'p>(
+        &mut self,
+        dir: &Arc<PartitionDir>,
+        plan: &'p CompactionPlan,
+        io_buffer_size: u64,
+    ) -> Result<CopyStatus<'p>> {
+        if self.group.is_none() {
+            self.group = self.start_next_group(dir, plan)?;
+        }
+        let Some(mut group) = self.group.take() else { return Ok(CopyStatus::Complete) };
+        if group.index >= group.end_index {
+            return group.finish(plan);
+        }
+        let Some(source) = plan.sources.get(group.index) else { return group.finish(plan) };
+        let next_base = plan.end_offsets.get(group.index).copied();
+        let skipped_bytes = self.skip_obsolete_batches(plan, &mut group, source, io_buffer_size)?;
+        if skipped_bytes >= io_buffer_size {
+            self.group = Some(group);
+            return Ok(CopyStatus::InProgress { bytes: skipped_bytes });
+        }
+        let bounds = plan.read_bounds(next_base);
+        let batches = source.read_batches_at(group.position, io_buffer_size, group.next_offset, bounds)?;
+        let mut bytes = skipped_bytes + batches.size_bytes() as u64;
+        if batches.is_empty() {
+            // Fail if the segment has lost unsynced records. In the output, they would look like compacted ones.
+            source.check_complete(source.base_offset(), &bounds)?;
+            group.index += 1;
+            group.position = 0;
+            group.next_offset = next_base.unwrap_or(group.next_offset);
+        } else {
+            let ends_source = group.position + batches.size_bytes() as u64 == source.size();
+            bytes += self.write_retained(plan, &mut group, &batches, ends_source)?;
+            group.position += batches.size_bytes() as u64;
+        }
+        self.group = Some(group);
+        Ok(CopyStatus::InProgress { bytes })
+    }
+
+    /// Skips batches that can be deleted without reading their records, and returns their size. Skipped bytes count as
+    /// read, so that throttling depends only on the size of the log.
+    fn skip_obsolete_batches(
+        &mut self,
+        plan: &CompactionPlan,
+        group: &mut SegmentGroup,
+        source: &SegmentReader,
+        max_bytes: u64,
+    ) -> Result<u64> {
+        let Self { map, live_counts, transactions, .. } = self;
+        let filter = record_filter(plan, map, live_counts, self.map_end);
+        let start_position = group.position;
+        let mut records_dropped = 0;
+        let bounds = plan.read_bounds(plan.end_offsets.get(group.index).copied());
+        let (position, next_offset) =
+            source.skip_batches_while(start_position, max_bytes, group.next_offset, bounds, &mut |header, bytes| {
+                let skip = filter.try_skip(header, bytes, transactions);
+                if skip {
+                    records_dropped += u64::from(header.record_count());
+                }
+                skip
+            })?;
+        group.position = position;
+        group.next_offset = next_offset;
+        group.records_dropped += records_dropped;
+        Ok(group.position - start_position)
+    }
+
+    /// Returns the end offset of the current group, or zero between groups.
+    pub(super) fn group_end_offset(&self, plan: &CompactionPlan) -> Offset {
+        let Some(group) = &self.group else { return Offset::ZERO };
+        let Some(last_index) = group.end_index.checked_sub(1) else { return Offset::ZERO };
+        plan.end_offsets.get(last_index).copied().unwrap_or(Offset::ZERO)
+    }
+
+    /// Starts the next group, or returns `None` if no sources remain.
+    fn start_next_group(&mut self, dir: &Arc<PartitionDir>, plan: &CompactionPlan) -> Result<Option<SegmentGroup>> {
+        let sources = plan.sources.get(..self.source_count).unwrap_or_default();
+        let Some(first) = sources.get(self.next_source) else { return Ok(None) };
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
+        for (source, end) in sources.iter().zip(&plan.end_offsets).skip(self.next_source) {
+            if bytes > u64::from(plan.segment_config.segment_bytes) {
+                break;
+            }
+            bytes += source.size();
+            let base = source.base_offset();
+            let index_bytes = source.index_sizes()?;
+            candidates.push(GroupCandidate { base, end: *end, bytes: source.size(), index_bytes });
+        }
+        let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
+        let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
+        let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
+        let paths: Vec<_> = sources[self.next_source..end_index].iter().map(|source| source.path()).collect();
+        let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config, &paths)?;
+        let group = SegmentGroup {
+            start_index: self.next_source,
+            end_index,
+            last_non_empty,
+            is_final: !(end_index..sources.len()).any(|index| has_batches(&index)),
+            index: self.next_source,
+            position: 0,
+            next_offset: first.base_offset(),
+            output,
+            removed_markers: Vec::new(),
+            records_kept: 0,
+            records_dropped: 0,
+        };
+        self.next_source = end_index;
+        Ok(Some(group))
+    }
+
+    /// Filters `batches` into the group's output. Returns the number of bytes written. `ends_source` is `true` if
+    /// `batches` includes the last batch of its source segment.
+    fn write_retained(
+        &mut self,
+        plan: &CompactionPlan,
+        group: &mut SegmentGroup,
+        batches: &Batches,
+        ends_source: bool,
+    ) -> Result<u64> {
+        let filter = record_filter(plan, &self.map, &self.live_counts, self.map_end);
+        let source_base = plan.sources.get(group.index).map_or(group.next_offset, |source| source.base_offset());
+        let mut run = BatchRun::default();
+        let mut written = 0;
+        for (index, batch) in batches.iter().enumerate() {
+            let ends_group = ends_source && group.index == group.last_non_empty && index + 1 == batches.len();
+            let reaches_last_source =
+                group.start_index == group.last_non_empty || run.next_offset(&group.output) > source_base;
+            let must_keep_header = ends_group && (group.is_final || !reaches_last_source);
+            let decision = filter.filter_batch(&batch, &mut self.transactions, &mut self.deferred, must_keep_header);
+            group.next_offset = batch.header().next_offset();
+            if let Some(marker) = decision.removed_marker {
+                group.removed_markers.push(marker);
+            }
+            let records = data_record_count(batch.header());
+            if decision.retention == BatchRetention::Retain && decision.aborted.is_none() {
+                written += batch.header().size();
+                group.records_kept += records;
+                run.push(&batch);
+                continue;
+            }
+            run.write(&mut group.output)?;
+            let max_decompressed_bytes = plan.segment_config.max_decompressed_bytes;
+            let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention, max_decompressed_bytes)?;
+            let Some(bytes) = bytes else {
+                group.records_dropped += records;
+                continue;
+            };
+            let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+            let kept = data_record_count(&header);
+            group.records_kept += kept;
+            group.records_dropped += records.saturating_sub(kept);
+            written += header.size();
+            group.output.add(header, bytes, decision.aborted);
+            if group.output.buffered_bytes() >= MAX_BUFFERED_BYTES {
+                group.output.flush()?;
+            }
+        }
+        run.write(&mut group.output)?;
+        group.output.flush()?;
+        Ok(written)
+    }
+}
+
+/// Returns the number of records in a batch, or zero for a control batch.
+fn data_record_count(header: &BatchHeader) -> u64 {
+    if header.is_control() { 0 } else { u64::from(header.record_count()) }
+}
+
+fn record_filter<'a>(
+    plan: &'a CompactionPlan,
+    map: &'a OffsetMap,
+    live_counts: &'a LiveRecordCounts,
+    map_end: Offset,
+) -> RecordFilter<'a> {
+    RecordFilter {
+        map,
+        live_counts,
+        map_end,
+        now: plan.now,
+        delete_horizon: plan.delete_horizon,
+        early_removal: plan.early_removal,
+        producer_expiry: plan.producer_expiry,
+        fully_replicated_offset: plan.fully_replicated_offset,
+        preserved_leader_epochs: plan.preserved_leader_epochs(),
+        aborted: &plan.aborted,
+        producers: &plan.producers,
+    }
+}
+
+/// Consecutive batches that are retained unchanged.
+#[derive(Default)]
+struct BatchRun<'a> {
+    batches: Vec<Batch<'a>>,
+    bytes: usize,
+}
+
+impl<'a> BatchRun<'a> {
+    fn push(&mut self, batch: &Batch<'a>) {
+        self.bytes += batch.bytes().len();
+        self.batches.push(*batch);
+    }
+
+    /// Returns the offset after the last retained batch, in this run or else in `output`.
+    fn next_offset(&self, output: &CleanedSegmentWriter) -> Offset {
+        match self.batches.last() {
+            Some(batch) => batch.header().next_offset(),
+            None => output.next_offset(),
+        }
+    }
+
+    /// Drains the run into `output`. A long run is written directly and a short one is buffered.
+    fn write(&mut self, output: &mut CleanedSegmentWriter) -> Result<()> {
+        if self.bytes >= MIN_DIRECT_WRITE_BYTES {
+            let bytes = self.batches.first().map(|batch| batch.bytes_with_following(self.bytes)).unwrap_or_default();
+            let headers: Vec<_> = self.batches.iter().map(|batch| *batch.header()).collect();
+            output.write_run(&headers, bytes)?;
+        } else {
+            for batch in &self.batches {
+                output.add(*batch.header(), batch.bytes(), None);
+            }
+        }
+        self.batches.clear();
+        self.bytes = 0;
+        Ok(())
+    }
+}
+
+/// Applies `retention` to a batch. Returns the bytes to write, or `None` if it is deleted.
+fn rewrite<'a>(
+    rewriter: &'a mut BatchRewriter,
+    batch: &Batch<'a>,
+    retention: &BatchRetention,
+    max_decompressed_bytes: usize,
+) -> Result<Option<&'a [u8]>> {
+    match retention {
+        BatchRetention::Retain => Ok(Some(batch.bytes())),
+        BatchRetention::Delete => Ok(None),
+        BatchRetention::RetainEmpty => {
+            rewriter.begin(batch.header(), None);
+            rewriter.finish().map(Some)
+        }
+        BatchRetention::Rewrite { retained, delete_horizon } => {
+            rewriter.begin(batch.header(), *delete_horizon);
+            for (record, retain) in batch.records().zip(retained) {
+                if *retain {
+                    rewriter.push(&record)?;
+                }
+            }
+            rewriter.skip_compression_above(max_decompressed_bytes);
+            rewriter.finish().map(Some)
+        }
+    }
+}
+
+impl SegmentGroup {
+    /// Seals and syncs the output.
+    fn finish(self, plan: &CompactionPlan) -> Result<CopyStatus<'_>> {
+        let Some(source) = plan.sources.get(self.last_non_empty) else { return Ok(CopyStatus::Complete) };
+        Ok(CopyStatus::GroupReady(CleanedGroup {
+            old: plan.sources.get(self.start_index..self.end_index).unwrap_or_default(),
+            new: self.output.finish(source)?,
+            end: plan.end_offsets.get(self.end_index - 1).copied().unwrap_or(plan.selection.first_uncleanable),
+            removed_markers: self.removed_markers,
+            records_kept: self.records_kept,
+            records_dropped: self.records_dropped,
+        }))
+    }
+}
+
+impl CleanedGroup<'_> {
+    pub(super) fn add_to(&self, report: &mut CompactionReport) {
+        report.segments_before += self.old.len();
+        report.segments_after += self.new.len();
+        report.bytes_before += self.old.iter().map(|segment| segment.size()).sum::<u64>();
+        report.bytes_after += self.new.iter().map(Segment::size).sum::<u64>();
+        report.records_kept += self.records_kept;
+        report.records_dropped += self.records_dropped;
+    }
+}

@@ -1,0 +1,153 @@
+//! The first compaction pass, which builds the offset map from the dirty (not yet compacted) part of the log.
+//!
+//! Control batches and aborted records are skipped. If the map fills up, the pass ends at the record that did not fit,
+//! even in the middle of a batch.
+
+use super::live_counts::LiveRecordCounts;
+use super::offset_map::{KeyHash, OffsetMap, PutResult};
+use super::plan::CompactionPlan;
+use crate::config::CleanerConfig;
+use crate::error::Result;
+use crate::record::batches::Batch;
+use crate::types::Offset;
+use crate::util::random::Random;
+
+/// Counts the dirty records in order to size the offset map.
+#[derive(Debug)]
+pub(super) struct RecordCounter {
+    source_index: usize,
+    records: u64,
+}
+
+impl RecordCounter {
+    pub(super) fn new(plan: &CompactionPlan) -> Self {
+        Self { source_index: plan.source_index(plan.selection.first_dirty), records: 0 }
+    }
+
+    /// Counts one segment. Returns an estimate of the bytes read, or `None` if no segments remain.
+    pub(super) fn step(&mut self, plan: &CompactionPlan) -> Result<Option<u64>> {
+        let Some(source) = plan.sources.get(self.source_index) else { return Ok(None) };
+        self.records = self.records.saturating_add(source.count_records(plan.selection.first_dirty)?);
+        self.source_index += 1;
+        // Only batch headers were read, so count a small fraction of the segment's size.
+        Ok(Some(source.size() / 64))
+    }
+
+    pub(super) fn start_map_pass(
+        &self,
+        plan: &CompactionPlan,
+        config: &CleanerConfig,
+        random: &mut Random,
+    ) -> Result<MapPass> {
+        let source_index = plan.source_index(plan.selection.first_dirty);
+        let position = match plan.sources.get(source_index) {
+            Some(source) => source.indexed_position(plan.selection.first_dirty)?,
+            None => 0,
+        };
+        Ok(MapPass {
+            map: OffsetMap::new(self.records, config.dedupe_buffer_size, random),
+            live_counts: LiveRecordCounts::default(),
+            end: plan.selection.first_dirty,
+            source_index,
+            position,
+            next_offset: Offset::ZERO,
+            batch_keys: Vec::new(),
+        })
+    }
+}
+
+/// State of the map pass.
+#[derive(Debug)]
+pub(super) struct MapPass {
+    pub(super) map: OffsetMap,
+    live_counts: LiveRecordCounts,
+    /// Exclusive end of the offsets mapped so far.
+    pub(super) end: Offset,
+    source_index: usize,
+    /// The byte position of the next read in the source segment at `source_index`.
+    position: u64,
+    /// The lowest offset at which the next batch may start.
+    next_offset: Offset,
+    /// Scratch buffer, reused for each batch.
+    batch_keys: Vec<(KeyHash, Offset)>,
+}
+
+/// Result of one step of the map pass.
+pub(super) enum MapStatus {
+    InProgress {
+        bytes: u64,
+    },
+    Complete,
+    /// The map filled up before the end of the dirty range.
+    Full,
+}
+
+impl MapPass {
+    /// Takes the offset map and the live record counts, leaving both empty.
+    pub(super) fn take_map(&mut self) -> (OffsetMap, LiveRecordCounts) {
+        (std::mem::take(&mut self.map), std::mem::take(&mut self.live_counts))
+    }
+
+    /// Maps one chunk of about `io_buffer_size` bytes.
+    pub(super) fn step(&mut self, plan: &CompactionPlan, io_buffer_size: u64) -> Result<MapStatus> {
+        let source = plan.sources.get(self.source_index);
+        let next_base = plan.end_offsets.get(self.source_index);
+        let (Some(source), Some(next_base)) = (source, next_base) else {
+            self.end = plan.selection.first_uncleanable;
+            return Ok(MapStatus::Complete);
+        };
+        let batches = source.read_batches_at(
+            self.position,
+            io_buffer_size,
+            self.next_offset,
+            plan.read_bounds(Some(*next_base)),
+        )?;
+        if batches.is_empty() {
+            self.end = self.end.max(*next_base);
+            self.source_index += 1;
+            self.position = 0;
+            self.next_offset = *next_base;
+            return Ok(MapStatus::InProgress { bytes: 0 });
+        }
+        for batch in &batches {
+            let all_keys_fit = self.map_batch(&batch, plan);
+            if !all_keys_fit {
+                return Ok(MapStatus::Full);
+            }
+        }
+        self.position += batches.size_bytes() as u64;
+        Ok(MapStatus::InProgress { bytes: batches.size_bytes() as u64 })
+    }
+
+    /// Adds a batch's keys to the map. Returns `false` if they did not all fit.
+    fn map_batch(&mut self, batch: &Batch<'_>, plan: &CompactionPlan) -> bool {
+        let header = batch.header();
+        self.next_offset = header.next_offset();
+        if !header.is_control() && header.last_offset() >= self.end && !plan.aborted.contains_batch(header) {
+            let mut is_trackable = header.base_offset() >= plan.selection.first_dirty;
+            self.batch_keys.clear();
+            for record in batch.records().filter(|record| record.offset() >= plan.selection.first_dirty) {
+                is_trackable &= record.key().is_some() && record.value().is_some();
+                if let Some(key) = record.key() {
+                    self.batch_keys.push((self.map.hash(key), record.offset()));
+                }
+            }
+            if is_trackable {
+                self.live_counts.track(batch);
+            }
+            self.map.prefetch(self.batch_keys.iter().map(|(key, _)| *key));
+            for (key, offset) in &self.batch_keys {
+                match self.map.put(*key, *offset) {
+                    PutResult::Inserted => {}
+                    PutResult::Superseded(superseded) => self.live_counts.mark_superseded(superseded),
+                    PutResult::Full => {
+                        self.end = self.end.max(*offset);
+                        return false;
+                    }
+                }
+            }
+        }
+        self.end = self.end.max(header.next_offset());
+        true
+    }
+}

@@ -1,0 +1,385 @@
+//! Decides which batches and records compaction retains. Performs no I/O.
+//!
+//! - Everything at or after the end of the offset map is retained unchanged.
+//! - A transaction marker is retained if this pass saw data from its transaction. Otherwise its batch gets a *delete
+//!   horizon*, the time after which a later pass removes the marker (KIP-534).
+//! - Empty control batches are removed. Other control records are retained.
+//! - Aborted records, records without a key, and records whose key occurs again at a later offset are removed.
+//! - A tombstone is retained until its batch's delete horizon, which is set by the first pass that retains it.
+//! - A round with [`EarlyRemoval`] does not wait for the delete horizon. It still never removes a marker in the same
+//!   pass as its transaction's data, or a tombstone in the same pass as the records that it deletes.
+//! - In a cluster, markers and tombstones are also retained until every replica has synced them.
+//! - All other records are retained.
+//!
+//! A batch with no remaining records is removed, but its header is kept if:
+//!
+//! - it is an active producer's last data batch, which carries the last sequence number;
+//! - it is a marker that carries the epoch of a producer with no data batches;
+//! - it starts a leader epoch in a cluster, where followers learn the epochs from the batches; or
+//! - the copy pass requires it, as for the last batch of the pass, which preserves the next offset.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::producers::snapshot_files::RemovedMarker;
+use super::super::producers::state::LastRecord;
+use super::deferred::{DeferredBytes, EarlyRemoval};
+use super::live_counts::{BatchLiveness, LiveRecordCounts};
+use super::offset_map::{KeyHash, OffsetMap};
+use crate::record::batches::Batch;
+use crate::record::control::ControlRecord;
+use crate::record::decode::RecordView;
+use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::segment::AbortedTransaction;
+use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
+use crate::util::mutants;
+
+/// The aborted transactions of each producer, sorted by last offset.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AbortedTransactions(BTreeMap<ProducerId, Vec<AbortedTransaction>>);
+
+impl AbortedTransactions {
+    pub(super) fn new(entries: impl IntoIterator<Item = AbortedTransaction>) -> Self {
+        let mut aborted = Self::default();
+        for entry in entries {
+            aborted.0.entry(entry.producer_id).or_default().push(entry);
+        }
+        for entries in aborted.0.values_mut() {
+            entries.sort_by_key(|entry| entry.last_offset);
+        }
+        aborted
+    }
+
+    /// Returns whether `header` is a data batch of an aborted transaction.
+    pub(super) fn contains_batch(&self, header: &BatchHeader) -> bool {
+        if !header.is_transactional() || header.is_control() {
+            return false;
+        }
+        let Some(producer) = header.producer_id() else { return false };
+        // Require the transaction to end after the batch's base offset, not at it. If the marker was lost,
+        // `last_offset` is the base offset of the producer's next batch, which is not part of the transaction.
+        let min_last_offset = header.base_offset().plus(1);
+        let entry = self.first_ending_at_or_after(producer, min_last_offset);
+        entry.is_some_and(|entry| entry.first_offset <= header.base_offset())
+    }
+
+    /// Returns the aborted transaction whose marker is the batch `header`.
+    fn ended_by(&self, header: &BatchHeader) -> Option<AbortedTransaction> {
+        let producer = header.producer_id()?;
+        let marker = header.last_offset();
+        self.first_ending_at_or_after(producer, marker).filter(|entry| entry.last_offset == marker)
+    }
+
+    fn first_ending_at_or_after(&self, producer: ProducerId, offset: Offset) -> Option<AbortedTransaction> {
+        let entries = self.0.get(&producer)?;
+        entries.get(entries.partition_point(|entry| entry.last_offset < offset)).copied()
+    }
+}
+
+/// Transaction state carried from batch to batch, like Kafka's `CleanedTransactionMetadata`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TransactionTracker {
+    /// Producers whose current transaction has had a data batch in this pass.
+    producers_with_data: BTreeSet<ProducerId>,
+    /// Producers whose current transaction has a data batch that this pass retains, even if only its header.
+    producers_with_retained_data: BTreeSet<ProducerId>,
+    /// Offset of each producer's last retained marker.
+    retained_markers: BTreeMap<ProducerId, Offset>,
+}
+
+impl TransactionTracker {
+    /// Tracks a batch. Returns `true` if it is a marker whose transaction had data in this pass.
+    fn on_batch_read(&mut self, header: &BatchHeader, control: Option<ControlRecord>) -> bool {
+        let Some(producer) = header.producer_id() else { return false };
+        if !header.is_transactional() {
+            return false;
+        }
+        if is_marker(control) {
+            return self.producers_with_data.remove(&producer);
+        }
+        if !header.is_control() {
+            self.producers_with_data.insert(producer);
+        }
+        false
+    }
+
+    /// Tracks which transactions keep a data batch. Returns `true` for a marker whose transaction keeps none.
+    fn ends_removed_transaction(
+        &mut self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        retention: &BatchRetention,
+    ) -> bool {
+        let Some(producer) = header.producer_id() else { return false };
+        if is_marker(control) {
+            let has_data = self.producers_with_retained_data.remove(&producer);
+            return !has_data;
+        }
+        if header.is_transactional() && !header.is_control() && *retention != BatchRetention::Delete {
+            self.producers_with_retained_data.insert(producer);
+        }
+        false
+    }
+
+    /// Tracks the decision for a batch. Returns the transaction marker that the decision removes, if any.
+    fn on_batch_filtered(
+        &mut self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        retention: &BatchRetention,
+    ) -> Option<RemovedMarker> {
+        if !is_marker(control) || !header.is_transactional() {
+            return None;
+        }
+        let producer = header.producer_id()?;
+        let offset = header.last_offset();
+        if matches!(retention, BatchRetention::Delete | BatchRetention::RetainEmpty) {
+            return Some(RemovedMarker {
+                producer,
+                previous_marker: self.retained_markers.get(&producer).copied(),
+                offset,
+            });
+        }
+        self.retained_markers.insert(producer, offset);
+        None
+    }
+}
+
+/// The action that compaction takes on a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum BatchRetention {
+    /// Copy the batch byte for byte.
+    Retain,
+    /// Keep only the records flagged in `retained`, and set the delete horizon unless the batch already has one.
+    Rewrite { retained: Vec<bool>, delete_horizon: Option<Timestamp> },
+    /// Keep only the header.
+    RetainEmpty,
+    /// Remove the batch entirely.
+    Delete,
+}
+
+/// Result of filtering one batch.
+#[derive(Debug)]
+pub(super) struct FilterDecision {
+    pub(super) retention: BatchRetention,
+    /// The entry to add to the cleaned segment's transaction index.
+    pub(super) aborted: Option<AbortedTransaction>,
+    pub(super) removed_marker: Option<RemovedMarker>,
+}
+
+/// Applies the compaction rules to batches.
+#[derive(Debug)]
+pub(super) struct RecordFilter<'a> {
+    pub(super) map: &'a OffsetMap,
+    pub(super) live_counts: &'a LiveRecordCounts,
+    /// Exclusive end of the offsets that the map covers.
+    pub(super) map_end: Offset,
+    pub(super) now: Timestamp,
+    /// The delete horizon for batches that get one in this pass.
+    pub(super) delete_horizon: Timestamp,
+    pub(super) early_removal: EarlyRemoval,
+    /// The time by which `producers` have expired, unless they write again.
+    pub(super) producer_expiry: Timestamp,
+    /// The offset below which every replica has synced the log.
+    pub(super) fully_replicated_offset: Offset,
+    /// The leader epochs whose first batch must keep its header, with their start offsets.
+    pub(super) preserved_leader_epochs: &'a [(LeaderEpoch, Offset)],
+    pub(super) aborted: &'a AbortedTransactions,
+    pub(super) producers: &'a BTreeMap<ProducerId, LastRecord>,
+}
+
+impl RecordFilter<'_> {
+    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained. Adds
+    /// to `deferred` what a later round can remove.
+    pub(super) fn filter_batch(
+        &self,
+        batch: &Batch<'_>,
+        transactions: &mut TransactionTracker,
+        deferred: &mut DeferredBytes,
+        must_keep_header: bool,
+    ) -> FilterDecision {
+        let header = batch.header();
+        let control = batch.control();
+        let mut had_data = transactions.on_batch_read(header, control);
+        if had_data && mutants::is_enabled(mutants::TXN_MARKER_REMOVED_EARLY) {
+            had_data = false;
+        }
+        let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
+        if header.base_offset() >= self.map_end {
+            let removed_marker = transactions.on_batch_filtered(header, control, &BatchRetention::Retain);
+            let aborted = if is_abort_marker { self.aborted.ended_by(header) } else { None };
+            return FilterDecision { retention: BatchRetention::Retain, aborted, removed_marker };
+        }
+        let mut retention = if header.is_control() {
+            self.filter_control_batch(header, control, had_data)
+        } else if self.aborted.contains_batch(header) {
+            BatchRetention::Delete
+        } else {
+            self.filter_data_batch(batch, deferred)
+        };
+        let needs_header = must_keep_header || self.is_header_needed(header);
+        if retention == BatchRetention::Delete && needs_header {
+            retention = BatchRetention::RetainEmpty;
+        }
+        let ends_removed_transaction = transactions.ends_removed_transaction(header, control, &retention);
+        self.count_deferred(header, &retention, ends_removed_transaction, deferred);
+        let removed_marker = transactions.on_batch_filtered(header, control, &retention);
+        let aborted = if is_abort_marker && had_data { self.aborted.ended_by(header) } else { None };
+        FilterDecision { retention, aborted, removed_marker }
+    }
+
+    /// Adds a retained batch to `deferred` if it is an empty batch or a marker that a later round can remove.
+    fn count_deferred(
+        &self,
+        header: &BatchHeader,
+        retention: &BatchRetention,
+        ends_removed_transaction: bool,
+        deferred: &mut DeferredBytes,
+    ) {
+        match retention {
+            BatchRetention::RetainEmpty if self.is_last_of_producer(header) => {
+                deferred.add_producer_state(HEADER_BYTES as u64, self.producer_expiry);
+            }
+            BatchRetention::Retain | BatchRetention::Rewrite { .. } if ends_removed_transaction => {
+                if self.is_last_of_producer(header) {
+                    deferred.add_producer_state(header.size(), self.producer_expiry);
+                } else {
+                    deferred.add_marker(header, header.delete_horizon().unwrap_or(self.delete_horizon));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Decides what to retain of a control batch. `had_data` is whether this pass saw data from its transaction.
+    fn filter_control_batch(
+        &self,
+        header: &BatchHeader,
+        control: Option<ControlRecord>,
+        had_data: bool,
+    ) -> BatchRetention {
+        if control.is_none() {
+            return BatchRetention::Delete;
+        }
+        if !is_marker(control) || had_data {
+            return BatchRetention::Retain;
+        }
+        if self.can_remove_marker(header) {
+            return BatchRetention::Delete;
+        }
+        if header.delete_horizon().is_some() {
+            return BatchRetention::Retain;
+        }
+        BatchRetention::Rewrite { retained: retain_all(header), delete_horizon: Some(self.delete_horizon) }
+    }
+
+    /// Returns whether a batch can be deleted unread, because all its records are superseded and its header is not
+    /// needed. If so, also tracks it in `transactions`. `bytes` must start with the batch header.
+    pub(super) fn try_skip(&self, header: &BatchHeader, bytes: &[u8], transactions: &mut TransactionTracker) -> bool {
+        let skip = !header.is_control()
+            && self.live_counts.liveness(header, bytes) == Some(BatchLiveness::AllSuperseded)
+            && !self.is_header_needed(header);
+        if skip {
+            transactions.on_batch_read(header, None);
+        }
+        skip
+    }
+
+    fn filter_data_batch(&self, batch: &Batch<'_>, deferred: &mut DeferredBytes) -> BatchRetention {
+        let header = batch.header();
+        match self.live_counts.liveness(header, batch.bytes()) {
+            Some(BatchLiveness::AllSuperseded) => return BatchRetention::Delete,
+            Some(BatchLiveness::AllLive) => return BatchRetention::Retain,
+            None => {}
+        }
+        let is_past_horizon =
+            self.can_remove_tombstones(header) || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
+        let mut count = 0_u32;
+        let mut tombstone_count = 0_u32;
+        let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
+        self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
+        let mut retained = Vec::with_capacity(hashes.len());
+        for (record, hash) in batch.records().zip(&hashes) {
+            let retain = self.should_retain_record(&record, *hash, is_past_horizon);
+            retained.push(retain);
+            if retain {
+                count += 1;
+                if record.value().is_none() {
+                    tombstone_count += 1;
+                }
+            }
+        }
+        // A batch that extends past `map_end` is still partly dirty, so its tombstones must not start to expire yet.
+        let has_clean_tombstones = tombstone_count > 0 && header.last_offset() < self.map_end;
+        if has_clean_tombstones {
+            deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(self.delete_horizon));
+        }
+        let needs_horizon = has_clean_tombstones && header.delete_horizon().is_none();
+        if count == 0 {
+            return BatchRetention::Delete;
+        }
+        if count == header.record_count() && !needs_horizon {
+            return BatchRetention::Retain;
+        }
+        let delete_horizon = if needs_horizon { Some(self.delete_horizon) } else { None };
+        BatchRetention::Rewrite { retained, delete_horizon }
+    }
+
+    fn should_retain_record(&self, record: &RecordView<'_>, key: Option<KeyHash>, is_past_horizon: bool) -> bool {
+        if record.offset() >= self.map_end {
+            return true;
+        }
+        let Some(key) = key else { return false };
+        let is_superseded = self.map.get(key).is_some_and(|latest| latest > record.offset());
+        let is_expired_tombstone = record.value().is_none() && is_past_horizon;
+        !is_superseded && !is_expired_tombstone
+    }
+
+    /// Returns whether a marker whose transaction had no data in this pass can be removed.
+    fn can_remove_marker(&self, header: &BatchHeader) -> bool {
+        // A replica that replays the log learns the epoch of a producer without data batches from its marker.
+        let is_removed_early = self.early_removal.includes_markers() && !self.is_last_of_producer(header);
+        (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
+    }
+
+    /// Returns whether the batch's tombstones can be removed.
+    fn can_remove_tombstones(&self, header: &BatchHeader) -> bool {
+        // The delete horizon shows that an earlier pass has removed the records that the tombstones delete.
+        let is_removed_early = self.early_removal.includes_tombstones() && header.delete_horizon().is_some();
+        (is_removed_early || self.has_expired(header)) && self.is_fully_replicated(header)
+    }
+
+    fn has_expired(&self, header: &BatchHeader) -> bool {
+        header.delete_horizon().is_some_and(|horizon| horizon <= self.now)
+    }
+
+    fn is_fully_replicated(&self, header: &BatchHeader) -> bool {
+        header.next_offset() <= self.fully_replicated_offset
+    }
+
+    /// Returns whether the batch must keep its header even if all its records are removed.
+    fn is_header_needed(&self, header: &BatchHeader) -> bool {
+        let starts_epoch =
+            self.preserved_leader_epochs.binary_search_by_key(&header.base_offset(), |(_, start)| *start);
+        starts_epoch.is_ok() || self.is_last_of_producer(header)
+    }
+
+    /// Returns whether this is an active producer's last data batch or, if it has none, a marker in its current epoch.
+    fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
+        let Some(producer) = header.producer_id() else { return false };
+        let Some(last) = self.producers.get(&producer) else { return false };
+        match last.last_data_offset {
+            Some(offset) => header.last_offset() == offset,
+            None => header.is_control() && header.producer_epoch() == Some(last.epoch),
+        }
+    }
+}
+
+/// Returns whether `control` is a transaction marker.
+fn is_marker(control: Option<ControlRecord>) -> bool {
+    matches!(control, Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }))
+}
+
+fn retain_all(header: &BatchHeader) -> Vec<bool> {
+    // The batch has been validated, so its size bounds this allocation.
+    vec![true; header.record_count() as usize]
+}

@@ -1,0 +1,300 @@
+//! The API for finding, acknowledging and repairing corruption.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::findings::Findings;
+use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::published::{LogOffsets, LogSegments};
+use crate::partition::recovery::report::CorruptRange;
+use crate::segment::{Decoding, ReadBounds, SegmentBatches};
+use crate::types::Offset;
+use crate::util::trace;
+
+impl Partition {
+    /// Returns whether reads and appends fail with [`Error::PartitionOffline`] because durable data is corrupt or
+    /// missing. [`Partition::recovery`] lists the affected offsets.
+    ///
+    /// Always `false` in a cluster, and under
+    /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate).
+    #[must_use]
+    pub fn is_offline(&self) -> bool {
+        !self.is_replicated() && self.inner.dir.corruption.rejects_clients()
+    }
+
+    /// Reads every batch, checks its checksum, offsets and leader epoch, and returns the unreadable ranges.
+    ///
+    /// The ranges are handled as if recovery had found them. They are added to [`Partition::recovery`], and the
+    /// [`CorruptionPolicy`](crate::config::CorruptionPolicy) applies. In a cluster, the replica starts to repair them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, [`Error::LegacyFormat`] for Kafka's old message formats, or
+    /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    ///
+    /// A segment file that was deleted after the partition was opened causes [`Error::Io`]. In a cluster, the replica
+    /// instead starts to restore the file, and the call returns either the segment's range or
+    /// [`Error::ReplicaUnderRepair`].
+    pub fn verify(&self) -> Result<Vec<CorruptRange>> {
+        let mut found = self.find_unreadable_ranges()?;
+        let _writer = self.inner.lock_writer()?;
+        // Reads succeed on a deleted file that is still open or mapped, so check that each file still exists.
+        let view = self.inner.published.view();
+        for (index, segment) in view.segments.iter().enumerate() {
+            if segment.size() == 0 {
+                continue;
+            }
+            if let Err(error) = segment.modified() {
+                let Some(range) = self.inner.dir.corruption.repairable_range(&error) else { return Err(error) };
+                let end = view.next_base(index).unwrap_or_else(|| self.inner.published.log_end());
+                found.add(CorruptRange { offsets: segment.base_offset()..end, ..range });
+            }
+        }
+        for range in &found.ranges {
+            self.inner.dir.corruption.add(range);
+        }
+        self.inner.published.notify();
+        self.inner.dir.save_findings()?;
+        Ok(found.ranges)
+    }
+
+    /// Reads the whole log, and returns the ranges that are corrupt.
+    fn find_unreadable_ranges(&self) -> Result<Findings> {
+        let mut offset = self.log_start_offset();
+        let end = self.log_end_offset();
+        let mut found = Findings::default();
+        while offset < end {
+            let result =
+                self.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.log_start), end));
+            match result {
+                Ok(read) if read.next_offset > offset => offset = read.next_offset,
+                Ok(_) => break,
+                Err(Error::Corrupt { path, position, offsets, reason }) => {
+                    offset = offsets.end.max(offset.plus(1));
+                    found.add(CorruptRange { path, position, offsets, reason, was_durable: true });
+                }
+                Err(error) => return Err(self.on_read_error(error)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Accepts the loss that [`Partition::recovery`] reports, clears the report, and brings the partition online.
+    ///
+    /// Each affected segment is rewritten with all of its valid batches, which needs free space for one segment. The
+    /// unreadable offsets become a gap that readers skip. **The corrupt bytes are deleted**, so copy the files first if
+    /// you want to examine them. A transaction that lost records or its marker is no longer atomic.
+    ///
+    /// In a cluster, this applies only to the ranges that this replica has failed to find on all other replicas, and
+    /// takes effect in the background.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, [`Error::LogChanged`] after a concurrent truncation, or
+    /// [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable. The call can be
+    /// repeated.
+    pub fn acknowledge_corruption(&self) -> Result<()> {
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        if self.is_replicated() {
+            inner.dir.corruption.with_state(|state| {
+                for is_acknowledged in state.unrepairable.values_mut() {
+                    *is_acknowledged = true;
+                }
+            });
+        } else {
+            let mut cleaner = inner.cleaner.pause();
+            cleaner.reset();
+            for base in self.corrupt_segments() {
+                self.discard_unreadable(base)?;
+            }
+            drop(cleaner);
+            self.replay_after_repair()?;
+        }
+        let mut writer = inner.lock_writer()?;
+        let has_unknown_loss = inner.dir.corruption.findings().ranges.iter().any(CorruptRange::is_stand_in);
+        if has_unknown_loss && !inner.published.view().contiguous {
+            // Recovery has taken any missing offsets for gaps, even if the log has never been compacted.
+            writer.record_gaps()?;
+        }
+        inner.dir.corruption.with_state(|state| {
+            let findings = &mut state.findings;
+            findings.ranges.retain(|range| !range.is_stand_in());
+            findings.truncated_tail = None;
+            findings.lost_offsets = None;
+            findings.restarted_at = None;
+        });
+        inner.dir.save_findings()?;
+        let mut recovery = inner.recovery.lock();
+        let report = Arc::make_mut(&mut recovery);
+        report.truncated_tail = None;
+        report.lost_offsets = None;
+        report.restarted_at = None;
+        Ok(())
+    }
+
+    fn discard_unreadable(&self, base: Offset) -> Result<()> {
+        let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self, base)? else { return Ok(()) };
+        loop {
+            match repair.advance()? {
+                RepairStep::Copied => {}
+                RepairStep::Unreadable(WantedRange { offsets, .. }) => {
+                    trace::warn(self.path(), || {
+                        format!("discarding the unreadable offsets {}..{}", offsets.start, offsets.end)
+                    });
+                    repair.skip_to(offsets.end);
+                }
+                RepairStep::Complete => return repair.install(),
+            }
+        }
+    }
+
+    /// Returns whether durable data is known to be corrupt or missing, or a repair is unfinished.
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.inner.dir.corruption.needs_repair()
+    }
+
+    /// Returns the base offsets of the segments with known corruption.
+    pub(crate) fn corrupt_segments(&self) -> BTreeSet<Offset> {
+        self.inner.dir.corruption.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
+    }
+
+    /// Marks all known corrupt ranges as durable data, so that they are restored from other replicas, not truncated.
+    pub(crate) fn repair_remaining_ranges(&self) {
+        let tracker = &self.inner.dir.corruption;
+        tracker.with_state(|state| {
+            for range in &mut state.findings.ranges {
+                range.was_durable = true;
+            }
+        });
+        tracker.require_replay_after_repair();
+    }
+
+    /// Empties a replica, so that it copies the leader's whole log.
+    ///
+    /// This is needed because parts of two replicas' compacted logs cannot be combined. One replica may have removed a
+    /// tombstone or a transaction marker, while the other still has the records that it applies to.
+    pub(crate) fn discard_log(&self) -> Result<()> {
+        self.save_discarding_flag(true)?;
+        self.truncate_fully_and_start_at(Offset::ZERO)?;
+        self.save_discarding_flag(false)
+    }
+
+    fn save_discarding_flag(&self, is_discarding: bool) -> Result<()> {
+        let _writer = self.inner.lock_writer()?;
+        self.inner.dir.corruption.with_state(|state| state.findings.is_discarding = is_discarding);
+        self.inner.dir.save_findings()
+    }
+
+    /// Returns whether [`Self::discard_log`] was interrupted, and must be called again.
+    pub(crate) fn is_discarding_log(&self) -> bool {
+        self.inner.dir.corruption.findings().is_discarding
+    }
+
+    /// Returns whether this is a compacted log that has lost synced records from its end. The other replicas may
+    /// already have removed the tombstones and transaction markers among those records.
+    pub(crate) fn has_lost_compacted_tail(&self) -> bool {
+        self.config().cleanup_policy.compacts() && self.recovery().lost_offsets.is_some()
+    }
+
+    /// Records that no replica can repair the segment at `base`. Reads of its corrupt ranges then report the corruption
+    /// instead of a retriable error. Returns `false` if the segment was already marked.
+    pub(crate) fn mark_unrepairable(&self, base: Offset) -> bool {
+        let is_new = self.inner.dir.corruption.with_state(|state| {
+            let is_new = !state.unrepairable.contains_key(&base);
+            state.unrepairable.entry(base).or_default();
+            is_new
+        });
+        self.inner.published.notify();
+        is_new
+    }
+
+    /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
+    pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
+        self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&true))
+    }
+
+    /// Rebuilds the producer state and the transaction indexes, if they were derived from corrupt data. This changes
+    /// neither the replica's role nor its offsets. If the rebuild fails or finds a different log end offset, the
+    /// partition is poisoned.
+    pub(crate) fn replay_after_repair(&self) -> Result<()> {
+        let inner = &*self.inner;
+        if inner.dir.corruption.findings().replay_from.is_none() {
+            return Ok(());
+        }
+        let mut cleaner = inner.cleaner.pause();
+        cleaner.reset();
+        let _removal = inner.lock_removals()?;
+        let mut writer = inner.lock_writer()?;
+        let report = writer.sync_and_reload().map_err(|error| inner.health.poison(error))?;
+        *inner.recovery.lock() = Arc::new(report);
+        inner.published.notify();
+        Ok(())
+    }
+
+    /// Reads the first batches of `wanted` for another replica that is repairing itself. This works whether this
+    /// replica is a leader or a follower, and even if it has corruption elsewhere. Returns the batches and the
+    /// exclusive end of the offsets that they cover.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] or [`Error::Corrupt`] if this replica does not have the first offset.
+    pub(crate) fn read_for_repair(&self, wanted: &WantedRange) -> Result<(Bytes, Offset)> {
+        let requested = wanted.offsets.start;
+        let result = self.with_consistent_view(|view, offsets| {
+            let end = matching_end_offset(view, offsets, wanted);
+            let log_start_offset = view.log_start;
+            let log_end_offset = end.min(offsets.log_end);
+            if (log_start_offset..log_end_offset).contains(&requested) {
+                let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
+                if read.next_offset > requested {
+                    return Ok((read.batches.into_bytes(), read.next_offset));
+                }
+            }
+            Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
+        });
+        if let Err(error) = &result {
+            // Schedule this replica's own repair. The requester gets the original error, not the one for clients.
+            let _ = self.on_read_error(error.clone());
+        }
+        result
+    }
+
+    /// Schedules a repair if a replica's read found corruption. Returns the error for the reader.
+    #[cold]
+    pub(crate) fn on_read_error(&self, error: Error) -> Error {
+        let tracker = &self.inner.dir.corruption;
+        let Some(range) = tracker.repairable_range(&error) else { return error };
+        let is_new = tracker.add(&range);
+        if is_new {
+            self.inner.published.notify();
+        }
+        if tracker.with_state(|state| state.is_unrepairable(&range)) {
+            return error;
+        }
+        Error::ReplicaUnderRepair { partition: self.name().clone() }
+    }
+}
+
+/// Returns the end of the records that must match those of the replica that asks for `wanted`: the records in the same
+/// leader epoch or, if the epoch is unknown, the committed ones.
+fn matching_end_offset(view: &LogSegments, offsets: LogOffsets, wanted: &WantedRange) -> Offset {
+    let Some(wanted_epoch) = wanted.leader_epoch else { return offsets.high_watermark };
+    let requested = wanted.offsets.start;
+    let local_epoch = view.epoch_before(requested.min(offsets.log_end).plus(1));
+    if local_epoch == Some(wanted_epoch) { view.epoch_end(requested) } else { view.log_start }
+}
+
+/// Reads batches below `up_to` from the segment that contains `offset`, without decoding their records.
+fn read_chunk(view: &LogSegments, offsets: LogOffsets, offset: Offset, up_to: Offset) -> Result<SegmentBatches> {
+    let index = view.segment_index(offset);
+    let up_to = up_to.min(offsets.log_end);
+    let Some(segment) = view.segments.get(index) else { return Ok(SegmentBatches::default()) };
+    let bounds = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, up_to) };
+    let read = segment.read_with(offset, CHUNK_BYTES, &bounds, Decoding::ChecksumOnly)?;
+    Ok(SegmentBatches { next_offset: read.next_offset.min(up_to), ..read })
+}

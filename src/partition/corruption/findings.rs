@@ -1,0 +1,249 @@
+//! Stores a partition's *findings*: the corruption and data loss that have been neither repaired nor acknowledged.
+//!
+//! `corruption.taffrail` exists only while there are findings. Version 1 is a 4-byte count followed by entries, each of
+//! which starts with a 1-byte type. Offsets, positions and sizes have 8 bytes. A *location* is a file name, a byte
+//! position, and the reason as text, which is empty for missing data.
+//!
+//! ```text
+//!  0  corrupt range   location, start offset, end offset, 1 byte that is 1 if the data was durable
+//!  1  truncated tail  location, number of bytes, name of the saved copy
+//!  2  lost offsets    start offset, end offset
+//!  3  restart         log start offset
+//!  4  pending replay  base offset of the first segment to replay
+//!  5  discarding      no content
+//! ```
+//!
+//! A partition flag records that the file exists, so that a lost file cannot pass for a partition without findings.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Corruption, Error, Result};
+use crate::partition::recovery::report::{CorruptRange, TruncatedTail};
+use crate::storage::Storage;
+use crate::storage::checkpoint::framed;
+use crate::types::Offset;
+use crate::util::field_reader::{FieldReader, put_string};
+
+pub(crate) const FINDINGS_FILE: &str = "corruption.taffrail";
+const VERSION: u16 = 1;
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// Beyond this many ranges in one segment, a new range is merged into an existing range.
+const MAX_RANGES_PER_SEGMENT: usize = 64;
+
+// The entry types of the file.
+const CORRUPT_RANGE: u8 = 0;
+const TRUNCATED_TAIL: u8 = 1;
+const LOST_OFFSETS: u8 = 2;
+const RESTART: u8 = 3;
+const PENDING_REPLAY: u8 = 4;
+const DISCARDING: u8 = 5;
+
+/// The content of `corruption.taffrail`. Most fields have a counterpart in the recovery report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Findings {
+    /// In ascending order of their start offsets.
+    pub(crate) ranges: Vec<CorruptRange>,
+    pub(crate) truncated_tail: Option<TruncatedTail>,
+    pub(crate) lost_offsets: Option<Range<Offset>>,
+    /// The log start offset, if recovery found that the log ended below it and started an empty log there.
+    pub(crate) restarted_at: Option<Offset>,
+    /// From this offset on, the producer state and the transaction indexes may have been derived from corrupt data.
+    pub(crate) replay_from: Option<Offset>,
+    /// Set while a replica deletes its whole log. If that is interrupted, the remaining segments must not be used.
+    pub(crate) is_discarding: bool,
+}
+
+impl Findings {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(crate) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(FINDINGS_FILE);
+        let Some(bytes) = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes, directory) {
+            Ok(findings) => Ok(Some(findings)),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+        }
+    }
+
+    /// Returns the finding that stands in for the content of a corrupt or missing file. It has no offsets, because it is
+    /// unknown which records were affected.
+    pub(crate) fn stand_in(path: PathBuf, cause: &Corruption) -> CorruptRange {
+        let text =
+            format!("the record of earlier data loss is unreadable, so records may be missing anywhere: {cause}");
+        let reason = Corruption::Malformed(text);
+        CorruptRange { path, position: 0, offsets: Offset::ZERO..Offset::ZERO, reason, was_durable: true }
+    }
+
+    /// Fails if there is a [stand-in](Self::stand_in), so that the other findings may be incomplete.
+    pub(crate) fn check_complete(&self) -> Result<()> {
+        match self.ranges.iter().find(|range| range.is_stand_in()) {
+            Some(range) => Err(Error::CorruptFile { path: range.path.clone(), reason: range.reason.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Describes one of the losses, or returns `None` if there is none. A truncated tail and a range that was never
+    /// synced do not count, because any power loss can leave them.
+    pub(crate) fn describe_loss(&self) -> Option<String> {
+        if let Some(lost) = &self.lost_offsets {
+            return Some(format!("offsets {}..{} were lost from its end", lost.start, lost.end));
+        }
+        if let Some(range) = self.ranges.iter().find(|range| range.was_durable) {
+            return Some(range.to_error().to_string());
+        }
+        let log_start = self.restarted_at?;
+        Some(format!("it ended below its log start offset {log_start}, and was restarted there"))
+    }
+
+    /// Adds `range`. Returns `false` if it was already known.
+    pub(crate) fn add(&mut self, range: CorruptRange) -> bool {
+        // A range for missing data is added even if an entry with another reason covers the same offsets, because reads
+        // detect missing data only through a `Corruption::Missing` entry.
+        let is_comparable =
+            |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
+        let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();
+        let is_known = comparable
+            .iter()
+            .any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start));
+        if is_known {
+            return false;
+        }
+        if let Some(last) = comparable.get_mut(MAX_RANGES_PER_SEGMENT - 1) {
+            // The segment has reached its limit, so widen an existing range instead.
+            last.offsets.start = last.offsets.start.min(range.offsets.start);
+            last.offsets.end = last.offsets.end.max(range.offsets.end);
+        } else {
+            self.ranges.push(range);
+        }
+        self.ranges.sort_by_key(|range| range.offsets.start);
+        true
+    }
+
+    /// Records that the producer state and the transaction indexes must be rebuilt, starting at or before `offset`.
+    pub(crate) fn require_replay(&mut self, offset: Offset) {
+        self.replay_from = match self.replay_from {
+            Some(earlier) => Some(earlier.min(offset)),
+            None => Some(offset),
+        };
+    }
+
+    /// Returns the bytes of the file, or `None` if there should be no file.
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let entries = self.encode_entries();
+        if entries.is_empty() {
+            return None;
+        }
+        let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        let mut payload = count.to_be_bytes().to_vec();
+        payload.extend(entries.concat());
+        Some(framed::frame(VERSION, &payload))
+    }
+
+    fn encode_entries(&self) -> Vec<Vec<u8>> {
+        let mut entries = Vec::new();
+        for range in &self.ranges {
+            let mut entry = vec![CORRUPT_RANGE];
+            put_location(&range.path, range.position, &range.reason, &mut entry);
+            put_offsets(&range.offsets, &mut entry);
+            entry.push(u8::from(range.was_durable));
+            entries.push(entry);
+        }
+        if let Some(tail) = &self.truncated_tail
+            && let Some(copy) = &tail.saved_to
+        {
+            let mut entry = vec![TRUNCATED_TAIL];
+            put_location(&tail.path, tail.position, &tail.reason, &mut entry);
+            entry.extend(tail.bytes.to_be_bytes());
+            put_file_name(copy, &mut entry);
+            entries.push(entry);
+        }
+        if let Some(lost) = &self.lost_offsets {
+            let mut entry = vec![LOST_OFFSETS];
+            put_offsets(lost, &mut entry);
+            entries.push(entry);
+        }
+        if let Some(offset) = self.restarted_at {
+            let mut entry = vec![RESTART];
+            entry.extend(offset.0.to_be_bytes());
+            entries.push(entry);
+        }
+        if let Some(offset) = self.replay_from {
+            let mut entry = vec![PENDING_REPLAY];
+            entry.extend(offset.0.to_be_bytes());
+            entries.push(entry);
+        }
+        if self.is_discarding {
+            entries.push(vec![DISCARDING]);
+        }
+        entries
+    }
+
+    fn decode(bytes: &[u8], directory: &Path) -> std::result::Result<Self, String> {
+        let reader = &mut FieldReader::new(bytes);
+        let mut findings = Self::default();
+        let count = reader.u32("the entry count")?;
+        for _ in 0..count {
+            match reader.u8("the entry type")? {
+                CORRUPT_RANGE => {
+                    let (path, position, reason) = decode_location(reader, directory)?;
+                    let offsets = read_offset(reader)?..read_offset(reader)?;
+                    let was_durable = reader.flag("the durability flag")?;
+                    findings.ranges.push(CorruptRange { path, position, offsets, reason, was_durable });
+                }
+                TRUNCATED_TAIL => {
+                    let (path, position, reason) = decode_location(reader, directory)?;
+                    let bytes = reader.u64("the number of bytes")?;
+                    let saved_to = Some(directory.join(reader.string("the file name")?));
+                    findings.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
+                }
+                LOST_OFFSETS => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
+                RESTART => findings.restarted_at = Some(read_offset(reader)?),
+                PENDING_REPLAY => findings.replay_from = Some(read_offset(reader)?),
+                DISCARDING => findings.is_discarding = true,
+                other => return Err(format!("unknown entry type {other}")),
+            }
+        }
+        Ok(findings)
+    }
+}
+
+impl CorruptRange {
+    /// Returns whether this is the result of [`Findings::stand_in`].
+    pub(crate) fn is_stand_in(&self) -> bool {
+        self.path.ends_with(FINDINGS_FILE)
+    }
+}
+
+fn put_offsets(offsets: &Range<Offset>, bytes: &mut Vec<u8>) {
+    bytes.extend(offsets.start.0.to_be_bytes());
+    bytes.extend(offsets.end.0.to_be_bytes());
+}
+
+fn put_file_name(path: &Path, bytes: &mut Vec<u8>) {
+    let name = path.file_name().unwrap_or_default();
+    put_string(&name.to_string_lossy(), bytes);
+}
+
+fn put_location(path: &Path, position: u64, reason: &Corruption, bytes: &mut Vec<u8>) {
+    put_file_name(path, bytes);
+    bytes.extend(position.to_be_bytes());
+    let text = if *reason == Corruption::Missing { String::new() } else { reason.to_string() };
+    put_string(&text, bytes);
+}
+
+fn decode_location(
+    reader: &mut FieldReader<'_>,
+    directory: &Path,
+) -> std::result::Result<(PathBuf, u64, Corruption), String> {
+    let path = directory.join(reader.string("the file name")?);
+    let position = reader.u64("the position")?;
+    let reason = match reader.string("the reason")? {
+        "" => Corruption::Missing,
+        text => Corruption::Malformed(text.to_owned()),
+    };
+    Ok((path, position, reason))
+}
+
+pub(crate) fn read_offset(reader: &mut FieldReader<'_>) -> std::result::Result<Offset, String> {
+    Offset::from_i64(reader.i64("an offset")?).ok_or_else(|| "negative offset".to_owned())
+}

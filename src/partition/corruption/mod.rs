@@ -1,0 +1,6 @@
+//! Tracks, acknowledges and repairs corruption in an open partition.
+
+pub(super) mod api;
+pub(super) mod findings;
+pub(super) mod segment_repair;
+pub(super) mod tracker;

@@ -1,0 +1,264 @@
+//! Rewrites a corrupt segment from its own valid batches and those of other replicas.
+//!
+//! The copy is written to `.cleaned` files, and swapped in like the output of a compaction once it is complete. Until
+//! then the original is unchanged, so a failed repair loses nothing and other replicas can still copy from it.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::compaction::CleanedSegmentWriter;
+use crate::partition::published::LogSegments;
+use crate::partition::replica::follower_append::parse_fetched_batches;
+use crate::record::header::BatchHeader;
+use crate::segment::{Decoding, SegmentConfig, SegmentReader};
+use crate::types::{LeaderEpoch, Offset};
+
+/// The number of bytes to read or send at a time.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
+
+/// A repair in progress. Dropping it deletes the unfinished copy.
+pub(crate) struct SegmentRepair {
+    partition: Partition,
+    original: Arc<SegmentReader>,
+    output: CleanedSegmentWriter,
+    /// The offsets that have not been copied yet.
+    remaining: Range<Offset>,
+    /// The end of the latest unreadable range.
+    unreadable_end: Offset,
+    /// Whether the copy so far has an offset gap before any of its batches.
+    has_gaps: bool,
+    /// Whether the copy has batches from another replica.
+    is_patched: bool,
+    /// Whether the original's transaction index is missing or corrupt, and must be rebuilt after the repair.
+    lost_txn_index: bool,
+    /// The number of truncations and reopens when the repair started. A later truncation or reopen invalidates the
+    /// copy.
+    rewind_count: u64,
+}
+
+/// The result of [`SegmentRepair::advance`].
+pub(crate) enum RepairStep {
+    /// The repair made progress. Call `advance` again.
+    Copied,
+    /// The original cannot be read in this range. To continue, the caller must cover at least the start of the range
+    /// with `fill` or `skip_to`.
+    Unreadable(WantedRange),
+    /// The copy is complete and can be installed.
+    Complete,
+}
+
+/// A range of offsets to request from other replicas, all within one leader epoch. All replicas that have an offset in
+/// the same epoch have the same record there.
+#[derive(Clone, Debug)]
+pub(crate) struct WantedRange {
+    pub(crate) offsets: Range<Offset>,
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+}
+
+impl WantedRange {
+    /// Returns `false` if retention or a truncation has removed the start of the range from `partition`.
+    pub(crate) fn is_still_wanted(&self, partition: &Partition) -> bool {
+        let (view, offsets) = partition.inner.published.load();
+        let start = self.offsets.start;
+        (view.log_start..offsets.log_end).contains(&start) && view.epoch_before(start.plus(1)) == self.leader_epoch
+    }
+}
+
+impl SegmentRepair {
+    /// Starts to repair the segment at `base`, sealing it if it is active. If the segment no longer exists or holds no
+    /// offsets, forgets its corruption and returns `None`.
+    pub(crate) fn start(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+        // Stop compaction, which also writes `.cleaned` files. Compaction does not resume while the partition needs
+        // repair.
+        partition.inner.cleaner.pause().reset();
+        Self::start_with_cleaner_paused(partition, base)
+    }
+
+    /// Like [`Self::start`], for a caller that has already stopped compaction.
+    pub(crate) fn start_with_cleaner_paused(partition: &Partition, base: Offset) -> Result<Option<Self>> {
+        let inner = &*partition.inner;
+        let mut writer = inner.lock_writer()?;
+        let log_end = inner.published.log_end();
+        if base < log_end && inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base) {
+            writer.roll(log_end)?;
+        }
+        let view = inner.published.view();
+        let index = view.segment_index(base);
+        let original = view.segments.get(index).filter(|segment| segment.base_offset() == base);
+        let (Some(original), Some(end)) = (original, view.next_base(index)) else {
+            forget_segment(partition, base)?;
+            return Ok(None);
+        };
+        let original = Arc::clone(original);
+        let config = SegmentConfig::from(writer.config());
+        let mut output = CleanedSegmentWriter::new(&inner.dir, base, config, &[original.path()])?;
+        let aborted = match original.aborted_transactions() {
+            Err(Error::CorruptFile { .. }) => None,
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+            Ok(entries) => Some(entries),
+        };
+        if let Some(entries) = &aborted {
+            output.add_aborted(entries);
+        }
+        Ok(Some(Self {
+            partition: partition.clone(),
+            original,
+            output,
+            remaining: base..end,
+            unreadable_end: base,
+            has_gaps: false,
+            is_patched: false,
+            lost_txn_index: aborted.is_none(),
+            rewind_count: writer.rewind_count(),
+        }))
+    }
+
+    /// Copies the next valid batches of the original.
+    pub(crate) fn advance(&mut self) -> Result<RepairStep> {
+        self.partition.inner.health.check_writable()?;
+        let view = self.partition.inner.published.view();
+        let index = self.index_in(&view)?;
+        let Range { start, end } = self.remaining;
+        if start >= end {
+            return Ok(RepairStep::Complete);
+        }
+        // Unreadable offsets below the log start offset are not needed.
+        let obsolete_end = self.unreadable_end.min(view.log_start);
+        if start < obsolete_end {
+            self.skip_to(obsolete_end);
+            return Ok(RepairStep::Copied);
+        }
+        if start < self.unreadable_end {
+            let offsets = start..self.unreadable_end.min(view.epoch_end(start));
+            let leader_epoch = view.epoch_before(start.plus(1));
+            return Ok(RepairStep::Unreadable(WantedRange { offsets, leader_epoch }));
+        }
+        match self.original.read_with(start, CHUNK_BYTES, &view.read_bounds(index, end), Decoding::ChecksumOnly) {
+            Ok(read) if read.next_offset > start => {
+                let headers: Vec<_> = read.batches.iter().map(|batch| *batch.header()).collect();
+                self.write(&headers, &read.batches.into_bytes())?;
+                self.skip_to(read.next_offset);
+            }
+            Ok(_) => return Err(Error::LogChanged { offset: start }),
+            Err(Error::Corrupt { offsets, .. }) => self.unreadable_end = offsets.end.clamp(start.plus(1), end),
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => self.unreadable_end = end,
+            Err(error) => return Err(error),
+        }
+        Ok(RepairStep::Copied)
+    }
+
+    /// Continues the copy with batches from another replica.
+    pub(crate) fn fill(&mut self, patch: &Patch) -> Result<()> {
+        self.write(&patch.headers, &patch.records)?;
+        self.skip_to(patch.next_offset);
+        self.is_patched = true;
+        Ok(())
+    }
+
+    /// Leaves the remaining offsets below `offset` out of the copy.
+    pub(crate) fn skip_to(&mut self, offset: Offset) {
+        self.remaining.start = self.remaining.start.max(offset);
+    }
+
+    /// Replaces the original with the complete copy.
+    pub(crate) fn install(self) -> Result<()> {
+        let inner = &*self.partition.inner;
+        let base = self.original.base_offset();
+        let has_gaps = self.has_gaps || self.output.next_offset() < self.remaining.end;
+        let copies = self.output.seal()?;
+        // Ignore errors, because the original file may have been deleted. The modification time matters only for the
+        // retention of records without timestamps.
+        for copy in &copies {
+            if copy.copy_modified_time(&self.original).is_err() {
+                break;
+            }
+        }
+        let _removal = inner.lock_removals()?;
+        let mut writer = inner.lock_writer()?;
+        let is_current = inner.published.view().segments.index_of(&self.original).is_some();
+        if !is_current || writer.rewind_count() != self.rewind_count {
+            return Err(Error::LogChanged { offset: base });
+        }
+        if self.lost_txn_index {
+            inner.dir.corruption.with_state(|state| state.findings.require_replay(base));
+        }
+        inner.dir.save_findings()?;
+        if self.is_patched {
+            // The other replica may have records that this one had removed. Compaction must see them again, or it would
+            // keep them and remove their tombstones.
+            writer.mark_dirty_from(base)?;
+        }
+        writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;
+        forget_segment(&self.partition, base)
+    }
+
+    fn write(&mut self, headers: &[BatchHeader], bytes: &[u8]) -> Result<()> {
+        let mut expected = self.output.next_offset();
+        for header in headers {
+            if header.base_offset() < expected {
+                return Err(Error::LogEndOffsetMismatch { expected: header.base_offset(), actual: expected });
+            }
+            self.has_gaps |= header.base_offset() > expected;
+            expected = header.next_offset();
+        }
+        self.output.write_run(headers, bytes)
+    }
+
+    fn index_in(&self, view: &LogSegments) -> Result<usize> {
+        view.segments.index_of(&self.original).ok_or(Error::LogChanged { offset: self.remaining.start })
+    }
+}
+
+/// Validated batches from another replica, which cover the start of a [`WantedRange`].
+pub(crate) struct Patch {
+    headers: Vec<BatchHeader>,
+    records: Bytes,
+    /// The exclusive end of the covered offsets. It is beyond the last batch if compaction left a gap there.
+    next_offset: Offset,
+}
+
+impl Patch {
+    /// Validates the result of [`Partition::read_for_repair`] on another node. Returns `None` if it is unusable.
+    pub(crate) fn new(wanted: &WantedRange, records: Bytes, next_offset: Offset) -> Option<Self> {
+        let headers = parse_fetched_batches(&records, LeaderEpoch(i32::MAX)).ok()?;
+        if next_offset < wanted.offsets.start.plus(1) || next_offset > wanted.offsets.end {
+            return None;
+        }
+        let covered = wanted.offsets.start..next_offset;
+        for header in &headers {
+            if !covered.contains(&header.last_offset()) {
+                return None;
+            }
+            if let Some(found) = header.leader_epoch()
+                && let Some(expected) = wanted.leader_epoch
+                && found != expected
+            {
+                return None;
+            }
+        }
+        let batch_bytes: u64 = headers.iter().map(BatchHeader::size).sum();
+        if batch_bytes != records.len() as u64 {
+            return None;
+        }
+        Some(Self { headers, records, next_offset })
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.records.len() as u64
+    }
+}
+
+/// Removes a segment's ranges from the partition's known corruption. The caller must hold the writer lock.
+fn forget_segment(partition: &Partition, base: Offset) -> Result<()> {
+    let inner = &*partition.inner;
+    inner.dir.corruption.with_state(|state| state.findings.ranges.retain(|range| range.segment() != Some(base)));
+    inner.cleaner.clear_failure();
+    inner.published.notify();
+    inner.dir.save_findings()
+}

@@ -1,0 +1,182 @@
+//! Tracks the known corruption of a partition, and decides whether the partition can serve clients.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::findings::Findings;
+use crate::config::CorruptionPolicy;
+use crate::error::{Corruption, Error};
+use crate::partition::recovery::report::CorruptRange;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+use crate::util::{metrics, trace};
+
+/// The response to corruption in durable data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CorruptionHandling {
+    /// Opening fails. In this mode, the partition writes neither the manifest (its list of expected segments) nor the
+    /// findings file (its record of unresolved corruption).
+    Fail,
+    /// The node restores the data from another replica.
+    Repair,
+    /// The corruption is reported, and the policy decides whether the partition stays online.
+    Report(CorruptionPolicy),
+}
+
+/// Holds the *findings*: the corruption and data loss that have been neither repaired nor acknowledged. The tracker's
+/// lock is never held during I/O.
+#[derive(Debug)]
+pub(crate) struct CorruptionTracker {
+    handling: CorruptionHandling,
+    /// The label for the corruption metric.
+    topic: String,
+    /// `None` if there is nothing to track, which keeps healthy partitions small.
+    state: Mutex<Option<Box<CorruptionState>>>,
+    needs_repair: AtomicBool,
+    rejects_clients: AtomicBool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct CorruptionState {
+    pub(crate) findings: Findings,
+    /// The contents of the findings file, or `None` if there is no file. After a failed write this is an empty vector,
+    /// which forces the next save to update the file.
+    pub(crate) stored: Option<Vec<u8>>,
+    /// The segments that no replica can repair, by base offset. The value is `true` once the application has
+    /// acknowledged the loss.
+    pub(crate) unrepairable: BTreeMap<Offset, bool>,
+}
+
+impl CorruptionState {
+    /// Returns whether `range` is in a segment that no replica can repair.
+    pub(crate) fn is_unrepairable(&self, range: &CorruptRange) -> bool {
+        range.segment().is_some_and(|base| self.unrepairable.contains_key(&base))
+    }
+
+    /// Removes the segments that no longer have a corrupt range from `unrepairable`.
+    fn prune_unrepairable(&mut self) {
+        let ranges = &self.findings.ranges;
+        self.unrepairable.retain(|base, _| ranges.iter().any(|range| range.segment() == Some(*base)));
+    }
+}
+
+impl CorruptionTracker {
+    pub(crate) fn new(handling: CorruptionHandling, topic: &str) -> Self {
+        Self {
+            handling,
+            topic: topic.to_owned(),
+            state: Mutex::new(None),
+            needs_repair: AtomicBool::new(false),
+            rejects_clients: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) const fn handling(&self) -> CorruptionHandling {
+        self.handling
+    }
+
+    /// Returns whether durable data is known to be corrupt or missing, or the producer state must be rebuilt.
+    pub(crate) fn needs_repair(&self) -> bool {
+        self.needs_repair.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the partition is offline, or is a replica that cannot trust its producer state until a repair.
+    #[inline]
+    pub(crate) fn rejects_clients(&self) -> bool {
+        self.rejects_clients.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn findings(&self) -> Findings {
+        self.with_state(|state| state.findings.clone())
+    }
+
+    /// Reads or changes the state, and updates everything that is derived from it.
+    pub(crate) fn with_state<T>(&self, operation: impl FnOnce(&mut CorruptionState) -> T) -> T {
+        let mut guard = self.state.lock();
+        let state = &mut **guard.get_or_insert_default();
+        let result = operation(state);
+        state.prune_unrepairable();
+
+        let ranges = &state.findings.ranges;
+        let is_corrupt = ranges.iter().any(|range| range.was_durable);
+        let needs_replay = state.findings.replay_from.is_some();
+        // A replica rejects clients until it has rebuilt its producer state, unless none of its corrupt ranges can be
+        // repaired, in which case it would wait forever.
+        let rejects_clients = match self.handling {
+            CorruptionHandling::Fail => false,
+            CorruptionHandling::Repair => {
+                let is_beyond_repair = is_corrupt && ranges.iter().all(|range| state.is_unrepairable(range));
+                needs_replay && !is_beyond_repair
+            }
+            CorruptionHandling::Report(policy) => is_corrupt && policy == CorruptionPolicy::Offline,
+        };
+        self.needs_repair.store(is_corrupt || needs_replay, Ordering::Release);
+        self.rejects_clients.store(rejects_clients, Ordering::Release);
+
+        if *state == CorruptionState::default() {
+            *guard = None;
+        }
+        result
+    }
+
+    /// Records a range. Returns `false` if it was already known.
+    pub(crate) fn add(&self, range: &CorruptRange) -> bool {
+        let is_new = self.with_state(|state| state.findings.add(range.clone()));
+        if is_new {
+            trace::warn(&range.path, || range.to_error());
+            metrics::CORRUPT_RANGES.increment(&[&self.topic], 1);
+        }
+        is_new
+    }
+
+    /// Returns the range to restore, if this is a replica and a copy from another replica can resolve `error`.
+    pub(crate) fn repairable_range(&self, error: &Error) -> Option<CorruptRange> {
+        if self.handling != CorruptionHandling::Repair {
+            return None;
+        }
+        match error {
+            // The checksum is valid, so every replica has the same bad records and copying would not help.
+            Error::Corrupt { reason: Corruption::Record { .. } | Corruption::Compression { .. }, .. } => None,
+            Error::Corrupt { path, position, offsets, reason } => {
+                let range = range_at_segment_start(path, reason.clone())?;
+                Some(CorruptRange { position: *position, offsets: offsets.clone(), ..range })
+            }
+            Error::CorruptFile { path, reason } => range_at_segment_start(path, reason.clone()),
+            Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
+                range_at_segment_start(path, Corruption::Malformed(source.to_string()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Makes a replica rebuild its producer state once the known ranges are restored.
+    pub(crate) fn require_replay_after_repair(&self) {
+        self.with_state(|state| {
+            if self.handling != CorruptionHandling::Repair {
+                return;
+            }
+            let durable_ranges = state.findings.ranges.iter().filter(|range| range.was_durable);
+            let first_corrupt_segment = durable_ranges.filter_map(CorruptRange::segment).min();
+            if let Some(base) = first_corrupt_segment {
+                state.findings.require_replay(base);
+            }
+        });
+    }
+}
+
+/// Returns an empty range at the base offset of the segment that the file at `path` belongs to, or `None` if the file
+/// belongs to no segment.
+fn range_at_segment_start(path: &Path, reason: Corruption) -> Option<CorruptRange> {
+    let mut range = CorruptRange {
+        path: path.to_owned(),
+        position: 0,
+        offsets: Offset::ZERO..Offset::ZERO,
+        reason,
+        was_durable: true,
+    };
+    let base = range.segment()?;
+    range.offsets = base..base;
+    Some(range)
+}

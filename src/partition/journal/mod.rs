@@ -1,0 +1,478 @@
+//! A write-ahead journal that makes the appends to many partitions durable with one fsync.
+//!
+//! Batches are always written to their segments first. A *commit* copies each waiting partition's *tail* (the unsynced
+//! bytes at its end) into the journal, and syncs only the journal. After a crash, the *replay* writes the entries back
+//! into the segments, before the partitions are recovered.
+//!
+//! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
+//! that have data in the full file. The full file can then be overwritten. (This is unrelated to Kafka's checkpoint
+//! files.)
+//!
+//! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
+//!
+//! # Invariants
+//!
+//! 1. Each entry carries the id of a [`Marker`], an empty file in the partition's directory. The entry applies only
+//!    while that file exists.
+//! 2. While a marker exists, the bytes that its entries describe never change. A partition syncs its segment and
+//!    removes the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
+//!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
+//! 3. An entry is overwritten only after its bytes are synced in the segment, or its marker is removed.
+//! 4. Both files are durable before a marker is created, and are removed only after the removal of every marker is
+//!    durable. A marker without both files therefore shows that entries may have been lost.
+//!
+//! # Locks
+//!
+//! The journal's locks are never held during I/O or a call to a partition. The exception is `Journal::writer`, which
+//! only the committing thread takes. A thread that holds a partition's writer lock must not wait for a commit.
+
+mod format;
+mod replay;
+
+use std::collections::{BTreeMap, btree_map};
+use std::fmt;
+use std::io::IoSlice;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use crate::config::JournalConfig;
+use crate::error::{Error, Result};
+use crate::storage::directory::sync_directory;
+use crate::storage::{Storage, StorageFile};
+use crate::types::Offset;
+use crate::util::mutants;
+use crate::util::random::Random;
+use crate::util::sync::{Condvar, Mutex};
+
+use format::ENTRY_HEADER_BYTES;
+pub(crate) use format::{Entry, FILE_NAMES, Marker};
+pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, check_exists, remove_files};
+
+/// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
+/// writing it twice would cost more than an fsync.
+pub(crate) const MAX_TAIL_BYTES: u64 = 64 << 10;
+/// A journal file counts as full once it holds more than this many bytes for each partition with entries in it, on
+/// average. The journal then takes no more space than the preallocation that those partitions would otherwise have, and
+/// a checkpoint still needs few fsyncs.
+const FILE_BYTES_PER_PARTITION: u64 = 256 << 10;
+/// Limits the memory that a commit uses. Further partitions wait for the next commit.
+const MAX_COMMIT_BYTES: u64 = 4 << 20;
+/// The maximum size of one write call. Larger writes make Linux cache the file in larger units, and a later small
+/// commit would have to write out a whole unit.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// A partition, as the journal sees it.
+pub(crate) trait JournalClient: Send + Sync {
+    /// Returns the partition's directory.
+    fn directory(&self) -> &Path;
+
+    /// Returns the unsynced tail for a commit. If there is one, the journal must later call [`Self::finish_commit`].
+    /// Returns `None` if the partition is busy or must sync its own files.
+    fn begin_commit(&self) -> Option<Tail>;
+
+    /// Reports whether the entry from [`Self::begin_commit`] has become durable.
+    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool);
+
+    /// Syncs the bytes that are durable only in the journal. Returns `false` if the partition still needs its entries.
+    fn sync_segment(&self) -> bool;
+}
+
+/// The unsynced bytes at the end of a partition.
+pub(crate) struct Tail {
+    pub(crate) entry: Entry,
+    /// The offset after the entry's last record.
+    pub(crate) end: Offset,
+    /// The generation of the partition's group commit in which `end` was read.
+    pub(crate) generation: u64,
+}
+
+/// The *dependents* of a journal file: the partitions that have entries in it, by marker id.
+type Dependents = BTreeMap<u64, Dependent>;
+
+#[derive(Clone)]
+struct Dependent {
+    marker: Marker,
+    client: Weak<dyn JournalClient>,
+}
+
+/// The tails that one commit has collected, before they are written.
+struct Commit {
+    bytes: Vec<u8>,
+    participants: Vec<Participant>,
+    /// A segment of each partition that had no entry in the file yet.
+    new_sources: Vec<PathBuf>,
+}
+
+/// A partition whose tail is in a commit, with the arguments for its [`JournalClient::finish_commit`].
+struct Participant {
+    client: Arc<dyn JournalClient>,
+    end: Offset,
+    generation: u64,
+}
+
+impl Commit {
+    /// Adds the tail of a partition, if it has one to commit, and adds the partition to `dependents`.
+    fn add_tail(&mut self, weak_client: Weak<dyn JournalClient>, dependents: &mut Dependents) {
+        let Some(client) = weak_client.upgrade() else { return };
+        let Some(Tail { entry, end, generation }) = client.begin_commit() else { return };
+        entry.encode(&mut self.bytes);
+        if let btree_map::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
+            let marker = Marker::new(client.directory(), entry.marker_id);
+            slot.insert(Dependent { marker, client: weak_client });
+            self.new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
+        }
+        self.participants.push(Participant { client, end, generation });
+    }
+}
+
+/// The journal of a log directory.
+pub(crate) struct Journal {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    config: JournalConfig,
+    /// Asks another thread to call [`Self::checkpoint_one`] until it returns `false`. Must not block.
+    request_checkpoint: Box<dyn Fn() + Send + Sync>,
+    random: Mutex<Random>,
+    state: Mutex<State>,
+    commit_finished: Condvar,
+    /// Locked only by the thread that has set `is_committing`, so it never blocks, although it is held during I/O.
+    writer: Mutex<FileWriter>,
+}
+
+#[derive(Default)]
+struct State {
+    is_enabled: bool,
+    is_committing: bool,
+    /// The partitions with unsynced appends, by the key that each got from `Journal::new_key`.
+    waiting: BTreeMap<u64, Weak<dyn JournalClient>>,
+    /// The dependents of the previous file that the checkpoint has yet to sync.
+    unsynced: Dependents,
+    /// The dependents of the previous file whose sync failed. The file cannot be reused until each of these partitions
+    /// has been reopened or deleted.
+    failed: Dependents,
+    is_checkpointing: bool,
+    /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
+    error: Option<Error>,
+}
+
+#[derive(Default)]
+struct FileWriter {
+    /// The files, once both have been created durably.
+    files: Option<[Arc<dyn StorageFile>; 2]>,
+    /// The index of the file that receives commits.
+    current: usize,
+    position: u64,
+    dependents: Dependents,
+    /// Whether a write has been attempted, so that there may be journal files to remove on close.
+    is_used: bool,
+}
+
+impl FileWriter {
+    /// Continues at the start of the other file.
+    const fn switch_file(&mut self) {
+        self.current = 1 - self.current;
+        self.position = 0;
+    }
+}
+
+impl Journal {
+    /// Creates a journal that is disabled until [`Self::enable`]. Performs no I/O.
+    pub(crate) fn new(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        config: JournalConfig,
+        seed: u64,
+        request_checkpoint: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        Self {
+            storage,
+            directory: directory.to_owned(),
+            config,
+            request_checkpoint,
+            random: Mutex::new(Random::seeded(seed)),
+            state: Mutex::new(State::default()),
+            commit_finished: Condvar::new(),
+            writer: Mutex::new(FileWriter::default()),
+        }
+    }
+
+    /// Allows commits, unless the configuration disables them. The files of the previous run must have been removed.
+    pub(crate) fn enable(&self) {
+        self.state.lock().is_enabled = self.config.max_bytes > 0;
+    }
+
+    /// Returns the size in bytes of the largest tail that a commit accepts.
+    pub(crate) fn max_tail_bytes(&self) -> u64 {
+        MAX_TAIL_BYTES.min(self.file_bytes() / 4)
+    }
+
+    /// Returns the maximum size of each of the two files.
+    const fn file_bytes(&self) -> u64 {
+        self.config.max_bytes / 2
+    }
+
+    /// Returns a random number, for use as a key in [`Self::add_waiting`].
+    pub(crate) fn new_key(&self) -> u64 {
+        self.random.lock().below(u64::MAX)
+    }
+
+    /// Returns a marker with a new id, without creating its file.
+    pub(crate) fn new_marker(&self, directory: &Path) -> Marker {
+        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a marker left over
+        // from such a run cannot match the entries of another partition.
+        let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
+        Marker::new(directory, self.new_key() ^ u64::from(name))
+    }
+
+    /// Includes a partition in the next commit.
+    pub(crate) fn add_waiting(&self, key: u64, client: Weak<dyn JournalClient>) {
+        self.state.lock().waiting.insert(key, client);
+    }
+
+    pub(crate) fn remove_waiting(&self, key: u64) {
+        self.state.lock().waiting.remove(&key);
+    }
+
+    /// Returns whether a commit is in progress, or enough partitions are waiting to start one.
+    pub(crate) fn is_in_demand(&self) -> bool {
+        let state = self.state.lock();
+        state.is_committing || self.should_commit(&state)
+    }
+
+    fn should_commit(&self, state: &State) -> bool {
+        state.is_enabled && state.waiting.len() >= self.config.min_partitions
+    }
+
+    /// Waits for any commit in progress, and then commits the waiting partitions, starting with the one at `key`.
+    /// Returns early once `is_done` returns `true`.
+    ///
+    /// The caller must check whether its records are durable afterwards, and sync its own segment if they are not.
+    pub(crate) fn commit(&self, key: u64, is_done: impl Fn() -> bool) {
+        let mut state = self.state.lock();
+        while state.is_committing && !is_done() {
+            self.commit_finished.wait(&mut state);
+        }
+        if is_done() || !self.should_commit(&state) || !state.waiting.contains_key(&key) {
+            return;
+        }
+        state.is_committing = true;
+        drop(state);
+        let _guard = CommitGuard(self);
+        let mut writer = self.writer.lock();
+        if self.is_full(&writer) {
+            let has_switched = self.switch_files(&mut writer);
+            if !has_switched {
+                return;
+            }
+        }
+        self.commit_waiting(&mut writer, key);
+    }
+
+    /// Returns whether the current file must not receive another commit.
+    fn is_full(&self, writer: &FileWriter) -> bool {
+        let allowed_bytes = FILE_BYTES_PER_PARTITION * writer.dependents.len() as u64;
+        writer.position > allowed_bytes || !self.fits_entry(self.file_bytes() - writer.position)
+    }
+
+    /// Returns whether `free_bytes` is enough for an entry of the maximum size.
+    fn fits_entry(&self, free_bytes: u64) -> bool {
+        free_bytes >= self.max_tail_bytes() + ENTRY_HEADER_BYTES as u64
+    }
+
+    fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
+        // Create the files before any marker (invariant 4).
+        if let Err(error) = self.current_file(writer) {
+            self.record_failure(writer, &error);
+            return;
+        }
+        let commit = self.collect_tails(writer, key);
+        if commit.participants.is_empty() {
+            return;
+        }
+        let result = self.write(writer, &commit.bytes, &commit.new_sources);
+        match &result {
+            Ok(()) => writer.position += commit.bytes.len() as u64,
+            Err(error) => self.record_failure(writer, error),
+        }
+        for Participant { client, end, generation } in commit.participants {
+            client.finish_commit(end, generation, result.is_ok());
+        }
+    }
+
+    /// Collects the tails of the waiting partitions, starting with the one at `key`. Those that do not fit keep
+    /// waiting.
+    fn collect_tails(&self, writer: &mut FileWriter, key: u64) -> Commit {
+        let mut waiting = std::mem::take(&mut self.state.lock().waiting);
+        let bytes = if writer.position == 0 { format::file_header() } else { Vec::new() };
+        let mut commit = Commit { bytes, participants: Vec::new(), new_sources: Vec::new() };
+        let limit = MAX_COMMIT_BYTES.min(self.file_bytes() - writer.position);
+        if let Some(first) = waiting.remove(&key) {
+            commit.add_tail(first, &mut writer.dependents);
+            while self.fits_entry(limit - commit.bytes.len() as u64) {
+                let Some((_, client)) = waiting.pop_first() else { break };
+                commit.add_tail(client, &mut writer.dependents);
+            }
+        }
+        self.state.lock().waiting.extend(waiting);
+        commit
+    }
+
+    fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
+        self.state.lock().error = Some(error.clone());
+        // Continue at the start of the other file, which may have space that is already allocated.
+        writer.position = self.file_bytes();
+    }
+
+    /// Returns an error if a commit has failed since the last call. A failed checkpoint is not included, because the
+    /// partition whose sync has failed reports that itself.
+    pub(crate) fn take_error(&self) -> Option<Error> {
+        self.state.lock().error.take()
+    }
+
+    /// Returns the file that receives commits, after durably creating both files if necessary.
+    fn current_file(&self, writer: &mut FileWriter) -> Result<Arc<dyn StorageFile>> {
+        if let Some(files) = &writer.files {
+            return Ok(Arc::clone(&files[writer.current]));
+        }
+        writer.is_used = true;
+        let files = [self.create_file(FILE_NAMES[0])?, self.create_file(FILE_NAMES[1])?];
+        sync_directory(&*self.storage, &self.directory)?;
+        let current = Arc::clone(&files[writer.current]);
+        writer.files = Some(files);
+        Ok(current)
+    }
+
+    fn create_file(&self, name: &str) -> Result<Arc<dyn StorageFile>> {
+        let path = self.directory.join(name);
+        // An earlier attempt may have created the file and then failed.
+        let file = self.storage.open(&path, 0).or_else(|_| self.storage.create(&path, 0));
+        file.map_err(|error| Error::io("create", &path, error))
+    }
+
+    /// Makes both files no more readable than `source`. That includes the one that is still empty, because another user
+    /// could open it now and read it later.
+    fn restrict_access(&self, source: &Path) -> Result<()> {
+        for name in FILE_NAMES {
+            let path = self.directory.join(name);
+            let restricted = self.storage.restrict_access(&path, source);
+            restricted.map_err(|error| Error::io("restrict the permissions of", &path, error))?;
+        }
+        Ok(())
+    }
+
+    /// Writes `bytes` at the current position and syncs them. `new_sources` has a segment of each partition that had no
+    /// entry in the file yet. The journal becomes no more readable than those.
+    fn write(&self, writer: &mut FileWriter, bytes: &[u8], new_sources: &[PathBuf]) -> Result<()> {
+        let path = self.directory.join(FILE_NAMES[writer.current]);
+        let file = self.current_file(writer)?;
+        for source in new_sources {
+            self.restrict_access(source)?;
+        }
+        let mut position = writer.position;
+        for chunk in bytes.chunks(WRITE_BYTES) {
+            file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
+            position += chunk.len() as u64;
+        }
+        file.sync().map_err(|error| Error::io("sync", &path, error))
+    }
+
+    /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching if
+    /// the other file is still needed, because its checkpoint is running or has failed. In the latter case, also
+    /// requests a retry for the partitions that failed.
+    fn switch_files(&self, writer: &mut FileWriter) -> bool {
+        let mut state = self.state.lock();
+        if state.is_checkpointing {
+            return false;
+        }
+        let is_other_file_free = state.failed.is_empty();
+        if is_other_file_free {
+            state.unsynced = std::mem::take(&mut writer.dependents);
+            writer.switch_file();
+        } else {
+            // The other file is still needed, so retry its checkpoint.
+            state.unsynced = std::mem::take(&mut state.failed);
+        }
+        state.is_checkpointing = true;
+        drop(state);
+        (self.request_checkpoint)();
+        is_other_file_free
+    }
+
+    /// Syncs one partition that depends on the previous file. Returns `false` if the checkpoint is complete. Only one
+    /// thread at a time may call this.
+    pub(crate) fn checkpoint_one(&self) -> bool {
+        let mut state = self.state.lock();
+        let Some(dependent) = state.unsynced.values().next().cloned() else {
+            state.is_checkpointing = false;
+            return false;
+        };
+        drop(state);
+        let is_released = mutants::is_enabled(mutants::JOURNAL_RELEASED_EARLY) || self.try_release(&dependent);
+        let marker_id = dependent.marker.id;
+        let mut state = self.state.lock();
+        state.unsynced.remove(&marker_id);
+        if !is_released {
+            state.failed.insert(marker_id, dependent);
+        }
+        true
+    }
+
+    /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
+    /// succeeded or the marker is gone.
+    fn try_release(&self, dependent: &Dependent) -> bool {
+        if let Some(client) = dependent.client.upgrade() {
+            let is_synced = client.sync_segment();
+            if is_synced {
+                return true;
+            }
+        }
+        dependent.marker.is_removed(&*self.storage)
+    }
+
+    /// Stops commits, and removes the files unless a partition may still have a marker. The partitions must be closed.
+    /// If one has failed to close, a power loss can bring back a marker that it has removed.
+    pub(crate) fn close(&self, all_closed_cleanly: bool) -> Result<()> {
+        let mut state = self.state.lock();
+        state.is_enabled = false;
+        while state.is_committing {
+            self.commit_finished.wait(&mut state);
+        }
+        state.unsynced.clear();
+        state.failed.clear();
+        drop(state);
+        let FileWriter { is_used, files, .. } = std::mem::take(&mut *self.writer.lock());
+        drop(files);
+        if !is_used || !all_closed_cleanly {
+            return Ok(());
+        }
+        // Look at the directories, because a marker outlives the checkpoint of its entries. Recovery would take a marker
+        // without a journal for a loss.
+        let Some(found) = LogMarkers::find(&*self.storage, &self.directory)? else { return Ok(()) };
+        if found.markers.is_empty() && found.error.is_none() {
+            remove_files(&*self.storage, &self.directory)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Journal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Journal").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+/// Ends a commit and wakes the threads that wait for it, even after a panic.
+struct CommitGuard<'a>(&'a Journal);
+
+impl Drop for CommitGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.is_committing = false;
+        // Disable the journal after a panic. The partitions of the interrupted commit wrongly assume that their tails
+        // were written, so their next entries would leave a gap.
+        if std::thread::panicking() {
+            state.is_enabled = false;
+        }
+        self.0.commit_finished.notify_all();
+    }
+}

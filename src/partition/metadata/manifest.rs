@@ -1,0 +1,394 @@
+//! The *manifest* records which data a partition should have, so that recovery can tell lost data from an unsynced
+//! tail.
+//!
+//! `segments.taffrail` consists of two checksummed frames (see `storage::checkpoint::framed`), both at version 1. Their
+//! contents are, with sizes in bytes:
+//!
+//! ```text
+//!  first    8  offset below which the log is synced
+//!  second  ..  string with the boot id, empty if unknown
+//!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
+//!           8  log start offset, which stands in for a lost checkpoint
+//!           8  lowest base offset of the segments that were written entirely in this boot
+//!           1  1 if the last listed segment and all later ones end where the next one begins, or 0 if that is unknown
+//! ```
+//!
+//! The first frame is overwritten after each sync. The whole file is overwritten when the list of segments changes, and
+//! the second frame is padded with zeros so that the file never shrinks.
+//!
+//! These writes are not synced, so a power loss can leave an older version or none. An outdated file must not make
+//! recovery report deliberately removed data as lost. Segments are therefore *retracted* before they are truncated or
+//! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
+//! offset need no retraction.
+//!
+//! An outdated file has no sizes for the newest segments, and in a compacted log a short segment looks like an offset
+//! gap. Such a gap is therefore only created after a retraction, which clears the last byte. While that byte is set, a
+//! gap after one of these segments is lost data, for example because an older copy of the file has replaced it.
+
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::partition::corruption::findings::{Findings, read_offset};
+use crate::segment::SegmentReader;
+use crate::storage::checkpoint::{framed, read_all};
+use crate::storage::directory::sync_directory;
+use crate::storage::{Storage, StorageFile};
+use crate::types::Offset;
+use crate::util::field_reader::{FieldReader, put_string};
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+const FILE_NAME: &str = "segments.taffrail";
+const VERSION: u16 = 1;
+const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
+/// Enough for four million segments.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_BOOT_ID_BYTES: usize = 1024;
+/// The encoded size of a segment's base offset and size.
+const SEGMENT_ENTRY_BYTES: usize = 16;
+/// The size that is listed for a merged segment while it replaces its sources. No batch is this small.
+const MERGED_SEGMENT_SIZE: u64 = 1;
+
+/// The content of `segments.taffrail`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Manifest {
+    pub(crate) synced_offset: Offset,
+    boot_id: String,
+    /// The base offset and size of each segment, in ascending order. A size of 0 allows the file to have any size.
+    segments: Vec<(Offset, u64)>,
+    /// The log start offset, or zero if it is unknown.
+    pub(crate) log_start: Offset,
+    /// The segments below this offset existed before the last reboot.
+    boot_start: Offset,
+    /// Whether the last of `segments`, and every later segment, ends at the base offset of the next one.
+    has_contiguous_tail: bool,
+}
+
+/// Returns the name and content of the manifest for a copy of a partition. `segments` holds the base offset and size of
+/// each segment, in ascending order.
+pub(crate) fn manifest_for_copy(
+    segments: Vec<(Offset, u64)>,
+    log_start: Offset,
+    synced_offset: Offset,
+) -> (&'static str, Vec<u8>) {
+    let manifest = Manifest { log_start, has_contiguous_tail: true, ..Manifest::new(segments, synced_offset) };
+    (FILE_NAME, manifest.encode(0).concat())
+}
+
+impl Manifest {
+    /// Reads the file in a partition directory. A missing or invalid frame counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        let mut bytes = match read_all(storage, &directory.join(FILE_NAME), MAX_FILE_BYTES) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(Error::CorruptFile { .. }) => Bytes::new(),
+            Err(error) => return Err(error),
+        };
+        let rest = bytes.split_off(FIRST_FRAME_BYTES.min(bytes.len()));
+        let first = framed::unframe(&bytes, VERSION).unwrap_or_default();
+        let second = framed::unframe(&rest, VERSION).unwrap_or_default();
+        let synced_offset = read_offset(&mut FieldReader::new(&first)).unwrap_or_default();
+        Ok(Self { synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
+    }
+
+    /// Returns `true` if the operating system has kept running since the file was written, so that even unsynced writes
+    /// have survived.
+    pub(crate) fn is_from_current_boot(&self, storage: &dyn Storage) -> bool {
+        !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
+    }
+
+    /// Returns the offset below which segments existed before the last reboot. A power loss may have damaged those of
+    /// their files that are never synced.
+    pub(crate) fn boot_start(&self, storage: &dyn Storage) -> Option<Offset> {
+        if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
+    }
+
+    /// Returns whether the segment at `base` is sealed, and was smaller than `len` bytes then.
+    pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
+        let recorded_size = size_of_segment(&self.segments, base);
+        recorded_size > 0 && recorded_size < len
+    }
+
+    pub(crate) fn first_base_offset(&self) -> Option<Offset> {
+        self.segments.first().map(|(base, _)| *base)
+    }
+
+    pub(crate) fn active_base_offset(&self) -> Option<Offset> {
+        self.segments.last().map(|(base, _)| *base)
+    }
+
+    /// Returns whether [`Self::unrecorded_segments`] covers the segments that were sealed after the file was written.
+    pub(crate) const fn has_contiguous_tail(&self) -> bool {
+        self.has_contiguous_tail
+    }
+
+    /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or have another
+    /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
+    ///
+    /// A segment in `findings` may have changed because it was restored, and is left out.
+    pub(crate) fn unrecorded_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
+        let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
+        let mut unrecorded = Vec::new();
+        for &(base, len) in sealed {
+            let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
+            let recorded_size = size_of_segment(&self.segments, base);
+            let has_other_size = recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len;
+            let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
+            if is_newer || (has_other_size && !was_corrupt) {
+                unrecorded.push(base);
+            }
+        }
+        unrecorded
+    }
+
+    /// Returns the offset ranges of the sealed segments that are absent from `files` or too short. Considers only the
+    /// segments that end within `expected`. `files` holds base offsets and sizes in ascending order.
+    pub(crate) fn incomplete_segments(&self, files: &[(Offset, u64)], expected: Range<Offset>) -> Vec<Range<Offset>> {
+        let mut incomplete = Vec::new();
+        for (&(base, size), &(end, _)) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+            let is_expected = expected.start < end && end <= expected.end;
+            if is_expected && size_of_segment(files, base) < size {
+                incomplete.push(base..end);
+            }
+        }
+        incomplete
+    }
+
+    fn new(mut segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Self {
+        if let Some((_, active_size)) = segments.last_mut() {
+            *active_size = 0;
+        }
+        Self { synced_offset, segments, ..Self::default() }
+    }
+
+    fn decode_segments(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let mut manifest = Self { boot_id: reader.string("the boot id")?.to_owned(), ..Self::default() };
+        let count = reader.u32("the segment count")?;
+        for _ in 0..count {
+            let base = read_offset(&mut reader)?;
+            let size = reader.u64("the segment size")?;
+            manifest.segments.push((base, size));
+        }
+        // An older file ends here, or continues with zeros.
+        manifest.log_start = read_offset(&mut reader).unwrap_or_default();
+        manifest.boot_start = read_offset(&mut reader).unwrap_or_default();
+        manifest.has_contiguous_tail = reader.u8("the contiguous tail flag") == Ok(1);
+        Ok(manifest)
+    }
+
+    /// Returns the two frames, which together have at least `min_size` bytes.
+    fn encode(&self, min_size: usize) -> [Vec<u8>; 2] {
+        let mut bytes = Vec::new();
+        put_string(&self.boot_id, &mut bytes);
+        bytes.extend(u32::try_from(self.segments.len()).unwrap_or(u32::MAX).to_be_bytes());
+        let start = bytes.len();
+        // The list can be long, so it is sized once and filled in place.
+        bytes.resize(start + self.segments.len() * SEGMENT_ENTRY_BYTES, 0);
+        let (entries, _) = bytes[start..].as_chunks_mut::<SEGMENT_ENTRY_BYTES>();
+        for (entry, (base, size)) in entries.iter_mut().zip(&self.segments) {
+            entry[..8].copy_from_slice(&base.0.to_be_bytes());
+            entry[8..].copy_from_slice(&size.to_be_bytes());
+        }
+        bytes.extend(self.log_start.0.to_be_bytes());
+        bytes.extend(self.boot_start.0.to_be_bytes());
+        bytes.push(u8::from(self.has_contiguous_tail));
+        let padded_len = min_size.saturating_sub(FIRST_FRAME_BYTES + framed::HEADER_BYTES);
+        if bytes.len() < padded_len {
+            bytes.resize(padded_len, 0);
+        }
+        [first_frame(self.synced_offset), framed::frame(VERSION, &bytes)]
+    }
+}
+
+/// Keeps `segments.taffrail` up to date. A failed update only weakens the checks of the next recovery.
+#[derive(Debug)]
+pub(crate) struct ManifestWriter {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    /// The highest synced offset since the last retraction. The lock serializes changes to the file.
+    synced_offset: Mutex<Offset>,
+    /// The value for [`Manifest::boot_start`].
+    boot_start: Mutex<Offset>,
+    /// A cached handle for writing the synced offset. Opening the file after each sync would add half the cost of a
+    /// fast fsync.
+    file: Mutex<Option<Arc<dyn StorageFile>>>,
+}
+
+impl ManifestWriter {
+    pub(crate) fn new(storage: &Arc<dyn Storage>, directory: &Path) -> Self {
+        Self {
+            storage: Arc::clone(storage),
+            directory: directory.to_owned(),
+            synced_offset: Mutex::new(Offset::ZERO),
+            boot_start: Mutex::new(Offset::ZERO),
+            file: Mutex::new(None),
+        }
+    }
+
+    pub(crate) fn set_boot_start(&self, offset: Offset) {
+        *self.boot_start.lock() = offset;
+    }
+
+    /// Writes the list of segments, the log start offset and the synced offset. `stored` is the file's current content,
+    /// if known. The write is skipped if nothing would change.
+    pub(crate) fn record_segments(
+        &self,
+        segments: Vec<(Offset, u64)>,
+        log_start: Offset,
+        synced: Offset,
+        stored: Option<&Manifest>,
+    ) {
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = synced.max(*synced_offset);
+        let manifest = Manifest { log_start, has_contiguous_tail: true, ..self.new_manifest(segments, *synced_offset) };
+        if stored == Some(&manifest) {
+            return;
+        }
+        if let Err(error) = self.write(&manifest) {
+            trace::warn(&self.path(), || format!("failed to record the list of segments: {error}"));
+        }
+    }
+
+    /// Rewrites and syncs the file before data is removed or skipped on purpose. The new file lists only `segments`. Those that
+    /// are also in `replaced` get size 0, so that recovery accepts any size for them. Removes the file if it cannot be
+    /// written.
+    pub(crate) fn retract(
+        &self,
+        segments: Vec<(Offset, u64)>,
+        replaced: &[Arc<SegmentReader>],
+        synced: Offset,
+    ) -> Result<()> {
+        let mut manifest = self.new_manifest(segments, synced);
+        for segment in replaced {
+            if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
+                let (_, size) = &mut manifest.segments[index];
+                *size = 0;
+            }
+        }
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = synced;
+
+        let result = self.write_and_sync(&manifest);
+        drop(synced_offset);
+        if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
+    }
+
+    /// Durably sets the synced offset of a closed partition.
+    pub(crate) fn set_synced_offset(&self, synced_offset: Offset) -> Result<()> {
+        let manifest = Manifest { synced_offset, ..Manifest::read(&*self.storage, &self.directory)? };
+        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
+    }
+
+    /// Durably stops expecting the segments that the merged segment at `base` replaces, which will have `len` bytes.
+    /// That segment still counts as grown afterwards, so that an interrupted replacement is resumed.
+    pub(crate) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
+        let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
+        manifest.has_contiguous_tail = false;
+        manifest.segments.retain(|(other, _)| !is_replaced(*other));
+        if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
+            *size = len.min(MERGED_SEGMENT_SIZE);
+        }
+        self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
+    }
+
+    /// Records a completed sync. The log must not be truncated during the call.
+    pub(crate) fn record_sync(&self, end: Offset) {
+        let mut synced_offset = self.synced_offset.lock();
+        if end <= *synced_offset {
+            return;
+        }
+        *synced_offset = end;
+        let mut cached = self.file.lock();
+        if cached.is_none() {
+            *cached = self.open_unshared();
+        }
+        let Some(file) = cached.take() else { return };
+        // The handle stays cached only if the write succeeds.
+        let result = file.write_hint(0, &first_frame(end));
+        if result.is_ok() {
+            *cached = Some(file);
+        }
+    }
+
+    /// Opens the file for overwriting in place. Returns `None` if that fails.
+    fn open_unshared(&self) -> Option<Arc<dyn StorageFile>> {
+        let file = self.storage.open(&self.path(), 0).ok()?;
+        file.unshare().ok()?;
+        Some(file)
+    }
+
+    /// Closes the cached handle. The next `record_sync` opens the file again.
+    pub(crate) fn release_file(&self) {
+        *self.file.lock() = None;
+    }
+
+    /// Durably removes the file. This needs no free space.
+    pub(crate) fn invalidate(&self) -> Result<()> {
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = Offset::ZERO;
+        self.remove().map_err(|error| Error::io("remove", self.path(), error))?;
+        drop(synced_offset);
+        sync_directory(&*self.storage, &self.directory)
+    }
+
+    fn new_manifest(&self, segments: Vec<(Offset, u64)>, synced_offset: Offset) -> Manifest {
+        let boot_start = *self.boot_start.lock();
+        Manifest { boot_id: boot_id(&*self.storage), boot_start, ..Manifest::new(segments, synced_offset) }
+    }
+
+    fn write(&self, manifest: &Manifest) -> io::Result<Arc<dyn StorageFile>> {
+        self.release_file();
+        let file = match self.storage.open(&self.path(), 0) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(&self.path(), 0)?,
+            Err(error) => return Err(error),
+        };
+        if file.len()? > MAX_FILE_BYTES {
+            file.truncate(0)?;
+        }
+        let size = usize::try_from(file.len()?).unwrap_or_default();
+        let [first, second] = manifest.encode(size);
+        file.write(0, &[IoSlice::new(&first), IoSlice::new(&second)])?;
+        Ok(file)
+    }
+
+    fn write_and_sync(&self, manifest: &Manifest) -> io::Result<()> {
+        let file = self.write(manifest)?;
+        file.sync()
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        self.release_file();
+        match self.storage.remove(&self.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.join(FILE_NAME)
+    }
+}
+
+/// Returns the size that `segments` lists for the segment at `base`, or 0 if it is not listed.
+fn size_of_segment(segments: &[(Offset, u64)], base: Offset) -> u64 {
+    let Ok(index) = segments.binary_search_by_key(&base, |(base, _)| *base) else { return 0 };
+    let (_, size) = segments[index];
+    size
+}
+
+fn first_frame(synced_offset: Offset) -> Vec<u8> {
+    framed::frame(VERSION, &synced_offset.0.to_be_bytes())
+}
+
+fn boot_id(storage: &dyn Storage) -> String {
+    match storage.boot_id() {
+        Some(id) if id.0.len() <= MAX_BOOT_ID_BYTES => id.0,
+        _ => String::new(),
+    }
+}

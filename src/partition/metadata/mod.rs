@@ -1,0 +1,8 @@
+//! A partition's directory, and the small files that describe its segments.
+
+pub(crate) mod leader_epochs;
+pub(super) mod manifest;
+pub(super) mod offset_checkpoints;
+pub(super) mod partition_dir;
+pub(super) mod store;
+pub(super) mod user_metadata;

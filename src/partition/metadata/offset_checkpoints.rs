@@ -1,0 +1,260 @@
+//! Kafka's offset checkpoint files, shared by all partitions in a log directory.
+//!
+//! Each [`CheckpointKind`] has one file with one entry per partition, in the format of Kafka's `OffsetCheckpointFile`.
+//!
+//! [`OffsetCheckpoints::write`] sets an entry and rewrites the file durably. [`OffsetCheckpoints::stage`] only sets it
+//! in memory, until the next write of that file or [`OffsetCheckpoints::save`]. Losing a staged entry is safe: a stale
+//! recovery point or high watermark only causes work to be repeated after a restart.
+//!
+//! A checkpoint's lock is held while its file is written, so the file is always a consistent snapshot of the entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::storage::Storage;
+use crate::storage::checkpoint::{OffsetCheckpoint, lacked_space, line_checksum, write_atomically};
+use crate::types::{Offset, TopicPartition};
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// Identifies one of the offset checkpoint files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CheckpointKind {
+    /// The offset below which everything is synced.
+    RecoveryPoint,
+    LogStart,
+    HighWatermark,
+    /// The offset below which the log has been compacted.
+    Cleaner,
+}
+
+impl CheckpointKind {
+    pub(crate) const ALL: [Self; 4] = [Self::RecoveryPoint, Self::LogStart, Self::HighWatermark, Self::Cleaner];
+
+    /// Returns the file name that Kafka uses.
+    pub(crate) const fn file_name(self) -> &'static str {
+        match self {
+            Self::RecoveryPoint => "recovery-point-offset-checkpoint",
+            Self::LogStart => "log-start-offset-checkpoint",
+            Self::HighWatermark => "replication-offset-checkpoint",
+            Self::Cleaner => "cleaner-offset-checkpoint",
+        }
+    }
+
+    /// Reads the checkpoint at `path`, or returns `None` if it is missing.
+    ///
+    /// As in Kafka, a corrupt file is ignored with a warning. So is a cleaner checkpoint with an unsupported version,
+    /// since losing it only repeats compaction work.
+    pub(crate) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<BTreeMap<TopicPartition, Offset>>> {
+        match OffsetCheckpoint::read(storage, path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
+                Ok(None)
+            }
+            Err(error @ Error::UnsupportedVersion { .. }) if self == Self::Cleaner => {
+                trace::warn(path, || format!("ignoring checkpoint: {error}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+}
+
+/// The checkpoint files of a log.
+#[derive(Debug)]
+pub(crate) struct OffsetCheckpoints {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
+    /// Whether the previous process shut the log down cleanly.
+    pub(crate) clean_shutdown: bool,
+    /// Indexed by [`CheckpointKind`], in the order of its variants.
+    by_kind: [Mutex<CheckpointState>; 4],
+    /// Partitions whose directory this process started to create but has not finished.
+    creating: Mutex<BTreeSet<TopicPartition>>,
+    /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
+    opened: Mutex<BTreeSet<TopicPartition>>,
+    /// The partitions that were last closed in a state that needs recovery.
+    closed_uncleanly: Mutex<BTreeSet<TopicPartition>>,
+}
+
+#[derive(Debug, Default)]
+struct CheckpointState {
+    entries: BTreeMap<TopicPartition, Offset>,
+    /// Whether the entries may differ from the file.
+    is_dirty: bool,
+}
+
+impl OffsetCheckpoints {
+    /// Loads the checkpoint files. Missing and corrupt files are treated as empty.
+    pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, clean_shutdown: bool) -> Result<Self> {
+        let read = |kind: CheckpointKind| read_state(&*storage, kind, &directory.join(kind.file_name()));
+        // Every file is read before an error is returned.
+        let recovery_point = read(CheckpointKind::RecoveryPoint);
+        let log_start = read(CheckpointKind::LogStart);
+        let high_watermark = read(CheckpointKind::HighWatermark);
+        let cleaner = read(CheckpointKind::Cleaner);
+        let by_kind = [recovery_point?, log_start?, high_watermark?, cleaner?].map(Mutex::new);
+        Ok(Self {
+            storage,
+            directory: directory.to_owned(),
+            clean_shutdown,
+            by_kind,
+            creating: Mutex::default(),
+            opened: Mutex::default(),
+            closed_uncleanly: Mutex::default(),
+        })
+    }
+
+    /// Replaces the checkpoint files in the directory `to` with the entries in `from` that satisfy `filter`.
+    pub(crate) fn copy(
+        storage: &dyn Storage,
+        from: &Path,
+        to: &Path,
+        filter: &dyn Fn(&TopicPartition) -> bool,
+    ) -> Result<()> {
+        for kind in CheckpointKind::ALL {
+            let mut entries = kind.read(storage, &from.join(kind.file_name()))?.unwrap_or_default();
+            entries.retain(|partition, _| filter(partition));
+            OffsetCheckpoint::write(storage, &to.join(kind.file_name()), &entries)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the partition can skip recovery.
+    pub(crate) fn had_clean_shutdown(&self, partition: &TopicPartition) -> bool {
+        self.clean_shutdown && !self.is_creating(partition) && !self.opened.lock().contains(partition)
+    }
+
+    pub(crate) fn forget_clean_shutdown(&self, partition: &TopicPartition) {
+        self.opened.lock().insert(partition.clone());
+    }
+
+    pub(crate) fn is_creating(&self, partition: &TopicPartition) -> bool {
+        self.creating.lock().contains(partition)
+    }
+
+    /// Marks the partition's directory as being created. Until that finishes, a later open cannot assume that the files
+    /// in the directory are durable.
+    pub(crate) fn begin_creation(&self, partition: &TopicPartition) {
+        self.creating.lock().insert(partition.clone());
+    }
+
+    /// Records that all files in the partition's new directory are durable.
+    pub(crate) fn finish_creation(&self, partition: &TopicPartition) {
+        self.creating.lock().remove(partition);
+    }
+
+    /// Records whether a partition that is being closed needs recovery. This replaces the result of an earlier close.
+    pub(crate) fn record_close(&self, partition: &TopicPartition, needs_recovery: bool) {
+        let mut closed_uncleanly = self.closed_uncleanly.lock();
+        if needs_recovery {
+            closed_uncleanly.insert(partition.clone());
+        } else {
+            closed_uncleanly.remove(partition);
+        }
+    }
+
+    /// Returns whether a partition has incomplete files, so that the shutdown must not be marked as clean.
+    pub(crate) fn needs_recovery(&self) -> bool {
+        !self.closed_uncleanly.lock().is_empty() || !self.creating.lock().is_empty()
+    }
+
+    /// Returns whether the partition has been checkpointed, and so must exist.
+    pub(crate) fn contains(&self, partition: &TopicPartition) -> bool {
+        self.get(CheckpointKind::RecoveryPoint, partition).is_some()
+    }
+
+    /// Durably adds a recovery point of zero for each of `partitions` that has none.
+    pub(crate) fn add_partitions<'a>(&self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Result<()> {
+        let mut state = self.state(CheckpointKind::RecoveryPoint).lock();
+        let count = state.entries.len();
+        for partition in partitions {
+            state.entries.entry(partition.clone()).or_default();
+        }
+        if state.entries.len() > count {
+            self.write_file(CheckpointKind::RecoveryPoint, &mut state)?;
+        }
+        Ok(())
+    }
+
+    fn state(&self, kind: CheckpointKind) -> &Mutex<CheckpointState> {
+        &self.by_kind[kind as usize]
+    }
+
+    pub(crate) fn get(&self, kind: CheckpointKind, partition: &TopicPartition) -> Option<Offset> {
+        self.state(kind).lock().entries.get(partition).copied()
+    }
+
+    /// Sets an entry in memory. The next write of the file persists it.
+    pub(crate) fn stage(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) {
+        let mut state = self.state(kind).lock();
+        if state.entries.get(partition) != Some(&offset) {
+            state.entries.insert(partition.clone(), offset);
+            state.is_dirty = true;
+        }
+    }
+
+    /// Sets an entry and writes the file. On error the entry remains set in memory, and may or may not be on disk. The
+    /// exception is a log start offset that cannot be written because the disk is full: its previous entry is restored.
+    pub(crate) fn write(&self, kind: CheckpointKind, partition: &TopicPartition, offset: Offset) -> Result<()> {
+        let mut state = self.state(kind).lock();
+        if state.entries.get(partition) == Some(&offset) && !state.is_dirty {
+            return Ok(());
+        }
+        let previous = state.entries.insert(partition.clone(), offset);
+        let result = self.write_file(kind, &mut state);
+        if kind == CheckpointKind::LogStart && result.as_ref().is_err_and(lacked_space) {
+            match previous {
+                Some(previous) => state.entries.insert(partition.clone(), previous),
+                None => state.entries.remove(partition),
+            };
+        }
+        result
+    }
+
+    /// Removes a deleted partition's entries in memory. The next write of each file persists the removal.
+    pub(crate) fn remove(&self, partition: &TopicPartition) {
+        self.opened.lock().remove(partition);
+        self.closed_uncleanly.lock().remove(partition);
+        self.creating.lock().remove(partition);
+        for kind in CheckpointKind::ALL {
+            let mut state = self.state(kind).lock();
+            let removed = state.entries.remove(partition);
+            if removed.is_some() {
+                state.is_dirty = true;
+            }
+        }
+    }
+
+    /// Writes all files that have unsaved changes.
+    pub(crate) fn save(&self) -> Result<()> {
+        for kind in CheckpointKind::ALL {
+            self.save_file(kind)?;
+        }
+        Ok(())
+    }
+
+    /// Writes one file if it has unsaved changes.
+    pub(crate) fn save_file(&self, kind: CheckpointKind) -> Result<()> {
+        let mut state = self.state(kind).lock();
+        if state.is_dirty {
+            self.write_file(kind, &mut state)?;
+        }
+        Ok(())
+    }
+
+    fn write_file(&self, kind: CheckpointKind, state: &mut CheckpointState) -> Result<()> {
+        state.is_dirty = true;
+        let bytes = line_checksum::add(&OffsetCheckpoint::render(&state.entries));
+        write_atomically(&*self.storage, &self.directory.join(kind.file_name()), &bytes)?;
+        state.is_dirty = false;
+        Ok(())
+    }
+}
+
+fn read_state(storage: &dyn Storage, kind: CheckpointKind, path: &Path) -> Result<CheckpointState> {
+    let entries = kind.read(storage, path)?.unwrap_or_default();
+    Ok(CheckpointState { entries, is_dirty: false })
+}

@@ -1,0 +1,944 @@
+//! A partition's directory, with its lock, checkpoints and metadata files.
+//!
+//! A standalone partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
+//! partition also uses some files of the parent directory:
+//!
+//! ```text
+//! <parent>/
+//!   .lock                         locked shared, if the parent is a log
+//!   *-offset-checkpoint           read if the local checkpoint is missing
+//!   .kafka_cleanshutdown          used only if there is no local .lock
+//!   <topic>-<partition>/
+//!     .lock                       locked exclusively while open
+//!     .kafka_cleanshutdown        written on close, removed before recovery
+//!     *-offset-checkpoint         Kafka's format, one entry each
+//!     leader-epoch-checkpoint
+//!     partition.metadata          topic id
+//!     history.taffrail            partition flags
+//!     aborted.taffrail            transaction index checksums
+//!     segments.taffrail           segment sizes and the synced offset
+//!     corruption.taffrail         present until corruption is repaired or acknowledged
+//!     user-metadata.taffrail      the application's own value
+//!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply
+//!     sync-failed.taffrail        present after a failed fsync
+//!     export-unfinished.taffrail  present until an export completes; prevents opening
+//! ```
+//!
+//! Inside a log, the lock file, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
+//! the partition was opened standalone. The partition's own files then take precedence over the log's, and are removed
+//! once the log has saved their contents.
+//!
+//! # `history.taffrail`
+//!
+//! Version 1 has this payload:
+//!
+//! ```text
+//! position  size  field
+//!        0     1  bit 0: the log has had an offset gap between batches
+//!                 bit 1: the log has had a transactional batch
+//!                 bit 2: the log has had a batch with a producer id
+//!                 bit 3: user-metadata.taffrail must exist
+//!                 bit 4: corruption.taffrail must exist
+//!        1     4  highest leader epoch ever started, big-endian (optional;
+//!                 defaults to the last entry of the epoch checkpoint, as does -1)
+//!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
+//!        9     8  offset that the log must reach for that epoch to count
+//!       17     8  offset below which a replica may have removed tombstones and transaction markers
+//! ```
+//!
+//! Bits 0 and 1 are synced before the first such batch is written. Bit 2 is synced before the recovery point passes the
+//! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
+//! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bits 3 and 4 are set once their
+//! files are durable, and bit 4 is cleared before its file is removed, so that a crash cannot make a file look lost.
+//!
+//! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
+//! file first, so that it is never reused.
+//!
+//! # `sync-failed.taffrail`
+//!
+//! After a failed fsync, later fsyncs do not cover earlier writes (assumption 4 in [`crate::storage`]), even in another
+//! process. This empty file records such a failure. It is created when a partition is poisoned or fails to recover. It
+//! is removed once recovery has rewritten everything above the recovery point. Creating the file needs no fsync,
+//! because a power loss also discards the cached writes that may not have reached the disk. The file must not outlast a
+//! successful recovery: a replica that starts with this file reports that it may have lost records.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::manifest::ManifestWriter;
+use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
+use crate::config::CorruptionPolicy;
+use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
+use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
+use crate::partition::replica::history::ReplicaHistory;
+use crate::storage::checkpoint::{
+    self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
+};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, file_exists, list, list_or_create,
+    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_standalone_partition, parent_of, sync_ancestors,
+    sync_directory,
+};
+use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::util::sync::Mutex;
+use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use crate::util::trace;
+
+pub(crate) const EPOCH_CHECKPOINT_FILE: &str = "leader-epoch-checkpoint";
+pub(crate) const FLAGS_FILE: &str = "history.taffrail";
+pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
+pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
+/// Exists in an export directory until all other files are durable.
+pub(crate) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
+const EXPORT_VERSION: u16 = 1;
+pub(crate) const FLAGS_VERSION: u16 = 1;
+/// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
+pub(crate) const MAX_FLAGS_BYTES: u64 = 4096;
+const HAS_GAPS_BIT: u8 = 1 << 0;
+const HAS_TRANSACTIONS_BIT: u8 = 1 << 1;
+const HAS_PRODUCERS_BIT: u8 = 1 << 2;
+const HAS_USER_METADATA_BIT: u8 = 1 << 3;
+/// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
+const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
+
+/// Persistent facts about everything the partition has ever contained.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent bit in the file")]
+pub(crate) struct PartitionFlags {
+    pub(crate) has_gaps: bool,
+    pub(crate) has_transactions: bool,
+    /// Set from the start in the partitions of a log, and otherwise by the first batch with a producer id.
+    pub(crate) has_producers: bool,
+    pub(crate) has_user_metadata: bool,
+    /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
+    pub(crate) highest_epoch: Option<LeaderEpoch>,
+    pub(crate) replica: ReplicaHistory,
+}
+
+impl PartitionFlags {
+    /// Flags for a new, empty partition.
+    pub(crate) const NONE: Self = Self {
+        has_gaps: false,
+        has_transactions: false,
+        has_producers: false,
+        has_user_metadata: false,
+        highest_epoch: None,
+        replica: ReplicaHistory::NONE,
+    };
+    /// Conservative flags for a partition with unknown contents.
+    pub(crate) const UNKNOWN: Self = Self { has_gaps: true, has_transactions: true, has_producers: true, ..Self::NONE };
+}
+
+impl PartitionFlags {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let file = FlagsFile::read(storage, directory)?;
+        Ok(file.map(|file| file.flags))
+    }
+
+    pub(crate) fn to_file(self) -> Vec<u8> {
+        framed::frame(FLAGS_VERSION, &self.to_bytes())
+    }
+
+    pub(crate) fn parse(bytes: &[u8]) -> Self {
+        let Some((flags, rest)) = bytes.split_first() else { return Self::UNKNOWN };
+        let highest_epoch = rest.first_chunk().and_then(|bytes| LeaderEpoch::from_i32(i32::from_be_bytes(*bytes)));
+        let replica = rest.get(4..).and_then(ReplicaHistory::decode).unwrap_or(ReplicaHistory::NONE);
+        Self {
+            has_gaps: flags & HAS_GAPS_BIT != 0,
+            has_transactions: flags & HAS_TRANSACTIONS_BIT != 0,
+            // Transactions imply producers, even if the bit for producers is clear.
+            has_producers: flags & (HAS_PRODUCERS_BIT | HAS_TRANSACTIONS_BIT) != 0,
+            has_user_metadata: flags & HAS_USER_METADATA_BIT != 0,
+            highest_epoch,
+            replica,
+        }
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        let mut flags = 0;
+        if self.has_gaps {
+            flags |= HAS_GAPS_BIT;
+        }
+        if self.has_transactions {
+            flags |= HAS_TRANSACTIONS_BIT;
+        }
+        if self.has_producers {
+            flags |= HAS_PRODUCERS_BIT;
+        }
+        if self.has_user_metadata {
+            flags |= HAS_USER_METADATA_BIT;
+        }
+        let mut bytes = vec![flags];
+        let has_replica_history = self.replica != ReplicaHistory::NONE;
+        if self.highest_epoch.is_some() || has_replica_history {
+            let epoch = match self.highest_epoch {
+                Some(epoch) => epoch.0,
+                None => -1,
+            };
+            bytes.extend(epoch.to_be_bytes());
+        }
+        if has_replica_history {
+            self.replica.encode(&mut bytes);
+        }
+        bytes
+    }
+}
+
+/// The content of `history.taffrail`.
+#[derive(Clone, Copy)]
+pub(crate) struct FlagsFile {
+    pub(crate) flags: PartitionFlags,
+    /// Whether `corruption.taffrail` must exist.
+    pub(crate) requires_findings: bool,
+}
+
+impl FlagsFile {
+    /// Reads the file in a partition directory, or returns `None` if it is missing.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(FLAGS_FILE);
+        let Some(bytes) = framed::read_correcting(storage, &path, FLAGS_VERSION, MAX_FLAGS_BYTES)? else {
+            return Ok(None);
+        };
+        let requires_findings = bytes.first().is_some_and(|bits| bits & REQUIRES_FINDINGS_BIT != 0);
+        Ok(Some(Self { flags: PartitionFlags::parse(&bytes), requires_findings }))
+    }
+}
+
+/// Reads the findings in a partition directory. A missing file counts as empty, unless the flags require it.
+pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
+    let was_required = requires_findings_file(storage, directory)?;
+    if let Some(findings) = Findings::read_file(storage, directory)? {
+        return Ok(findings);
+    }
+    // Read the flag again, because a running writer may have cleared it and removed the file in the meantime.
+    if was_required && requires_findings_file(storage, directory)? {
+        return Err(missing_findings_error(directory));
+    }
+    Ok(Findings::default())
+}
+
+fn missing_findings_error(directory: &Path) -> Error {
+    let reason = Corruption::Malformed("the file is missing".to_owned());
+    Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason }
+}
+
+/// Returns whether the flags in a partition directory show that `corruption.taffrail` must exist.
+fn requires_findings_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {
+    match FlagsFile::read(storage, directory) {
+        Ok(Some(file)) => Ok(file.requires_findings),
+        Ok(None) | Err(Error::CorruptFile { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// A partition's entries in the offset checkpoint files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CheckpointedOffsets {
+    pub(crate) recovery_point: Option<Offset>,
+    pub(crate) log_start: Option<Offset>,
+    pub(crate) high_watermark: Option<Offset>,
+    /// The offset below which the log has been compacted and may have gaps.
+    pub(crate) cleaned_offset: Option<Offset>,
+}
+
+/// A locked partition directory.
+#[derive(Debug)]
+pub(crate) struct PartitionDir {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) path: PathBuf,
+    pub(crate) name: TopicPartition,
+    store: CheckpointStore,
+    /// Released on close or drop.
+    locks: Mutex<Vec<Box<dyn StorageLock>>>,
+    /// Whether the directory already had its own `.lock` file when it was opened.
+    had_lock_file: bool,
+    /// The listing made on open, until [`Self::take_listing`] consumes it.
+    initial_entries: Mutex<Option<Vec<DirEntry>>>,
+    /// Set while a new directory inside a log is being populated. Directory syncs are deferred to
+    /// [`Self::finish_creation`].
+    is_creating: AtomicBool,
+    /// Set while the leader epoch checkpoint lacks changes that recovery could not write on a full disk.
+    has_deferred_epochs: AtomicBool,
+    /// The number of `.cleaned` segments created since the last successful swap (see `segment_swap.rs`). A swap looks
+    /// for leftover files if this differs from its own number of segments. The initial value is one, so that the first
+    /// swap always looks.
+    pub(crate) cleaned_segments: AtomicUsize,
+    /// The latest failure to write or sync a producer snapshot, until maintenance retries it.
+    pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
+    pub(crate) corruption: CorruptionTracker,
+    /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
+    pub(crate) manifest: Option<ManifestWriter>,
+}
+
+/// The owner of the lock file, the offset checkpoints and the clean-shutdown file.
+#[derive(Debug)]
+enum CheckpointStore {
+    /// The partition owns them.
+    Standalone,
+    Log {
+        checkpoints: Arc<OffsetCheckpoints>,
+    },
+}
+
+impl PartitionDir {
+    /// Locks the directory of a standalone partition, creating it if needed.
+    pub(crate) fn open_standalone(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        policy: CorruptionPolicy,
+    ) -> Result<Self> {
+        // Without a name, it is unknown whether the directory belongs to a log.
+        let Some(file_name) = directory.file_name() else {
+            let reason = "the path must end in the name of the partition's directory";
+            return Err(Error::InvalidName { name: directory.display().to_string(), reason });
+        };
+        let name = TopicPartition::of_standalone_directory(&file_name.to_string_lossy());
+        // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
+        let parent_lock = match enclosing_log(directory) {
+            Some(parent) => lock_if_log(&*storage, parent)?,
+            None => None,
+        };
+        let entries = list_or_create(&*storage, directory)?;
+        if entries.iter().any(|entry| entry.name == META_PROPERTIES_FILE || entry.name.starts_with("__taffrail_")) {
+            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
+        }
+        let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        if !had_lock_file {
+            sync_ancestors(&*storage, directory)?;
+        }
+        let local_lock = lock_standalone_partition(&*storage, directory, &entries)?;
+        let locks = match parent_lock {
+            Some(parent_lock) => vec![local_lock, parent_lock],
+            None => vec![local_lock],
+        };
+        if !had_lock_file {
+            sync_directory(&*storage, directory)?;
+        }
+        Ok(Self {
+            corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
+            manifest: Some(ManifestWriter::new(&storage, directory)),
+            storage,
+            path: directory.to_owned(),
+            name,
+            store: CheckpointStore::Standalone,
+            locks: Mutex::new(locks),
+            had_lock_file,
+            initial_entries: Mutex::new(Some(entries)),
+            has_deferred_epochs: AtomicBool::new(false),
+            is_creating: AtomicBool::new(false),
+            cleaned_segments: AtomicUsize::new(1),
+            snapshot_error: Mutex::new(None),
+        })
+    }
+
+    /// Opens or creates a partition directory inside a log. The log has locked the parent directory, and is responsible
+    /// for syncing it.
+    pub(crate) fn open_in_log(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        checkpoints: Arc<OffsetCheckpoints>,
+        handling: CorruptionHandling,
+    ) -> Result<Self> {
+        let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let name = TopicPartition::from_directory_name(file_name)?;
+        let entries = list_or_create_unsynced(&*storage, directory)?;
+        let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
+        if had_lock_file {
+            // Take the lock only to check that the partition is not open standalone elsewhere.
+            let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+            drop(lock);
+        }
+        let locks = match lock_partition_in_log(&*storage, directory)? {
+            Some(lock) => vec![lock],
+            None => Vec::new(),
+        };
+        // Resume a creation that an earlier attempt left unfinished.
+        let is_creating = !entries.iter().any(is_own_file) || checkpoints.is_creating(&name);
+        if is_creating {
+            checkpoints.begin_creation(&name);
+        }
+        let store = CheckpointStore::Log { checkpoints };
+        let uses_manifest = handling != CorruptionHandling::Fail;
+        Ok(Self {
+            corruption: CorruptionTracker::new(handling, &name.topic),
+            manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
+            storage,
+            path: directory.to_owned(),
+            name,
+            store,
+            locks: Mutex::new(locks),
+            had_lock_file,
+            has_deferred_epochs: AtomicBool::new(false),
+            is_creating: AtomicBool::new(is_creating),
+            cleaned_segments: AtomicUsize::new(1),
+            snapshot_error: Mutex::new(None),
+            initial_entries: Mutex::new(Some(entries)),
+        })
+    }
+
+    pub(crate) fn is_standalone(&self) -> bool {
+        matches!(self.store, CheckpointStore::Standalone)
+    }
+
+    /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
+    pub(crate) fn fails_on_corruption(&self) -> bool {
+        self.corruption.handling() == CorruptionHandling::Fail
+    }
+
+    /// Fails if the partition rejects clients because of corruption.
+    #[inline]
+    pub(crate) fn check_online(&self) -> Result<()> {
+        if self.corruption.rejects_clients()
+            && let Some(error) = self.offline_error()
+        {
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn offline_error(&self) -> Option<Error> {
+        let partition = self.name.clone();
+        if self.corruption.handling() == CorruptionHandling::Repair {
+            return Some(Error::ReplicaUnderRepair { partition });
+        }
+        let cause = self.corruption.findings().ranges.iter().find(|range| range.was_durable)?.to_error();
+        Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
+    }
+
+    /// Loads the *findings* (the unresolved corruption and data loss) from `corruption.taffrail`. If that file is
+    /// itself corrupt or missing, reports that and makes recovery verify the whole log.
+    pub(crate) fn load_findings(&self, is_required: bool) -> Result<()> {
+        let result = if self.fails_on_corruption() {
+            Ok(Findings::default())
+        } else {
+            match Findings::read_file(&*self.storage, &self.path) {
+                Ok(None) if is_required => Err(missing_findings_error(&self.path)),
+                result => result.map(Option::unwrap_or_default),
+            }
+        };
+        let (stored, mut findings) = match result {
+            Ok(findings) => (findings.encode(), findings),
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("verifying the whole log: {reason}"));
+                let ranges = vec![Findings::stand_in(path, &reason)];
+                let findings = Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() };
+                // The encoded findings are never empty, so the next save replaces or removes the file.
+                (Some(Vec::new()), findings)
+            }
+            Err(error) => return Err(error),
+        };
+        if self.corruption.handling() == CorruptionHandling::Repair {
+            // A replica would wait forever for the repair of a range that belongs to no segment.
+            findings.ranges.retain(|range| !range.is_stand_in());
+        }
+        self.corruption.with_state(|state| {
+            state.stored = stored;
+            state.findings = findings;
+        });
+        Ok(())
+    }
+
+    /// Durably stores the findings if they have changed. Only recovery and the holder of the writer lock may call this.
+    pub(crate) fn save_findings(&self) -> Result<()> {
+        if self.fails_on_corruption() {
+            return Ok(());
+        }
+        let bytes = self.corruption.findings().encode();
+        let has_findings = bytes.is_some();
+        if self.corruption.with_state(|state| state.stored != bytes) {
+            let result = match &bytes {
+                Some(bytes) => self.write_file(FINDINGS_FILE, bytes),
+                None => self.remove_findings_file(),
+            };
+            // After a failure, the content of the file is unknown, so the next call must not skip the write.
+            let stored = if result.is_ok() { bytes } else { Some(Vec::new()) };
+            self.corruption.with_state(|state| state.stored = stored);
+            result?;
+        }
+        if has_findings {
+            // Even if the findings are unchanged, an interrupted call or an earlier version may not have set the flag.
+            checkpoint::skip_if_disk_full(self.require_findings_file())?;
+        }
+        Ok(())
+    }
+
+    /// Durably records that `corruption.taffrail` must exist.
+    pub(crate) fn require_findings_file(&self) -> Result<()> {
+        if requires_findings_file(&*self.storage, &self.path)? {
+            return Ok(());
+        }
+        // The file must be durable before the flag, and may come from a process that did not sync the directory.
+        self.sync_directory()?;
+        self.write_flags_file(self.stored_flags()?, /* requires_findings */ true)
+    }
+
+    fn remove_findings_file(&self) -> Result<()> {
+        if requires_findings_file(&*self.storage, &self.path)? {
+            self.write_flags_file(self.stored_flags()?, /* requires_findings */ false)?;
+        } else {
+            // An earlier attempt may have cleared the flag without syncing the directory.
+            self.sync_directory()?;
+        }
+        self.remove(FINDINGS_FILE)?;
+        self.sync_directory()
+    }
+
+    /// Durably removes the manifest (`segments.taffrail`), so that recovery does not report deliberately removed
+    /// segments as lost.
+    pub(crate) fn invalidate_manifest(&self) -> Result<()> {
+        match &self.manifest {
+            Some(manifest) => manifest.invalidate(),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn unlock(&self) {
+        self.locks.lock().clear();
+    }
+
+    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened standalone.
+    pub(crate) const fn has_standalone_files(&self) -> bool {
+        self.had_lock_file
+    }
+
+    /// Removes the local checkpoints and then the lock file left by a standalone open. The log must have saved the
+    /// offsets first.
+    pub(crate) fn remove_standalone_files(&self) -> Result<()> {
+        if !self.had_lock_file {
+            return Ok(());
+        }
+        for kind in CheckpointKind::ALL {
+            self.remove(kind.file_name())?;
+        }
+        self.sync_directory()?;
+        self.remove(LOCK_FILE_NAME)?;
+        self.sync_directory()
+    }
+
+    pub(crate) fn join(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
+    pub(crate) fn list(&self) -> Result<Vec<DirEntry>> {
+        list(&*self.storage, &self.path)
+    }
+
+    /// Lists the directory. The first call reuses the listing made on open.
+    pub(crate) fn take_listing(&self) -> Result<Vec<DirEntry>> {
+        let entries = self.initial_entries.lock().take();
+        match entries {
+            Some(entries) => Ok(entries),
+            None => self.list(),
+        }
+    }
+
+    /// Performs the directory sync that was deferred during creation, if any.
+    pub(crate) fn finish_creation(&self) -> Result<()> {
+        if self.is_creating.load(Ordering::Relaxed) {
+            self.sync_directory()?;
+            self.is_creating.store(false, Ordering::Relaxed);
+            if let CheckpointStore::Log { checkpoints } = &self.store {
+                checkpoints.finish_creation(&self.name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs the directory, unless [`Self::finish_creation`] will do so.
+    pub(crate) fn sync_unless_creating(&self) -> Result<()> {
+        if self.is_creating.load(Ordering::Relaxed) { Ok(()) } else { self.sync_directory() }
+    }
+
+    /// Replaces a file atomically. It is durable on return or, in a new directory, after [`Self::finish_creation`].
+    pub(crate) fn write_file(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        checkpoint::write_and_rename(&*self.storage, &self.join(name), bytes)?;
+        self.sync_unless_creating()
+    }
+
+    /// Replaces a file without syncing it, so a crash may lose or tear it.
+    pub(crate) fn write_unsynced(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.remove(name)?;
+        let path = self.join(name);
+        let file = self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+        let result = file.write(0, &[IoSlice::new(bytes)]).map_err(|error| Error::io("write", &path, error));
+        if result.is_err() {
+            self.remove(name)?;
+        }
+        result
+    }
+
+    pub(crate) fn sync_directory(&self) -> Result<()> {
+        sync_directory(&*self.storage, &self.path)
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        let path = self.join(name);
+        match self.storage.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Creates the file that tells the next recovery that unsynced data may be lost. If the file cannot be created,
+    /// closing the partition tries again.
+    pub(crate) fn mark_failed_sync(&self) {
+        if let Err(error) = self.storage.create(&self.join(SYNC_FAILED_FILE), 0)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            trace::warn(&self.path, || format!("failed to create the sync failure marker: {error}"));
+        }
+    }
+
+    /// Returns whether a sync has failed since recovery last rewrote the unsynced data.
+    pub(crate) fn has_failed_sync(&self) -> Result<bool> {
+        file_exists(&*self.storage, &self.join(SYNC_FAILED_FILE))
+    }
+
+    /// Removes `sync-failed.taffrail`. Everything above the recovery point must have been rewritten.
+    pub(crate) fn clear_failed_sync(&self) -> Result<()> {
+        self.remove(SYNC_FAILED_FILE)
+    }
+
+    /// Prevents the directory from being opened until [`Self::end_export`].
+    pub(crate) fn begin_export(&self) -> Result<()> {
+        checkpoint::write_framed(&*self.storage, &self.join(EXPORT_MARKER_FILE), EXPORT_VERSION, &[])
+    }
+
+    /// Marks the export as complete. All its files must be durable.
+    pub(crate) fn end_export(&self) -> Result<()> {
+        self.remove(EXPORT_MARKER_FILE)?;
+        self.sync_directory()
+    }
+
+    /// Rejects a directory that holds an unfinished export.
+    pub(crate) fn check_no_unfinished_export(&self, entries: &[DirEntry]) -> Result<()> {
+        if entries.iter().any(|entry| entry.name == EXPORT_MARKER_FILE) {
+            return Err(Error::InvalidLogDir { path: self.path.clone(), reason: LogDirProblem::UnfinishedExport });
+        }
+        Ok(())
+    }
+
+    /// Returns whether the last shutdown was clean, and durably removes the local clean-shutdown file.
+    pub(crate) fn take_clean_shutdown_file(&self) -> Result<bool> {
+        let local_path = self.join(clean_shutdown_file::NAME);
+        if self.had_lock_file {
+            return clean_shutdown_file::remove(&*self.storage, &local_path);
+        }
+        match &self.store {
+            CheckpointStore::Log { checkpoints } => Ok(checkpoints.had_clean_shutdown(&self.name)),
+            CheckpointStore::Standalone => {
+                let parent_result = match self.parent_path(clean_shutdown_file::NAME) {
+                    Some(path) => file_exists(&*self.storage, &path),
+                    None => Ok(false),
+                };
+                let had_local_file = clean_shutdown_file::remove(&*self.storage, &local_path)?;
+                // An error from the parent directory matters only if there was no local file.
+                if had_local_file { Ok(true) } else { parent_result }
+            }
+        }
+    }
+
+    /// Returns whether the partition belongs to a log that was shut down cleanly.
+    pub(crate) fn log_had_clean_shutdown(&self) -> bool {
+        matches!(&self.store, CheckpointStore::Log { checkpoints } if checkpoints.clean_shutdown)
+    }
+
+    /// Makes any later open of this partition run recovery. The log's clean-shutdown file covers only the first open.
+    pub(crate) fn forget_clean_shutdown(&self) {
+        if let CheckpointStore::Log { checkpoints } = &self.store {
+            checkpoints.forget_clean_shutdown(&self.name);
+        }
+    }
+
+    /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
+    ///
+    /// If a full disk has left the leader epoch checkpoint out of date, the shutdown is not marked as clean.
+    pub(crate) fn write_clean_shutdown_file(&self) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Log { checkpoints } => {
+                checkpoints.record_close(&self.name, self.has_deferred_epochs());
+                Ok(())
+            }
+            CheckpointStore::Standalone if self.has_deferred_epochs() => Ok(()),
+            CheckpointStore::Standalone => {
+                clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
+            }
+        }
+    }
+
+    pub(crate) fn read_checkpoints(&self) -> Result<CheckpointedOffsets> {
+        Ok(CheckpointedOffsets {
+            recovery_point: self.read_checkpoint(CheckpointKind::RecoveryPoint)?,
+            log_start: self.read_checkpoint(CheckpointKind::LogStart)?,
+            high_watermark: self.read_checkpoint(CheckpointKind::HighWatermark)?,
+            cleaned_offset: self.read_checkpoint(CheckpointKind::Cleaner)?,
+        })
+    }
+
+    /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
+    fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
+        let name = kind.file_name();
+        let may_have_local_file = self.is_standalone() || self.had_lock_file;
+        if may_have_local_file && let Some(offsets) = kind.read(&*self.storage, &self.join(name))? {
+            return Ok(local_entry(&offsets, &self.name));
+        }
+        match &self.store {
+            CheckpointStore::Standalone => {
+                let Some(parent_path) = self.parent_path(name) else { return Ok(None) };
+                let Some(offsets) = kind.read(&*self.storage, &parent_path)? else { return Ok(None) };
+                Ok(offsets.get(&self.name).copied())
+            }
+            CheckpointStore::Log { checkpoints } => Ok(checkpoints.get(kind, &self.name)),
+        }
+    }
+
+    /// Sets a checkpoint durably.
+    pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone => {
+                let entries = BTreeMap::from([(self.name.clone(), offset)]);
+                OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
+            }
+            CheckpointStore::Log { checkpoints } => checkpoints.write(kind, &self.name, offset),
+        }
+    }
+
+    /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
+    pub(crate) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone => self.write_checkpoint(kind, offset),
+            CheckpointStore::Log { checkpoints } => {
+                checkpoints.stage(kind, &self.name, offset);
+                Ok(())
+            }
+        }
+    }
+
+    /// Makes a checkpoint durable if it was only staged.
+    pub(crate) fn save_staged_checkpoint(&self, kind: CheckpointKind) -> Result<()> {
+        match &self.store {
+            CheckpointStore::Standalone => Ok(()),
+            CheckpointStore::Log { checkpoints } => checkpoints.save_file(kind),
+        }
+    }
+
+    /// Checkpoints the recovery point and the high watermark with [`Self::stage_checkpoint`].
+    pub(crate) fn stage_progress(&self, recovery_point: Offset, high_watermark: Offset) -> Result<()> {
+        self.stage_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
+        self.stage_checkpoint(CheckpointKind::HighWatermark, high_watermark)
+    }
+
+    /// Reads the leader epoch checkpoint. Returns `None` if it is missing or corrupt and must be rebuilt from the log.
+    pub(crate) fn read_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
+        let path = self.join(EPOCH_CHECKPOINT_FILE);
+        match checkpoint::read_epochs(&*self.storage, &path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("rebuilding corrupt leader epoch checkpoint from the log: {reason}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+
+    pub(crate) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
+        let text = checkpoint::render_epochs(entries);
+        let bytes = if self.is_standalone() { text.into_bytes() } else { line_checksum::add(&text) };
+        self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)?;
+        self.has_deferred_epochs.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Writes the epochs that recovery has determined. On a full disk, defers the write, which must then happen before
+    /// the next append or clean shutdown. If the process stops first, the next recovery determines the epochs again.
+    pub(crate) fn write_or_defer_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
+        let is_written = checkpoint::skip_if_disk_full(self.write_epochs(entries))?;
+        self.has_deferred_epochs.store(!is_written, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Records that the epochs must be written before the next append or clean shutdown.
+    pub(crate) fn defer_epochs(&self) {
+        self.has_deferred_epochs.store(true, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn has_deferred_epochs(&self) -> bool {
+        self.has_deferred_epochs.load(Ordering::Relaxed)
+    }
+
+    /// Reads the flags file, or returns `None` if it is missing.
+    pub(crate) fn read_flags(&self) -> Result<Option<PartitionFlags>> {
+        PartitionFlags::read(&*self.storage, &self.path)
+    }
+
+    /// Reads the flags file. A corrupt or missing one counts as [`PartitionFlags::UNKNOWN`].
+    fn stored_flags(&self) -> Result<PartitionFlags> {
+        match self.read_flags() {
+            Ok(Some(flags)) => Ok(flags),
+            Ok(None) | Err(Error::CorruptFile { .. }) => Ok(PartitionFlags::UNKNOWN),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Replaces the flags, without changing whether `corruption.taffrail` must exist.
+    pub(crate) fn write_flags(&self, flags: PartitionFlags) -> Result<()> {
+        let requires_findings = requires_findings_file(&*self.storage, &self.path)?;
+        self.write_flags_file(flags, requires_findings)
+    }
+
+    fn write_flags_file(&self, flags: PartitionFlags, requires_findings: bool) -> Result<()> {
+        let mut bytes = flags.to_bytes();
+        if requires_findings {
+            bytes[0] |= REQUIRES_FINDINGS_BIT;
+        }
+        self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &bytes))
+    }
+
+    pub(crate) fn read_topic_id(&self) -> Result<Option<[u8; 16]>> {
+        partition_metadata::read(&*self.storage, &self.join(partition_metadata::NAME))
+    }
+
+    /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
+    pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
+        match self.read_topic_id() {
+            Err(error @ (Error::CorruptFile { .. } | Error::UnsupportedVersion { .. })) => {
+                trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+
+    /// Checks that the directory belongs to topic `id`, and writes the id if it is missing or corrupt.
+    pub(crate) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
+        let found = match self.read_topic_id() {
+            // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
+            // the same name. The node decides that before it opens the replica.
+            Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != CorruptionHandling::Repair => {
+                trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
+                None
+            }
+            result => result?,
+        };
+        match found {
+            None => self.write_topic_id(id.0),
+            Some(found) if found == id.0 => Ok(()),
+            Some(found) if partition_metadata::is_corrupted_id(TopicId(found), id) => {
+                trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
+                self.write_topic_id(id.0)
+            }
+            Some(found) => {
+                Err(Error::InconsistentTopicId { path: self.path.clone(), found: Some(TopicId(found)), expected: id })
+            }
+        }
+    }
+
+    pub(crate) fn write_topic_id(&self, id: [u8; 16]) -> Result<()> {
+        self.write_file(partition_metadata::NAME, partition_metadata::render(&id).as_bytes())
+    }
+
+    fn parent_path(&self, name: &str) -> Option<PathBuf> {
+        enclosing_log(&self.path).map(|parent| parent.join(name))
+    }
+}
+
+/// Returns the parent of a partition's directory, unless the directory's name shows that it is not part of a log.
+pub(crate) fn enclosing_log(directory: &Path) -> Option<&Path> {
+    let name = directory.file_name()?.to_str()?;
+    let is_partition_name = TopicPartition::from_directory_name(name).is_ok();
+    if is_partition_name { parent_of(directory) } else { None }
+}
+
+/// Returns the partition's entry in its own checkpoint file. A sole entry is accepted under any name, because the
+/// directory may have been renamed.
+pub(crate) fn local_entry(entries: &BTreeMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
+    let entry = if entries.len() == 1 { entries.values().next() } else { entries.get(name) };
+    entry.copied()
+}
+
+/// Parses a file name that consists of a 20-digit offset followed by `suffix`.
+pub(crate) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(suffix)?;
+    let is_well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_well_formed {
+        return None;
+    }
+    let base = Offset(digits.parse().ok()?);
+    if base <= Offset::MAX { Some(base) } else { None }
+}
+
+/// Returns the offset in the name of a log, index or producer snapshot file.
+pub(crate) fn file_base_offset(name: &str) -> Option<Offset> {
+    [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().find_map(|suffix| parse_base_offset(name, suffix))
+}
+
+/// Returns whether an entry of a partition's directory is a file that Kafka or taffrail creates there. Any other entry
+/// belongs to another program, and is never removed.
+pub(crate) fn is_own_file(entry: &DirEntry) -> bool {
+    const NAMES: [&str; 4] =
+        [LOCK_FILE_NAME, EPOCH_CHECKPOINT_FILE, partition_metadata::NAME, clean_shutdown_file::NAME];
+    if entry.is_directory {
+        return false;
+    }
+    let name = entry.name.as_str();
+    let is_set_aside = name.split_once('.').is_some_and(|(base, suffix)| {
+        parse_base_offset(base, "").is_some() && (suffix.starts_with("cut-") || suffix.ends_with(".kept"))
+    });
+    NAMES.contains(&name)
+        || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
+        || name.trim_end_matches(".tmp").ends_with(".taffrail")
+        || name.ends_with(".copy.deleted")
+        || file_base_offset(name.trim_end_matches(".swap")).is_some()
+        || is_leftover(name)
+        || is_set_aside
+}
+
+/// Returns whether `name` is a temporary file of Kafka or taffrail that is safe to delete.
+///
+/// ```text
+/// <file>.deleted       deleted by Kafka (also .cleaned.deleted and .swap.deleted)
+/// <file>.<n>.deleted   a deleted segment that was not unlinked yet
+/// <file>.copy.deleted  a copy that was about to replace the file
+/// <file>.cleaned       unfinished compaction output
+/// <file>.tmp           a metadata file that was not renamed into place
+/// write-probe.tmp      a test of whether the disk accepts writes again
+/// ```
+pub(crate) fn is_leftover(name: &str) -> bool {
+    if name == PROBE_FILE_NAME {
+        return true;
+    }
+    if let Some(rest) = name.strip_suffix(".deleted") {
+        if file_base_offset(rest).is_some() {
+            return true;
+        }
+        let Some((file, infix)) = rest.rsplit_once('.') else { return false };
+        let is_number = !infix.is_empty() && infix.bytes().all(|byte| byte.is_ascii_digit());
+        let is_known_infix = is_number || matches!(infix, "copy" | "cleaned" | "swap");
+        return is_known_infix && file_base_offset(file).is_some();
+    }
+    if let Some(file) = name.strip_suffix(".tmp") {
+        return is_written_atomically(file);
+    }
+    name.strip_suffix(".cleaned").is_some_and(|file| file_base_offset(file).is_some())
+}
+
+/// Returns whether the file called `name` is written as `<name>.tmp` and then renamed.
+fn is_written_atomically(name: &str) -> bool {
+    const NAMES: [&str; 6] = [
+        clean_shutdown_file::NAME,
+        EPOCH_CHECKPOINT_FILE,
+        partition_metadata::NAME,
+        FLAGS_FILE,
+        FINDINGS_FILE,
+        USER_METADATA_FILE,
+    ];
+    NAMES.contains(&name)
+        || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
+        || parse_base_offset(name, ".snapshot").is_some()
+}

@@ -1,0 +1,9 @@
+//! What a partition knows about idempotent and transactional producers (KIP-98).
+
+pub(super) mod append;
+pub(super) mod snapshot_codec;
+pub(super) mod snapshot_files;
+pub(super) mod state;
+pub(super) mod state_manager;
+pub(super) mod transactions;
+pub(super) mod txn_index_checksums;

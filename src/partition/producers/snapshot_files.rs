@@ -1,0 +1,284 @@
+//! Manages the producer snapshot files in a partition directory.
+//!
+//! - A snapshot is **written** when a segment rolls and when the partition closes. If the log already has records when
+//!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
+//!   Recovery and retention write missing snapshots at segment boundaries. After a failure, maintenance writes a
+//!   snapshot at the log end offset instead.
+//! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
+//!   log is replayed from there.
+//! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
+//!   Otherwise replay would never end the transaction.
+//! - A snapshot is **deleted** when the log is truncated below it or its segment is deleted. One that is not at a
+//!   segment boundary is deleted once a newer one is synced.
+//!
+//! A missing or corrupt snapshot only causes a longer replay. Snapshots are therefore synced lazily: with sealed
+//! segments, on close, and before the segments they summarize are deleted.
+//!
+//! A snapshot is only valid while the log below it is unchanged. After an unclean shutdown, recovery verifies the
+//! batches from an offset at or before the recovery point. It trusts only the snapshots at or below that offset,
+//! because the log is synced up to there. It deletes the rest, and the deletion is durable before new appends count as
+//! synced.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+
+use super::snapshot_codec;
+use super::state::{ProducerState, ProducerStateEntry};
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::{PartitionDir, parse_base_offset};
+use crate::partition::segment_list::SegmentList;
+use crate::storage::{DirEntry, checkpoint};
+use crate::types::{Offset, ProducerId};
+use crate::util::trace;
+
+/// The maximum size of a snapshot file that can be read. It is enough for about 46 million producers.
+pub(crate) const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
+
+/// The offsets of the snapshot files on disk.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotFiles {
+    offsets: BTreeSet<Offset>,
+    /// The subset of `offsets` that may not be synced.
+    unsynced: BTreeSet<Offset>,
+    /// The subset of `offsets` that `prune` must examine. The others are known to be at the base offset of a sealed
+    /// segment, and so are kept.
+    unchecked: BTreeSet<Offset>,
+}
+
+/// A transaction marker that compaction removes because its transaction has no records left.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RemovedMarker {
+    pub(crate) producer: ProducerId,
+    /// Offset of the producer's previous retained marker.
+    pub(crate) previous_marker: Option<Offset>,
+    pub(crate) offset: Offset,
+}
+
+impl RemovedMarker {
+    /// Returns whether this marker ends a transaction that its producer had open at `offset`.
+    fn ends_txn_open_at(&self, offset: Offset) -> bool {
+        match self.previous_marker {
+            Some(previous) => previous < offset && offset <= self.offset,
+            None => offset <= self.offset,
+        }
+    }
+}
+
+impl SnapshotFiles {
+    /// Collects the snapshots in a directory listing.
+    pub(crate) fn from_entries(entries: &[DirEntry]) -> Self {
+        let files = entries.iter().filter(|entry| !entry.is_directory);
+        let offsets: BTreeSet<_> = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
+        Self { unchecked: offsets.clone(), offsets, unsynced: BTreeSet::new() }
+    }
+
+    pub(crate) fn newest(&self) -> Option<Offset> {
+        self.offsets.last().copied()
+    }
+
+    pub(crate) fn contains(&self, offset: Offset) -> bool {
+        self.offsets.contains(&offset)
+    }
+
+    pub(crate) fn unsynced(&self) -> Vec<Offset> {
+        self.unsynced.iter().copied().collect()
+    }
+
+    pub(crate) fn mark_synced(&mut self, offsets: &[Offset]) {
+        for offset in offsets {
+            self.unsynced.remove(offset);
+        }
+    }
+
+    /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
+    pub(crate) fn read_newest(&mut self, dir: &PartitionDir, end: Offset) -> Result<Option<(Offset, ProducerState)>> {
+        while let Some(offset) = self.offsets.range(..=end).next_back().copied() {
+            if let Some(producers) = self.read(dir, offset)? {
+                return Ok(Some((offset, producers)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads one snapshot. If it is missing or corrupt, discards it and returns `None`.
+    fn read(&mut self, dir: &PartitionDir, offset: Offset) -> Result<Option<ProducerState>> {
+        let path = file_path(dir, offset);
+        let corruption = match checkpoint::read_all(&*dir.storage, &path, MAX_SNAPSHOT_BYTES) {
+            Ok(Some(bytes)) => match snapshot_codec::parse(&bytes, offset) {
+                Ok(producers) => return Ok(Some(producers)),
+                Err(reason) => reason,
+            },
+            Ok(None) => {
+                self.untrack(offset);
+                return Ok(None);
+            }
+            Err(Error::CorruptFile { reason, .. }) => reason,
+            Err(error) => return Err(error),
+        };
+        trace::warn(&path, || format!("discarding corrupt producer snapshot and replaying the log: {corruption}"));
+        dir.remove(&file_name(offset))?;
+        self.untrack(offset);
+        Ok(None)
+    }
+
+    /// Durably rewrites each snapshot that lists a transaction as open, if one of `markers` ends that transaction. The
+    /// new snapshot no longer lists it as open. Must run before the markers are removed. The transactions have no
+    /// records left at that point.
+    pub(crate) fn close_transactions(&mut self, dir: &PartitionDir, markers: &[RemovedMarker]) -> Result<()> {
+        let Some(last) = markers.iter().map(|marker| marker.offset).max() else { return Ok(()) };
+        let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();
+        let mut changed = false;
+        for offset in offsets {
+            let ended_producers: BTreeSet<_> =
+                markers.iter().filter(|marker| marker.ends_txn_open_at(offset)).map(|marker| marker.producer).collect();
+            if ended_producers.is_empty() {
+                continue;
+            }
+            let Some(stored) = self.read(dir, offset)? else { continue };
+            let has_ended = |id: ProducerId, entry: &ProducerStateEntry| {
+                entry.txn_first_offset.is_some() && ended_producers.contains(&id)
+            };
+            if !stored.iter().any(|(id, entry)| has_ended(id, entry)) {
+                continue;
+            }
+            let mut producers = ProducerState::default();
+            for (id, entry) in stored.iter() {
+                let mut entry = entry.clone();
+                if has_ended(id, &entry) {
+                    entry.txn_first_offset = None;
+                }
+                producers.restore(id, entry);
+            }
+            checkpoint::write_and_rename(&*dir.storage, &file_path(dir, offset), &snapshot_codec::encode(&producers))?;
+            self.unsynced.remove(&offset);
+            changed = true;
+        }
+        if changed {
+            dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot at `offset` unless one exists. A failure is only [recorded](record_failure).
+    pub(crate) fn write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) {
+        // `try_write` has recorded the error, and maintenance writes another snapshot.
+        let _ = self.try_write(dir, offset, producers);
+    }
+
+    /// Writes a snapshot like [`Self::write`], but also returns the error.
+    pub(crate) fn try_write(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
+        if self.offsets.contains(&offset) {
+            return Ok(());
+        }
+        if let Err(error) = dir.write_unsynced(&file_name(offset), &snapshot_codec::encode(producers)) {
+            record_failure(dir, &error);
+            return Err(error);
+        }
+        self.offsets.insert(offset);
+        self.unsynced.insert(offset);
+        self.unchecked.insert(offset);
+        Ok(())
+    }
+
+    /// Deletes the snapshots above `end`, which would not match future appends.
+    pub(crate) fn remove_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        while let Some(offset) = self.newest()
+            && offset > end
+        {
+            dir.remove(&file_name(offset))?;
+            self.untrack(offset);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_all(&mut self, dir: &PartitionDir) -> Result<()> {
+        while let Some(offset) = self.newest() {
+            dir.remove(&file_name(offset))?;
+            self.untrack(offset);
+        }
+        Ok(())
+    }
+
+    /// Deletes snapshots that are not at a segment's base offset. Keeps the newest, and also the newest synced one in
+    /// case of a power loss. The next call retries failed deletions.
+    pub(crate) fn prune(&mut self, dir: &PartitionDir, segments: &SegmentList) {
+        let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
+        self.unchecked.extend(self.offsets.range(..first));
+        self.unchecked.retain(|offset| !is_sealed_base_offset(segments, *offset));
+        let obsolete: Vec<_> =
+            self.unchecked.iter().copied().filter(|offset| !self.must_keep(*offset, segments)).collect();
+        for offset in obsolete {
+            self.remove(dir, offset);
+        }
+    }
+
+    /// Returns whether [`Self::prune`] keeps the snapshot at `offset`.
+    fn must_keep(&self, offset: Offset, segments: &SegmentList) -> bool {
+        if segments.find(offset).is_some() || self.newest() == Some(offset) {
+            return true;
+        }
+        let is_synced = !self.unsynced.contains(&offset);
+        is_synced && self.newest_synced() == Some(offset)
+    }
+
+    fn newest_synced(&self) -> Option<Offset> {
+        self.offsets.iter().copied().rfind(|offset| !self.unsynced.contains(offset))
+    }
+
+    /// Makes [`Self::prune`] check the snapshot at `offset`, whose segment is being replaced.
+    pub(crate) fn recheck(&mut self, offset: Offset) {
+        if self.offsets.contains(&offset) {
+            self.unchecked.insert(offset);
+        }
+    }
+
+    fn remove(&mut self, dir: &PartitionDir, offset: Offset) {
+        match dir.remove(&file_name(offset)) {
+            Ok(()) => self.untrack(offset),
+            Err(error) => {
+                trace::warn(&file_path(dir, offset), || format!("failed to delete producer snapshot: {error}"));
+            }
+        }
+    }
+
+    /// Forgets a snapshot whose file no longer exists.
+    pub(crate) fn untrack(&mut self, offset: Offset) {
+        self.offsets.remove(&offset);
+        self.unchecked.remove(&offset);
+        self.unsynced.remove(&offset);
+    }
+}
+
+/// Returns whether a sealed segment starts at `offset`.
+fn is_sealed_base_offset(segments: &SegmentList, offset: Offset) -> bool {
+    segments.find(offset).is_some_and(|index| index + 1 < segments.len())
+}
+
+/// Logs a failure to write or sync a snapshot, and keeps it for maintenance, which reports it and writes another one.
+pub(crate) fn record_failure(dir: &PartitionDir, error: &Error) {
+    trace::warn(&dir.path, || format!("failed to store a producer snapshot: {error}"));
+    *dir.snapshot_error.lock() = Some(Box::new(error.clone()));
+}
+
+/// Syncs a snapshot, or returns `false` if it does not exist. On failure the file is deleted, because no later fsync
+/// could be trusted.
+pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<bool> {
+    let path = file_path(dir, offset);
+    match dir.storage.open(&path, 0).and_then(|file| file.sync()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => {
+            dir.remove(&file_name(offset))?;
+            Err(Error::io("sync", path, error))
+        }
+    }
+}
+
+pub(crate) fn file_name(offset: Offset) -> String {
+    format!("{:020}.snapshot", offset.0)
+}
+
+fn file_path(dir: &PartitionDir, offset: Offset) -> PathBuf {
+    dir.join(&file_name(offset))
+}

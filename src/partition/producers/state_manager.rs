@@ -1,0 +1,290 @@
+//! Keeps the producer state, its snapshots and the transaction indexes consistent with the log.
+//!
+//! Validation depends on the origin of the batch, and runs before anything is rolled or written:
+//!
+//! - Client batches are checked for duplicates, producer epoch, sequence and transaction state. If the log coordinates
+//!   the transaction, it must also have been verified (KIP-890).
+//! - Coordinator batches are checked for producer epoch and transaction state.
+//! - Markers are checked for producer epoch and coordinator epoch, according to the transaction version.
+//! - Follower appends are not checked.
+//!
+//! The producer state is updated after the write.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::snapshot_files::{self, RemovedMarker, SnapshotFiles};
+use super::state::{AppendOrigin, DuplicateBatch, ProducerState, parse_control_record};
+use super::txn_index_checksums::TxnIndexChecksums;
+use crate::clock::{Clock, ClockReading, MonotonicTime};
+use crate::error::Result;
+use crate::partition::handles::Handles;
+use crate::partition::health::Health;
+use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::published::PublishedState;
+use crate::partition::recovery::replay::rebuild_producers;
+use crate::partition::retention::clock_monitor::ClockMonitor;
+use crate::record::control::{EndTxnMarker, TransactionVersion};
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, Segment, SegmentReader};
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// Kafka's `producer.id.expiration.check.interval.ms`.
+pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the writer lock.
+///
+/// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
+pub(crate) struct ProducerStateManager {
+    files: ProducerFiles,
+    last_expiration_check: MonotonicTime,
+    producers: Arc<Mutex<ProducerState>>,
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    clock_monitor: Arc<ClockMonitor>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+}
+
+/// The files from which recovery restores the producer state and validates the transaction indexes.
+pub(crate) struct ProducerFiles {
+    pub(crate) snapshots: SnapshotFiles,
+    pub(crate) txn_checksums: TxnIndexChecksums,
+}
+
+/// The producer validation to apply to a sealed batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ProducerCheck<'a> {
+    Batch(AppendOrigin),
+    Marker(&'a EndTxnMarker, TransactionVersion),
+}
+
+impl ProducerStateManager {
+    pub(crate) fn new(handles: &Handles, files: ProducerFiles, now: MonotonicTime) -> Self {
+        Self {
+            files,
+            last_expiration_check: now,
+            producers: Arc::clone(&handles.producers),
+            dir: Arc::clone(&handles.dir),
+            clock: Arc::clone(&handles.clock),
+            clock_monitor: Arc::clone(&handles.clock_monitor),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+        }
+    }
+
+    /// Replaces the state with the result of recovery.
+    pub(crate) fn reload(&mut self, producers: ProducerState, files: ProducerFiles) {
+        *self.producers.lock() = producers;
+        self.files = files;
+    }
+
+    /// Forgets all producers and deletes the snapshots. The caller syncs the directory.
+    pub(crate) fn clear(&mut self) -> Result<()> {
+        *self.producers.lock() = ProducerState::default();
+        self.files.snapshots.remove_all(&self.dir)
+    }
+
+    pub(crate) fn clear_verification_guards(&self) {
+        self.producers.lock().clear_verification_guards();
+    }
+
+    /// Validates a batch against the producer state. Returns the original if it is a duplicate.
+    pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
+        match check {
+            ProducerCheck::Batch(_) if header.producer_id().is_none() => Ok(None),
+            ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
+            ProducerCheck::Marker(marker, version) => {
+                let mut producers = self.producers.lock();
+                // Any marker shows that the coordinator is ending the transaction. Revoke the producer's permission to
+                // open it (the verification guard) even if the marker is then rejected.
+                producers.clear_verification_guard(marker.producer_id, version.max_ended_epoch(marker.producer_epoch));
+                let is_new = producers.check_marker(marker, version)?;
+                drop(producers);
+                let end = self.published.log_end();
+                if is_new { Ok(None) } else { Ok(Some(DuplicateBatch { offsets: end..end, timestamp: None })) }
+            }
+        }
+    }
+
+    /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure to write
+    /// the entry cannot leave a marker without one. Returns the entry, if one was written.
+    pub(crate) fn index_abort(
+        &self,
+        active: &mut Segment,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+    ) -> Result<Option<AbortedTransaction>> {
+        let [header] = headers else { return Ok(None) };
+        if !header.is_control() {
+            return Ok(None);
+        }
+        let aborted = self.producers.lock().preview_abort(header, parse_control_record(header, bytes));
+        let Some(aborted) = aborted else { return Ok(None) };
+        if let Err(error) = active.append_aborted_transaction(aborted) {
+            let rollback = active.trim_txn_index_file();
+            return Err(if rollback.is_ok() { error } else { self.health.poison(error) });
+        }
+        Ok(Some(aborted))
+    }
+
+    /// Applies written batches to the producer state, and adds the transactions that they abort to the transaction
+    /// index. Skips the entry `indexed`, which is already written. Must run before the published offsets advance.
+    pub(crate) fn apply(
+        &self,
+        active: &mut Segment,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+        indexed: Option<AbortedTransaction>,
+    ) -> Result<()> {
+        let now = self.clock_monitor.latest(self.clock.wall());
+        let mut position = 0_usize;
+        let mut producers = self.producers.lock();
+        for header in headers {
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            let batch = bytes.get(position..position.saturating_add(size)).unwrap_or_default();
+            position = position.saturating_add(size);
+            let aborted = producers.apply(header, parse_control_record(header, batch), now);
+            if let Some(aborted) = aborted
+                && Some(aborted) != indexed
+            {
+                active.append_aborted_transaction(aborted).map_err(|error| self.health.poison(error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Expires inactive producers if the check interval has elapsed. Returns the number expired.
+    pub(crate) fn expire(&mut self, now: ClockReading, expiration: Duration) -> usize {
+        let interval = expiration.min(PRODUCER_EXPIRATION_CHECK_INTERVAL);
+        if now.monotonic < self.last_expiration_check.after(interval) {
+            return 0;
+        }
+        self.last_expiration_check = now.monotonic;
+        self.producers.lock().expire(now.wall, expiration)
+    }
+
+    /// Restores the producer state as of `new_end`. Removing a marker reopens its transaction, so the last stable
+    /// offset is lowered before any data is truncated.
+    pub(crate) fn truncate(&mut self, flags: PartitionFlags, new_end: Offset) -> Result<()> {
+        if !flags.has_producers {
+            return Ok(());
+        }
+        let view = self.published.view();
+        let now = self.clock.wall();
+        let high_watermark = self.published.high_watermark().min(new_end);
+        let mut producers =
+            rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, new_end, high_watermark, now)?;
+        let last_stable = producers.update_last_stable(high_watermark);
+        *self.producers.lock() = producers;
+        if flags.has_transactions {
+            let new_start = self.published.view().log_start.min(new_end);
+            self.published.lower_last_stable(last_stable.max(new_start));
+        }
+        Ok(())
+    }
+
+    /// Writes a snapshot at the log end offset and prunes old ones, if the partition may have had a producer.
+    pub(crate) fn write_snapshot(&mut self, flags: PartitionFlags) {
+        if flags.has_producers && self.published.log_end() > Offset::ZERO {
+            self.files.snapshots.write(&self.dir, self.published.log_end(), &self.producers.lock());
+            self.prune_snapshots();
+            self.record_txn_index_checksum(flags);
+        }
+    }
+
+    /// Writes an empty snapshot before the first batch with a producer id, so that earlier records never need
+    /// replaying.
+    pub(crate) fn write_first_snapshot(&mut self) {
+        let end = self.published.log_end();
+        if self.published.view().log_start < end {
+            self.files.snapshots.write(&self.dir, end, &ProducerState::default());
+        }
+    }
+
+    /// Ensures that there is a synced snapshot at `start`, so that the producer state survives the deletion of earlier
+    /// segments.
+    pub(crate) fn ensure_durable_snapshot(&mut self, start: Offset) -> Result<()> {
+        // An existing snapshot may come from a previous process that never synced it.
+        let is_synced =
+            if self.files.snapshots.contains(start) { snapshot_files::sync(&self.dir, start)? } else { false };
+        if !is_synced {
+            self.files.snapshots.untrack(start);
+            let view = self.published.view();
+            let now = self.clock.wall();
+            let producers = rebuild_producers(&self.dir, &mut self.files.snapshots, &view.segments, start, start, now)?;
+            // On a full disk, freeing space takes priority over the producer state.
+            if let Err(error) = self.files.snapshots.try_write(&self.dir, start, &producers)
+                && !error.is_disk_full()
+            {
+                return Err(error);
+            }
+            snapshot_files::sync(&self.dir, start)?;
+        }
+        self.dir.sync_directory()?;
+        self.files.snapshots.mark_synced(&[start]);
+        Ok(())
+    }
+
+    /// Makes all snapshots durable.
+    pub(crate) fn sync_snapshots(&mut self) -> Result<()> {
+        let unsynced = self.files.snapshots.unsynced();
+        if unsynced.is_empty() {
+            return Ok(());
+        }
+        for offset in &unsynced {
+            snapshot_files::sync(&self.dir, *offset)?;
+        }
+        self.dir.sync_directory()?;
+        self.files.snapshots.mark_synced(&unsynced);
+        Ok(())
+    }
+
+    pub(crate) fn has_snapshot(&self, offset: Offset) -> bool {
+        self.files.snapshots.contains(offset)
+    }
+
+    pub(crate) fn unsynced_snapshots(&self) -> Vec<Offset> {
+        self.files.snapshots.unsynced()
+    }
+
+    pub(crate) fn mark_snapshots_synced(&mut self, offsets: &[Offset]) {
+        self.files.snapshots.mark_synced(offsets);
+    }
+
+    pub(crate) fn remove_snapshots_above(&mut self, end: Offset) -> Result<()> {
+        self.files.snapshots.remove_above(&self.dir, end)
+    }
+
+    /// Deletes the snapshots that the current segments no longer need.
+    pub(crate) fn prune_snapshots(&mut self) {
+        self.files.snapshots.prune(&self.dir, &self.published.view().segments);
+    }
+
+    /// Records the checksum of the active segment's transaction index.
+    pub(crate) fn record_txn_index_checksum(&mut self, flags: PartitionFlags) {
+        if flags.has_transactions {
+            self.files.txn_checksums.record_active(&self.dir, &self.published.view().segments);
+        }
+    }
+
+    /// Ends the transactions of `markers` in the snapshots, before compaction removes the markers from the log.
+    pub(crate) fn close_transactions(&mut self, markers: &[RemovedMarker]) -> Result<()> {
+        self.files.snapshots.close_transactions(&self.dir, markers)
+    }
+
+    /// Drops the transaction index checksums of `old`, which do not apply to the segments that replace them.
+    pub(crate) fn prepare_swap(&mut self, old: &[Arc<SegmentReader>]) {
+        self.files.txn_checksums.remove(&self.dir, old);
+        for segment in old {
+            self.files.snapshots.recheck(segment.base_offset());
+        }
+    }
+
+    /// Updates the checksums and snapshots once `new` has been swapped in.
+    pub(crate) fn complete_swap(&mut self, new: &[Segment]) {
+        self.files.txn_checksums.record_cleaned(&self.dir, new);
+        self.prune_snapshots();
+    }
+}

@@ -1,0 +1,212 @@
+//! Checksums of the segments' transaction indexes, stored in `aborted.taffrail` (version 2).
+//!
+//! The file has one big-endian entry per segment:
+//!
+//! ```text
+//! position  size  field
+//!        0     8  base offset of the segment
+//!        8     4  minimum number of entries in its transaction index
+//!       12     4  CRC-32 (IEEE) of those entries, as encoded in the index
+//! ```
+//!
+//! Kafka's transaction index has no checksum, and a lost index looks like a segment without aborts. Either problem
+//! would expose aborted records, because opening a partition does not scan every batch. The checksums are therefore
+//! recorded on each roll and on close. If an index does not match on open, it is rebuilt from the batches.
+//!
+//! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing or has
+//! an older version, the indexes are trusted, as in Kafka, and their checksums are recorded again.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Buf as _;
+
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::segment_list::SegmentList;
+use crate::segment::{AbortedTransaction, Segment, SegmentReader};
+use crate::storage::checkpoint::framed;
+use crate::storage::{Storage, checkpoint};
+use crate::types::Offset;
+use crate::util::trace;
+
+const FILE_NAME: &str = "aborted.taffrail";
+const VERSION: u16 = 2;
+const ENTRY_BYTES: usize = 16;
+/// Enough for a million segments.
+const MAX_FILE_BYTES: u64 = ENTRY_BYTES as u64 * 1_000_000;
+
+/// Transaction index checksums, keyed by segment base offset.
+#[derive(Debug, Default)]
+pub(crate) struct TxnIndexChecksums {
+    by_segment: BTreeMap<Offset, IndexChecksum>,
+    /// Whether there are changes that have not been written to the file.
+    is_dirty: bool,
+}
+
+/// Checksum of the first `count` entries of a transaction index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct IndexChecksum {
+    count: u32,
+    checksum: u32,
+}
+
+impl IndexChecksum {
+    fn compute(entries: &[AbortedTransaction]) -> Self {
+        let count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        Self { count, checksum: AbortedTransaction::checksum(entries) }
+    }
+}
+
+/// Parses one entry of the file into a segment's base offset and its checksum.
+fn parse_entry(entry: &[u8; ENTRY_BYTES]) -> (Offset, IndexChecksum) {
+    let mut fields = entry.as_slice();
+    let base = Offset(fields.get_u64());
+    let count = fields.get_u32();
+    let checksum = fields.get_u32();
+    (base, IndexChecksum { count, checksum })
+}
+
+impl TxnIndexChecksums {
+    /// Reads the file, treating a missing or corrupt one as empty.
+    pub(crate) fn read(dir: &PartitionDir) -> Result<Self> {
+        match Self::read_file(&*dir.storage, &dir.path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("ignoring corrupt transaction index checksums: {reason}"));
+                Ok(Self { is_dirty: true, ..Self::default() })
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`Self::read`], but fails if the file is corrupt.
+    pub(crate) fn read_file(storage: &dyn Storage, directory: &Path) -> Result<Self> {
+        match checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES) {
+            Ok(bytes) => Ok(Self::parse(&bytes.unwrap_or_default())),
+            // Version 1 has entry counts but no checksums.
+            Err(Error::UnsupportedVersion { found, .. }) if found < VERSION.into() => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn parse(bytes: &[u8]) -> Self {
+        let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
+        Self { by_segment: entries.iter().map(parse_entry).collect(), is_dirty: false }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.by_segment.len() * ENTRY_BYTES);
+        for (base, entry) in &self.by_segment {
+            bytes.extend_from_slice(&base.0.to_be_bytes());
+            bytes.extend_from_slice(&entry.count.to_be_bytes());
+            bytes.extend_from_slice(&entry.checksum.to_be_bytes());
+        }
+        bytes
+    }
+
+    /// Returns whether `entries` match the checksum of the segment at `base`, or `None` if it has none.
+    pub(crate) fn matches(&self, base: Offset, entries: &[AbortedTransaction]) -> Option<bool> {
+        let checksum = self.by_segment.get(&base)?;
+        let Some(prefix) = entries.get(..checksum.count as usize) else { return Some(false) };
+        Some(IndexChecksum::compute(prefix) == *checksum)
+    }
+
+    /// Returns whether the segment's transaction index is corrupt or does not match its checksum.
+    pub(crate) fn needs_rebuild(&self, reader: &SegmentReader) -> Result<bool> {
+        match reader.aborted_transactions() {
+            Ok(entries) => Ok(self.matches(reader.base_offset(), &entries) == Some(false)),
+            Err(Error::CorruptFile { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes the checksums of segments that compaction is about to replace, since compaction drops index entries
+    /// along with the aborted records.
+    pub(crate) fn remove(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
+        for segment in segments {
+            self.set(segment.base_offset(), &[]);
+        }
+        self.write_if_dirty(dir);
+    }
+
+    /// Records the checksums of segments written by compaction.
+    pub(crate) fn record_cleaned(&mut self, dir: &PartitionDir, cleaned: &[Segment]) {
+        for reader in cleaned.iter().map(Segment::reader) {
+            if let Ok(entries) = reader.aborted_transactions() {
+                self.set(reader.base_offset(), &entries);
+            }
+        }
+        self.write_if_dirty(dir);
+    }
+
+    /// Sets the checksum of one segment. An empty index gets no entry.
+    fn set(&mut self, base: Offset, entries: &[AbortedTransaction]) {
+        if entries.is_empty() {
+            let previous = self.by_segment.remove(&base);
+            self.is_dirty |= previous.is_some();
+        } else {
+            let checksum = IndexChecksum::compute(entries);
+            let previous = self.by_segment.insert(base, checksum);
+            self.is_dirty |= previous != Some(checksum);
+        }
+    }
+
+    /// Records the checksum of the active segment, and drops those of segments deleted from either end of the log.
+    pub(crate) fn record_active(&mut self, dir: &PartitionDir, segments: &SegmentList) {
+        let Some(first) = segments.first() else { return };
+        let Some(active) = segments.last() else { return };
+        let Ok(entries) = active.aborted_transactions() else { return };
+        let count = self.by_segment.len();
+        while self.by_segment.first_key_value().is_some_and(|(base, _)| *base < first.base_offset()) {
+            self.by_segment.pop_first();
+        }
+        while self.by_segment.last_key_value().is_some_and(|(base, _)| *base > active.base_offset()) {
+            self.by_segment.pop_last();
+        }
+        self.is_dirty |= self.by_segment.len() < count;
+        self.set(active.base_offset(), &entries);
+        self.write_if_dirty(dir);
+    }
+
+    /// Records a checksum for each segment that has none, covering the transactions that were aborted below `end`.
+    pub(crate) fn record_missing(&mut self, dir: &PartitionDir, segments: &SegmentList, end: Offset) {
+        for segment in segments.iter() {
+            if !self.by_segment.contains_key(&segment.base_offset())
+                && let Ok(entries) = segment.aborted_transactions()
+            {
+                let count = entries.partition_point(|entry| entry.last_offset < end);
+                self.set(segment.base_offset(), &entries[..count]);
+            }
+        }
+        self.write_if_dirty(dir);
+    }
+
+    /// Recomputes the existing checksums after indexes have been rebuilt.
+    pub(crate) fn record_rebuilt(&mut self, dir: &PartitionDir, segments: &[Arc<SegmentReader>]) {
+        for segment in segments {
+            if let Some(checksum) = self.by_segment.get_mut(&segment.base_offset())
+                && let Ok(entries) = segment.aborted_transactions()
+            {
+                let rebuilt = IndexChecksum::compute(&entries);
+                self.is_dirty |= rebuilt != *checksum;
+                *checksum = rebuilt;
+            }
+        }
+        self.write_if_dirty(dir);
+    }
+
+    /// Writes the file if there are unwritten changes. On failure, logs a warning and leaves the write to the next
+    /// call.
+    fn write_if_dirty(&mut self, dir: &PartitionDir) {
+        if !self.is_dirty {
+            return;
+        }
+        match dir.write_unsynced(FILE_NAME, &framed::frame(VERSION, &self.encode())) {
+            Ok(()) => self.is_dirty = false,
+            Err(error) => {
+                trace::warn(&dir.join(FILE_NAME), || format!("failed to write transaction index checksums: {error}"));
+            }
+        }
+    }
+}

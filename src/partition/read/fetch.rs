@@ -1,0 +1,782 @@
+//! The read path: fetching batches, waiting for new records and searching by timestamp.
+//!
+//! A read takes no writer lock. It works on a *view*: the immutable list of segments (`LogSegments`) that the writer
+//! last published. A read returns whole batches from one segment, without copying them, after validating their framing
+//! and checksums. The returned bytes never change.
+
+use std::iter::FusedIterator;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::raw_fetch::{AbortedRange, RawFetch};
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::health::Status;
+use crate::partition::metadata::leader_epochs::divergent_offset;
+use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
+use crate::record::batches::{Batch, BatchIter, Batches};
+use crate::record::control::ControlRecord;
+use crate::record::decode::{RecordView, Records};
+use crate::record::owned::{OwnedRecord, OwnedRecords};
+use crate::segment::{AbortedTransaction, Decoding, ReadBounds, SegmentReader};
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, ProducerId, Timestamp, TopicPartition};
+use crate::util::sync;
+
+/// Options for [`Partition::read`].
+///
+/// ```
+/// use std::time::Duration;
+/// use taffrail::{Offset, Partition, PartitionConfig, ReadOptions};
+/// # let directory = tempfile::tempdir()?;
+/// # let partition = Partition::open(directory.path().join("wal-0"), PartitionConfig::new())?;
+/// // Read up to 1 MiB. If there are no records yet, wait up to 10 ms for some.
+/// let options = ReadOptions::new().max_bytes(1 << 20).max_wait(Duration::from_millis(10));
+/// for record in &partition.read(Offset::ZERO, options)? {
+///     println!("{:?}", record.value_str());
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[must_use]
+pub struct ReadOptions {
+    pub(crate) max_bytes: usize,
+    pub(crate) isolation_level: IsolationLevel,
+    pub(crate) up_to: ReadLimit,
+    pub(crate) max_wait: Duration,
+}
+
+impl Default for ReadOptions {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl ReadOptions {
+    /// Creates the default options: read up to 256 KiB of committed records without waiting.
+    pub const fn new() -> Self {
+        Self {
+            max_bytes: 256 << 10,
+            isolation_level: IsolationLevel::ReadCommitted,
+            up_to: ReadLimit::HighWatermark,
+            max_wait: Duration::ZERO,
+        }
+    }
+
+    /// Sets the maximum number of bytes to return (`max.partition.fetch.bytes`). The first batch is returned even if it
+    /// is larger.
+    ///
+    /// Default: 256 KiB (Kafka: 1 MiB), so that validated batches are still in the CPU cache when the caller reads
+    /// them.
+    #[doc(alias = "max.partition.fetch.bytes")]
+    pub const fn max_bytes(mut self, bytes: usize) -> Self {
+        self.max_bytes = bytes;
+        self
+    }
+
+    /// Sets which transactional records are returned (`isolation.level`). Default: [`IsolationLevel::ReadCommitted`].
+    #[doc(alias = "isolation.level")]
+    pub const fn isolation_level(mut self, isolation_level: IsolationLevel) -> Self {
+        self.isolation_level = isolation_level;
+        self
+    }
+
+    /// Sets the upper limit of the read. Default: [`ReadLimit::HighWatermark`].
+    pub const fn up_to(mut self, up_to: ReadLimit) -> Self {
+        self.up_to = up_to;
+        self
+    }
+
+    /// Sets how long [`Partition::read`] waits if no records are available (`fetch.max.wait.ms`). Default: zero.
+    #[doc(alias = "fetch.max.wait.ms")]
+    pub const fn max_wait(mut self, wait: Duration) -> Self {
+        self.max_wait = wait;
+        self
+    }
+
+    pub(crate) fn max_offset(&self, offsets: LogOffsets) -> Offset {
+        match (self.up_to, self.isolation_level) {
+            (ReadLimit::LogEnd, _) => offsets.log_end,
+            (ReadLimit::HighWatermark, IsolationLevel::ReadCommitted) => offsets.last_stable,
+            (ReadLimit::HighWatermark, IsolationLevel::ReadUncommitted) => offsets.high_watermark,
+        }
+    }
+}
+
+/// The record found by [`Partition::offset_for_timestamp`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct OffsetAndTimestamp {
+    /// The record's timestamp, which is at or after the requested one.
+    pub timestamp: Timestamp,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The leader epoch of the record's batch, if it has one.
+    pub leader_epoch: Option<LeaderEpoch>,
+}
+
+/// The batches returned by [`Partition::read`].
+///
+/// The batches are already validated, so iteration cannot fail. Their bytes remain valid and unchanged even if the log
+/// is truncated, compacted or closed.
+#[derive(Clone, Debug, Default)]
+pub struct FetchData {
+    fetch_offset: Offset,
+    next_offset: Offset,
+    /// Leader epoch of the offset just before `next_offset`, if known.
+    leader_epoch: Option<LeaderEpoch>,
+    high_watermark: Offset,
+    log_start_offset: Offset,
+    batches: Batches,
+    /// For each batch, whether it belongs to an aborted transaction. May be empty if none does.
+    aborted: Vec<bool>,
+    /// Keeps the segment's files from being unlinked.
+    segment: Option<Arc<SegmentReader>>,
+}
+
+impl FetchData {
+    /// Validates and decompresses the result of [`Partition::read_raw`] on another node, which is not trusted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first
+    /// batch is unreadable. An unreadable batch after it ends the result.
+    pub(crate) fn from_raw(
+        raw: RawFetch,
+        fetch_offset: Offset,
+        isolation_level: IsolationLevel,
+        max_decompressed_bytes: usize,
+    ) -> Result<Self> {
+        let (batches, next_offset) = raw.decode(fetch_offset, isolation_level, max_decompressed_bytes)?;
+        let RawFetch { high_watermark, log_start_offset, .. } = raw;
+        let mut fetched =
+            Self { fetch_offset, next_offset, high_watermark, log_start_offset, batches, ..Self::default() };
+        // The sender's epoch applies only if decoding has reached the end of the sender's read.
+        let epoch_of_gap = if next_offset == raw.next_offset { raw.leader_epoch } else { None };
+        fetched.leader_epoch = last_fetched_epoch(&fetched, || epoch_of_gap);
+        if fetched.may_have_aborted_batches(isolation_level) {
+            fetched.aborted = aborted_batches(raw.aborted, &fetched);
+        }
+        Ok(fetched)
+    }
+
+    fn may_have_aborted_batches(&self, isolation_level: IsolationLevel) -> bool {
+        isolation_level == IsolationLevel::ReadCommitted && self.batches.iter().any(is_transactional_data)
+    }
+
+    /// Returns the offset to pass to the next read. Equals the requested offset if this read made no progress.
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        self.next_offset
+    }
+
+    /// Returns the offset that was requested.
+    pub(crate) fn fetch_offset(&self) -> Offset {
+        self.fetch_offset
+    }
+
+    /// Returns the leader epoch of the offset before [`Self::next_offset`], even if compaction removed that record.
+    /// Returns `None` if it is unknown or the read made no progress.
+    pub(crate) fn leader_epoch(&self) -> Option<LeaderEpoch> {
+        self.leader_epoch
+    }
+
+    /// Returns the high watermark at the time of the read.
+    #[must_use]
+    pub fn high_watermark(&self) -> Offset {
+        self.high_watermark
+    }
+
+    /// Returns the log start offset at the time of the read.
+    #[must_use]
+    pub fn log_start_offset(&self) -> Offset {
+        self.log_start_offset
+    }
+
+    /// Returns `true` if there are no batches.
+    ///
+    /// A non-empty result can still have no visible records, so always continue from [`Self::next_offset`].
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.batches.is_empty()
+    }
+
+    /// Returns the batches as stored, including control batches, aborted batches and records below the requested
+    /// offset.
+    #[must_use]
+    pub fn batches(&self) -> &Batches {
+        &self.batches
+    }
+
+    /// Iterates over data and control batches. Skips aborted batches under [`IsolationLevel::ReadCommitted`].
+    pub(crate) fn non_aborted_batches(&self) -> impl Iterator<Item = Batch<'_>> {
+        let aborted = self.aborted.iter().copied().chain(std::iter::repeat(false));
+        self.batches.iter().zip(aborted).filter(|(_, is_aborted)| !is_aborted).map(|(batch, _)| batch)
+    }
+
+    /// Iterates over [`Self::records`].
+    pub fn iter(&self) -> FetchedRecords<'_> {
+        self.records()
+    }
+
+    /// Iterates over the records from the requested offset onwards. Skips control records and, under
+    /// [`IsolationLevel::ReadCommitted`], aborted records.
+    pub fn records(&self) -> FetchedRecords<'_> {
+        let visible = VisibleBatches { batches: self.batches.iter(), aborted: self.aborted.iter() };
+        FetchedRecords { visible, current: Records::empty(), fetch_offset: self.fetch_offset }
+    }
+}
+
+impl<'a> IntoIterator for &'a FetchData {
+    type Item = RecordView<'a>;
+    type IntoIter = FetchedRecords<'a>;
+
+    fn into_iter(self) -> FetchedRecords<'a> {
+        self.records()
+    }
+}
+
+impl IntoIterator for FetchData {
+    type Item = OwnedRecord;
+    type IntoIter = IntoFetchedRecords;
+
+    /// Iterates over [`Self::records`] in owned handles, without copying them.
+    fn into_iter(self) -> IntoFetchedRecords {
+        IntoFetchedRecords { fetched: self, next_batch: 0, current: None }
+    }
+}
+
+/// An owning iterator over the records of a [`FetchData`].
+#[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct IntoFetchedRecords {
+    fetched: FetchData,
+    next_batch: usize,
+    current: Option<OwnedRecords>,
+}
+
+impl Iterator for IntoFetchedRecords {
+    type Item = OwnedRecord;
+
+    fn next(&mut self) -> Option<OwnedRecord> {
+        let FetchData { batches, aborted, fetch_offset, .. } = &self.fetched;
+        loop {
+            if let Some(records) = &mut self.current
+                && let Some(record) = records.next_from(*fetch_offset)
+            {
+                return Some(record);
+            }
+            let batch = batches.get(self.next_batch)?;
+            let is_aborted = aborted.get(self.next_batch) == Some(&true);
+            let is_visible = !is_aborted && !batch.header().is_control();
+            self.current = if is_visible { Some(batch.owned_records()) } else { None };
+            self.next_batch += 1;
+        }
+    }
+}
+
+impl FusedIterator for IntoFetchedRecords {}
+
+/// Splits a [`FetchData`] into parts with a limited number of records. The parts share its buffers.
+#[derive(Debug)]
+pub(crate) struct FetchSplitter {
+    /// The data that has not been returned yet. Its `fetch_offset` is the offset at which the next part starts.
+    rest: FetchData,
+    /// The index of the first batch that may have records left.
+    next_batch: usize,
+}
+
+impl FetchSplitter {
+    pub(crate) const fn new(fetched: FetchData) -> Self {
+        Self { rest: fetched, next_batch: 0 }
+    }
+
+    /// Returns a part with up to `max_records` visible records, and the splitter if more records remain. The part's
+    /// next offset and leader epoch are those of a read that ended after its last record. Callers must use only the
+    /// part's records, not its batches.
+    pub(crate) fn split(mut self, max_records: usize) -> (FetchData, Option<Self>) {
+        let mut part = FetchData {
+            batches: self.rest.batches.empty_clone(),
+            aborted: Vec::new(),
+            segment: self.rest.segment.clone(),
+            ..self.rest
+        };
+        let mut wanted = max_records;
+        while let Some(batch) = self.rest.batches.get(self.next_batch) {
+            let header = *batch.header();
+            let is_aborted = self.rest.aborted.get(self.next_batch) == Some(&true);
+            if header.record_count() == 0 || header.is_control() || is_aborted {
+                self.next_batch += 1;
+                continue;
+            }
+            if wanted == 0 {
+                return (part, Some(self));
+            }
+            let moved = self.rest.batches.move_records(self.next_batch, part.fetch_offset, wanted, &mut part.batches);
+            let Some((count, last_offset)) = moved else {
+                self.next_batch += 1;
+                continue;
+            };
+            wanted -= count;
+            self.rest.fetch_offset = last_offset.plus(1);
+            part.next_offset = last_offset.plus(1);
+            part.leader_epoch = header.leader_epoch();
+        }
+        // The last part also covers any markers, aborted records and gaps after its records.
+        part.next_offset = self.rest.next_offset;
+        part.leader_epoch = self.rest.leader_epoch;
+        (part, None)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct VisibleBatches<'a> {
+    batches: BatchIter<'a>,
+    aborted: std::slice::Iter<'a, bool>,
+}
+
+impl<'a> VisibleBatches<'a> {
+    fn next(&mut self) -> Option<Batch<'a>> {
+        loop {
+            let batch = self.batches.next()?;
+            let aborted = self.aborted.next().copied().unwrap_or_default();
+            if !aborted && !batch.header().is_control() {
+                return Some(batch);
+            }
+        }
+    }
+}
+
+/// An iterator over the records of a [`FetchData`].
+#[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct FetchedRecords<'a> {
+    visible: VisibleBatches<'a>,
+    current: Records<'a>,
+    fetch_offset: Offset,
+}
+
+impl FetchedRecords<'_> {
+    /// Moves to the next visible batch. Returns `false` if there is none.
+    #[inline(never)]
+    fn advance(&mut self) -> bool {
+        let Some(batch) = self.visible.next() else {
+            self.current = Records::empty();
+            return false;
+        };
+        self.current = batch.records();
+        true
+    }
+}
+
+impl<'a> Iterator for FetchedRecords<'a> {
+    type Item = RecordView<'a>;
+
+    #[expect(clippy::inline_always, reason = "a function call per record doubles the iteration time")]
+    #[inline(always)]
+    fn next(&mut self) -> Option<RecordView<'a>> {
+        loop {
+            match self.current.next() {
+                Some(record) if record.offset() >= self.fetch_offset => return Some(record),
+                Some(_) => {}
+                None => {
+                    if !self.advance() {
+                        return None;
+                    }
+                }
+            }
+        }
+    }
+
+    fn fold<B, F: FnMut(B, RecordView<'a>) -> B>(mut self, initial: B, mut visit: F) -> B {
+        let mut folded = initial;
+        loop {
+            let records = std::mem::replace(&mut self.current, Records::empty());
+            for record in records {
+                if record.offset() >= self.fetch_offset {
+                    folded = visit(folded, record);
+                }
+            }
+            if !self.advance() {
+                return folded;
+            }
+        }
+    }
+}
+
+impl FusedIterator for FetchedRecords<'_> {}
+
+impl Partition {
+    /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
+    /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
+    /// - [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if the batch cannot
+    ///   be decoded.
+    /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
+    ///   [`Error::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
+    /// - [`Error::Io`] if a file cannot be read.
+    /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
+    #[doc(alias = "fetch")]
+    pub fn read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let fetched = self.try_read(offset, options)?;
+        if !fetched.is_empty() || options.max_wait.is_zero() || fetched.next_offset > offset {
+            return Ok(fetched);
+        }
+        self.wait_for_data(offset, options)?;
+        if self.inner.health.has_log_failed() {
+            self.inner.health.check_open()?;
+        }
+        self.try_read(offset, options)
+    }
+
+    /// Reads the batches available at `offset` without waiting.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`].
+    pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options))
+    }
+
+    /// Reads like [`Partition::try_read`], after checking that the record before `offset` still has leader epoch
+    /// `epoch` (KIP-320). The check and the read use the same view, so no truncation can come between them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LogTruncation`] if the epoch ends below `offset` or is no longer in the log. Otherwise fails
+    /// like [`Partition::try_read`].
+    pub(crate) fn try_read_with_epoch(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<FetchData> {
+        self.with_view(|view, offsets| {
+            check_epoch(self.name(), view, offsets, offset, epoch)?;
+            read_view(self.name(), view, offsets, offset, options)
+        })
+    }
+
+    /// Reads like [`Self::try_read_with_epoch`], for another node. Verifies checksums, but does not decode or
+    /// decompress the records.
+    pub(crate) fn read_raw(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<RawFetch> {
+        self.with_view(|view, offsets| {
+            check_epoch(self.name(), view, offsets, offset, epoch)?;
+            check_range(self.name(), view, offsets, offset)?;
+            let fetched = read_segments(view, offsets, offset, options, Decoding::ChecksumOnly)?;
+            let aborted = if fetched.may_have_aborted_batches(options.isolation_level) {
+                collect_aborted_transactions(view, &fetched)?
+            } else {
+                Vec::new()
+            };
+            Ok(RawFetch {
+                aborted,
+                records: fetched.batches.into_bytes(),
+                next_offset: fetched.next_offset,
+                leader_epoch: fetched.leader_epoch,
+                high_watermark: offsets.high_watermark,
+                last_stable_offset: offsets.last_stable,
+                log_start_offset: view.log_start,
+            })
+        })
+    }
+
+    /// Returns the first record below the last stable offset whose timestamp is at or after `timestamp` (milliseconds
+    /// since the Unix epoch), or `None` if there is none.
+    ///
+    /// Equivalent to Kafka's `offsetsForTimes`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`] if the partition is closed or the search reaches an unreadable batch.
+    #[doc(alias = "offsetsForTimes")]
+    #[doc(alias = "ListOffsets")]
+    pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted)
+    }
+
+    /// Searches like [`Self::offset_for_timestamp`], up to the offset at which reads with `isolation_level` stop.
+    pub(crate) fn offset_for_timestamp_with(
+        &self,
+        timestamp: Timestamp,
+        isolation_level: IsolationLevel,
+    ) -> Result<Option<OffsetAndTimestamp>> {
+        let options = ReadOptions::new().isolation_level(isolation_level);
+        self.with_view(|view, offsets| search_by_timestamp(view, offsets, options.max_offset(offsets), timestamp))
+    }
+
+    /// Runs `read` on behalf of a client or a follower. Fails if the partition is offline. If a replica's read finds
+    /// corruption, schedules a repair.
+    pub(crate) fn with_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
+        self.inner.dir.check_online()?;
+        self.with_consistent_view(read).map_err(|error| self.on_read_error(error))
+    }
+
+    /// Runs `read` on the current view, and retries on error if the log changed in the meantime.
+    ///
+    /// A concurrent truncation can make data look corrupt or out of range. The truncation lowers the offsets, truncates
+    /// the file and then publishes the view, so both the offsets and the view are compared.
+    pub(crate) fn with_consistent_view<T>(&self, read: impl Fn(&LogSegments, LogOffsets) -> Result<T>) -> Result<T> {
+        loop {
+            self.inner.health.check_readable()?;
+            let (view, offsets) = self.inner.published.load();
+            let result = read(&view, offsets);
+            if result.is_ok() {
+                return result;
+            }
+            let (current_view, current_offsets) = self.inner.published.load();
+            if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
+                // The partition may have been closed and deleted during the read.
+                self.inner.health.check_readable()?;
+                return result;
+            }
+        }
+    }
+
+    /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a background flush of
+    /// any unsynced records. If their flush deadline passes during the wait, flushes them on the calling thread.
+    fn wait_for_data(&self, offset: Offset, options: ReadOptions) -> Result<()> {
+        let deadline = self.inner.clock.monotonic().after(options.max_wait);
+        loop {
+            let ready = || self.is_ready_to_read(offset, options);
+            let mut flush_is_due = false;
+            // Runs before each sleep, and returns `None` to end the wait.
+            let remaining = || {
+                self.expedite_flush();
+                let now = self.inner.clock.monotonic();
+                let mut wake_at = deadline;
+                flush_is_due = false;
+                if let Some(flush_at) = self.inner.flusher.state().flush_deadline()
+                    && self.inner.health.status() == Status::Open
+                {
+                    flush_is_due = flush_at <= now;
+                    wake_at = flush_at.min(deadline);
+                }
+                let timeout = wake_at.since(now);
+                if timeout.is_zero() || flush_is_due { None } else { Some(timeout) }
+            };
+            let is_ready = self.inner.published.changed().wait_until(|| self.inner.writer.try_lock(), ready, remaining);
+            if is_ready || !flush_is_due {
+                return Ok(());
+            }
+            self.inner.flusher.flush()?;
+        }
+    }
+
+    /// Returns whether a read at `offset` would make progress or fail.
+    fn is_ready_to_read(&self, offset: Offset, options: ReadOptions) -> bool {
+        let (view, offsets) = self.inner.published.load();
+        let in_range = view.log_start <= offset && offset <= offsets.log_end;
+        let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
+        options.max_offset(offsets) > offset || !in_range || has_stopped
+    }
+}
+
+/// Reads and decodes batches for a reader in this process.
+pub(crate) fn read_view(
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    options: ReadOptions,
+) -> Result<FetchData> {
+    check_range(partition, view, offsets, offset)?;
+    let mut fetched = read_segments(view, offsets, offset, options, Decoding::Records)?;
+    if fetched.may_have_aborted_batches(options.isolation_level) {
+        let transactions = collect_aborted_transactions(view, &fetched)?;
+        fetched.aborted = aborted_batches(transactions, &fetched);
+    }
+    Ok(fetched)
+}
+
+/// Reads from the first segment in `view` that has batches at or after `offset`.
+#[inline]
+fn read_segments(
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+    options: ReadOptions,
+    decoding: Decoding,
+) -> Result<FetchData> {
+    let max_offset = options.max_offset(offsets);
+    let mut fetched = FetchData {
+        fetch_offset: offset,
+        next_offset: offset,
+        high_watermark: offsets.high_watermark,
+        log_start_offset: view.log_start,
+        ..FetchData::default()
+    };
+    let mut index = view.segment_index(offset);
+    while let Some(segment) = view.segments.get(index)
+        && fetched.next_offset < max_offset
+    {
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
+        let read = segment.read_with(fetched.next_offset, options.max_bytes, &limits, decoding)?;
+        fetched.next_offset = read.next_offset.max(fetched.next_offset);
+        if !read.batches.is_empty() {
+            fetched.batches = read.batches;
+            fetched.segment = Some(Arc::clone(segment));
+            break;
+        }
+        if !read.end_of_segment {
+            break;
+        }
+        index += 1;
+    }
+    fetched.leader_epoch = last_fetched_epoch(&fetched, || view.epoch_before(fetched.next_offset));
+    Ok(fetched)
+}
+
+/// Returns the leader epoch of the last batch read, or `epoch_of_gap` if the read ended after a gap.
+fn last_fetched_epoch(fetched: &FetchData, epoch_of_gap: impl FnOnce() -> Option<LeaderEpoch>) -> Option<LeaderEpoch> {
+    if fetched.next_offset == fetched.fetch_offset {
+        return None;
+    }
+    match fetched.batches.iter().next_back() {
+        Some(batch) if batch.header().next_offset() == fetched.next_offset => batch.header().leader_epoch(),
+        _ => epoch_of_gap(),
+    }
+}
+
+/// Fails if the record before `position` was truncated (KIP-320). The truncation goes undetected if the log has no
+/// epochs, or if the record precedes the log's first epoch.
+fn check_epoch(
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    position: Offset,
+    epoch: Option<LeaderEpoch>,
+) -> Result<()> {
+    match find_truncation(view, offsets, position, epoch) {
+        None => Ok(()),
+        Some((epoch, divergent_offset)) => {
+            Err(Error::LogTruncation { partition: partition.clone(), epoch, position, divergent_offset })
+        }
+    }
+}
+
+/// If the log was truncated below `position`, returns `epoch` and the offset at which the log diverges. `epoch` is the
+/// leader epoch of the record that the reader saw before `position`.
+pub(crate) fn find_truncation(
+    view: &LogSegments,
+    offsets: LogOffsets,
+    position: Offset,
+    epoch: Option<LeaderEpoch>,
+) -> Option<(LeaderEpoch, Offset)> {
+    let epoch = epoch?;
+    let diverges_at = divergent_offset(&view.epochs, offsets.log_end, position, epoch)?;
+    Some((epoch, diverges_at))
+}
+
+fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {
+    if offset < view.log_start || offset > offsets.log_end {
+        return Err(Error::OffsetOutOfRange {
+            partition: partition.clone(),
+            requested: offset,
+            log_start_offset: view.log_start,
+            log_end_offset: offsets.log_end,
+        });
+    }
+    Ok(())
+}
+
+fn is_transactional_data(batch: Batch<'_>) -> bool {
+    batch.header().is_transactional() && !batch.header().is_control()
+}
+
+/// Returns, for each fetched batch, whether it belongs to an aborted transaction.
+fn aborted_batches(mut entries: Vec<AbortedRange>, fetched: &FetchData) -> Vec<bool> {
+    entries.sort_by_key(|entry| entry.first_offset);
+    let mut pending = entries.into_iter().peekable();
+    let mut open: Vec<AbortedRange> = Vec::new();
+    let mut aborted = Vec::with_capacity(fetched.batches.len());
+    for batch in &fetched.batches {
+        let header = batch.header();
+        while let Some(entry) = pending.next_if(|entry| entry.first_offset <= header.last_offset()) {
+            open.push(entry);
+        }
+        // A transaction ends at its marker or, if that was lost, at the producer's next batch.
+        open.retain(|entry| header.base_offset() < entry.last_offset);
+        let has_aborted_txn = |producer: ProducerId| open.iter().any(|entry| entry.producer_id == producer);
+        aborted.push(is_transactional_data(batch) && header.producer_id().is_some_and(has_aborted_txn));
+    }
+    apply_abort_markers(fetched, &mut aborted);
+    aborted
+}
+
+/// Flags the batches whose abort marker is in the same fetch, even if the transaction index lacks the entry.
+fn apply_abort_markers(fetched: &FetchData, aborted: &mut [bool]) {
+    let mut aborted_producers: Vec<ProducerId> = Vec::new();
+    let mut batches = fetched.batches.iter();
+    for is_aborted in aborted.iter_mut().rev() {
+        let Some(batch) = batches.next_back() else { return };
+        let Some(producer) = batch.header().producer_id() else { continue };
+        match batch.control() {
+            Some(ControlRecord::Abort { .. }) if !aborted_producers.contains(&producer) => {
+                aborted_producers.push(producer);
+            }
+            Some(ControlRecord::Commit { .. }) => aborted_producers.retain(|other| *other != producer),
+            Some(_) => {}
+            None => {
+                if batch.header().is_transactional() && aborted_producers.contains(&producer) {
+                    *is_aborted = true;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the aborted transactions that overlap the fetched offsets.
+fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Result<Vec<AbortedRange>> {
+    let first_offset = match fetched.batches.iter().next() {
+        Some(batch) => batch.header().base_offset(),
+        None => fetched.fetch_offset,
+    };
+    let mut entries = Vec::new();
+    let mut index = view.segments.skip_without_aborts(view.segment_index(first_offset))?;
+    while let Some(segment) = view.segments.get(index) {
+        for entry in segment.txn_index()?.entries_from(first_offset) {
+            if entry.first_offset < fetched.next_offset {
+                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
+                entries.push(AbortedRange { producer_id, first_offset, last_offset });
+            }
+            // All transactions that overlap the fetch had ended by this entry, so no later entry is relevant.
+            if entry.last_stable_offset >= fetched.next_offset {
+                return Ok(entries);
+            }
+        }
+        index = view.segments.skip_without_aborts(index + 1)?;
+    }
+    Ok(entries)
+}
+
+fn search_by_timestamp(
+    view: &LogSegments,
+    offsets: LogOffsets,
+    max_offset: Offset,
+    timestamp: Timestamp,
+) -> Result<Option<OffsetAndTimestamp>> {
+    let mut index = view.segments.skip_older(0, timestamp)?;
+    while let Some(segment) = view.segments.get(index)
+        && segment.base_offset() < max_offset
+    {
+        let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
+        if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
+            && let Some((timestamp, offset, leader_epoch)) =
+                segment.offset_for_timestamp(timestamp, view.log_start, &limits)?
+        {
+            return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
+        }
+        segment.check_complete(view.log_start, &limits)?;
+        index = view.segments.skip_older(index + 1, timestamp)?;
+    }
+    Ok(None)
+}

@@ -1,0 +1,134 @@
+//! Inputs for lag monitoring: the location of an offset in bytes and time, and append totals.
+//!
+//! Byte positions come from the offset index, and totals from sampling segment sizes. Nothing here reads records, takes
+//! the writer lock or adds work to the append path.
+
+use super::fetch::find_truncation;
+use crate::error::Result;
+use crate::partition::Partition;
+use crate::partition::published::LogSegments;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// The location of an offset relative to the bounds and segments of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OffsetLocation {
+    pub(crate) log_start_offset: Offset,
+    pub(crate) last_stable_offset: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) log_end_offset: Offset,
+    /// The offset at which the log diverged, if a truncation removed the record before the requested offset. The fields
+    /// below then describe this offset instead of the requested one.
+    pub(crate) truncated_at: Option<Offset>,
+    /// Approximate bytes between the offset and the last stable offset. The index is sparse, so each of the two byte
+    /// positions can be too low by one index interval plus one batch.
+    pub(crate) lag_bytes: u64,
+    /// Total size of the segments after the one that contains the offset.
+    pub(crate) bytes_after_segment: u64,
+    /// Size of the segment that contains the offset.
+    pub(crate) segment_bytes: u64,
+    /// Largest indexed timestamp of that segment, or its modification time if no record has a timestamp.
+    pub(crate) segment_max_timestamp: Option<Timestamp>,
+}
+
+/// Accumulates append totals by sampling the end of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AppendCounter {
+    /// Base offset of the active segment at the last sample.
+    active_base: Offset,
+    active_size: u64,
+    end: Offset,
+    total: AppendTotals,
+}
+
+/// The amount of data appended to a partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AppendTotals {
+    /// Number of offsets assigned, including those of transaction markers.
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
+}
+
+impl AppendCounter {
+    /// Creates a counter that starts from zero at the current log end.
+    pub(crate) fn new(view: &LogSegments, end: Offset) -> Self {
+        let mut counter = Self::default();
+        counter.sample(view, end);
+        Self { total: AppendTotals::default(), ..counter }
+    }
+
+    /// Adds the growth since the last sample. Data that was appended and removed in between is missed.
+    fn sample(&mut self, view: &LogSegments, end: Offset) {
+        for segment in view.segments.iter().rev() {
+            if segment.base_offset() < self.active_base {
+                break;
+            }
+            let previous_size = if segment.base_offset() == self.active_base { self.active_size } else { 0 };
+            self.total.bytes += segment.size().saturating_sub(previous_size);
+        }
+        self.total.records += end.0.saturating_sub(self.end.0);
+        if let Some(active) = view.segments.last() {
+            self.active_base = active.base_offset();
+            self.active_size = active.size();
+        }
+        self.end = end;
+    }
+}
+
+impl Partition {
+    /// Locates `offset`, clamped between the log start offset and the last stable offset. `epoch` is the leader epoch
+    /// of the preceding record, if known.
+    pub(crate) fn locate(&self, offset: Offset, epoch: Option<LeaderEpoch>) -> Result<OffsetLocation> {
+        self.with_consistent_view(|view, offsets| {
+            let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
+            let location = OffsetLocation {
+                log_start_offset: view.log_start,
+                last_stable_offset: offsets.last_stable,
+                high_watermark: offsets.high_watermark,
+                log_end_offset: offsets.log_end,
+                truncated_at,
+                ..OffsetLocation::default()
+            };
+            let max_offset = offsets.last_stable.max(view.log_start);
+            let offset = truncated_at.unwrap_or(offset).clamp(view.log_start, max_offset);
+            let index = view.segment_index(offset);
+            let Some(segment) = view.segments.get(index) else { return Ok(location) };
+            let last_stable_position = byte_position(view, offsets.last_stable, offsets.log_end)?;
+            let position = byte_position(view, offset, offsets.log_end)?;
+            let max_timestamp = match segment.largest_timestamp()? {
+                Some(max_timestamp) => max_timestamp,
+                None => segment.modified()?,
+            };
+            Ok(OffsetLocation {
+                lag_bytes: last_stable_position.saturating_sub(position),
+                bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
+                segment_bytes: segment.size(),
+                segment_max_timestamp: Some(max_timestamp),
+                ..location
+            })
+        })
+    }
+
+    /// Takes a sample and returns the totals since the partition was opened. The log calls this once per second.
+    pub(crate) fn append_totals(&self) -> AppendTotals {
+        let mut counter = self.inner.append_counter.lock();
+        let (view, offsets) = self.inner.published.load();
+        counter.sample(&view, offsets.log_end);
+        counter.total
+    }
+
+    /// Returns the number of syncs since the partition was opened.
+    pub(crate) fn sync_count(&self) -> u64 {
+        self.inner.flusher.sync_count()
+    }
+}
+
+/// Returns the number of log bytes before `offset`, rounded down to an index entry.
+fn byte_position(view: &LogSegments, offset: Offset, log_end: Offset) -> Result<u64> {
+    if offset >= log_end {
+        return Ok(view.size_bytes());
+    }
+    let index = view.segment_index(offset);
+    let preceding_bytes = view.segments.bytes_before(index);
+    let Some(segment) = view.segments.get(index) else { return Ok(preceding_bytes) };
+    Ok(preceding_bytes + segment.approximate_position(offset)?)
+}

@@ -1,0 +1,367 @@
+//! Reads single records and ranges of records by offset, in either direction.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::iter::FusedIterator;
+use std::ops::{Bound, Range, RangeBounds};
+
+use super::fetch::{FetchData, ReadOptions, read_view};
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::published::{LogOffsets, LogSegments};
+use crate::record::OwnedRecord;
+use crate::types::Offset;
+
+/// A range first fetches one batch, so that reading a few records is cheap. Later fetches grow between these sizes.
+const MIN_FETCH_BYTES: usize = 16 << 10;
+const MAX_FETCH_BYTES: usize = 256 << 10;
+
+impl Partition {
+    /// Returns the record at `offset`, or `None` if there is none.
+    ///
+    /// This method, [`first`](Self::first), [`last`](Self::last) and [`range`](Self::range) are for the application
+    /// that writes the partition. Unlike [`read`](Self::read), they see a record as soon as it is appended, before it
+    /// is durable or committed. They skip transaction markers and the records of aborted transactions.
+    ///
+    /// The result is `None` if the record is skipped or was removed by compaction, or if `offset` is at or beyond the
+    /// log end offset. The whole batch that contains `offset` is verified and decompressed, so use `range` for
+    /// consecutive records.
+    ///
+    /// ```
+    /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// let partition = Partition::open(directory.path().join("wal"), PartitionConfig::new())?;
+    /// let mut batch = BatchBuilder::new();
+    /// batch.push(&Record::new("placed"))?;
+    /// partition.append(&mut batch)?.wait()?;
+    /// assert_eq!(partition.get(Offset(0))?.unwrap().value_str(), Some("placed"));
+    /// assert_eq!(partition.get(Offset(1))?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] if `offset` is below the log start offset, so that a deleted record is not
+    /// mistaken for one that was never written. Fails like [`Partition::read`] if the batch is unreadable or the
+    /// partition can no longer be used.
+    pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
+        let fetched = self.with_view(|view, offsets| {
+            // During `reset_to`, the log end offset can be below the log start offset.
+            let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
+            if is_beyond_log {
+                return Ok(None);
+            }
+            let fetched = self.read_below(view, offsets, offset..offsets.log_end, 0)?;
+            Ok(Some(fetched))
+        })?;
+        let Some(fetched) = fetched else { return Ok(None) };
+        let mut found = None;
+        for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
+        Ok(found)
+    }
+
+    /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn first(&self) -> Result<Option<OwnedRecord>> {
+        self.retry_if_changed(|| self.range(..).next())
+    }
+
+    /// Returns the newest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn last(&self) -> Result<Option<OwnedRecord>> {
+        self.retry_if_changed(|| self.range(..).next_back())
+    }
+
+    /// Returns a double-ended iterator over the records whose offsets are in `offsets`.
+    ///
+    /// The range ends no later than the current log end offset, so it excludes later appends. See [`Partition::get`]
+    /// for which records are visible. To read only committed records, end the range at
+    /// [`Partition::last_stable_offset`].
+    ///
+    /// ```
+    /// use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record};
+    /// # let directory = tempfile::tempdir()?;
+    /// let partition = Partition::open(directory.path().join("wal"), PartitionConfig::new())?;
+    /// let mut batch = BatchBuilder::new();
+    /// for value in ["a", "b", "c"] {
+    ///     batch.push(&Record::new(value))?;
+    /// }
+    /// partition.append(&mut batch)?.wait()?;
+    /// for record in partition.range(Offset(1)..).rev() {
+    ///     println!("{:?}", record?.value_str()); // "c", then "b"
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The iterator ends after returning an error:
+    ///
+    /// - [`Error::OffsetOutOfRange`] if records that it has yet to read are below the log start offset. A range without
+    ///   a lower bound starts at the current log start offset, which can advance until the first call to `next`.
+    /// - [`Error::LogChanged`] if a truncation, reset or reopen may have removed part of the range. The iterator
+    ///   therefore never returns both removed records and the ones that replaced them.
+    /// - The errors of [`Partition::read`] if a batch is unreadable or the partition can no longer be used.
+    pub fn range(&self, offsets: impl RangeBounds<Offset>) -> RecordRange<'_> {
+        let after = |offset: &Offset| Offset(offset.0.saturating_add(1));
+        let start = match offsets.start_bound() {
+            Bound::Included(start) => Some(*start),
+            Bound::Excluded(start) => Some(after(start)),
+            Bound::Unbounded => None,
+        };
+        let end = match offsets.end_bound() {
+            Bound::Included(end) => after(end),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => Offset::MAX,
+        };
+        let generation = self.inner.flusher.state().generation();
+        let end = end.min(self.log_end_offset());
+        RecordRange {
+            partition: self,
+            front: VecDeque::new(),
+            start,
+            end,
+            back: VecDeque::new(),
+            fetch_bytes: 0,
+            generation,
+            original_end: end,
+        }
+    }
+
+    /// Reads the batches from `range.start` that are entirely below `range.end`. If there are none, reads the batch
+    /// that spans `range.end`.
+    fn read_below(
+        &self,
+        view: &LogSegments,
+        offsets: LogOffsets,
+        range: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<FetchData> {
+        // Under the default options, a read skips aborted records and stops at the last stable offset. Replace that
+        // offset to make the read stop elsewhere.
+        let read = |last_stable, max_bytes| {
+            let options = ReadOptions::new().max_bytes(max_bytes);
+            read_view(self.name(), view, LogOffsets { last_stable, ..offsets }, range.start, options)
+        };
+        let fetched = read(range.end, max_bytes)?;
+        if fetched.next_offset() > range.start {
+            return Ok(fetched);
+        }
+        read(offsets.log_end, 0)
+    }
+
+    /// Repeats `read` until no truncation or deletion has interfered with it.
+    fn retry_if_changed(&self, read: impl Fn() -> Option<Result<OwnedRecord>>) -> Result<Option<OwnedRecord>> {
+        loop {
+            let log_start = self.log_start_offset();
+            match read() {
+                Some(Err(Error::LogChanged { .. })) => {}
+                // Retry, because the records in the range may have been deleted while newer ones were appended.
+                None if self.log_start_offset() != log_start => {}
+                result => return result.transpose(),
+            }
+        }
+    }
+}
+
+/// Passes the visible records of `fetched` whose offsets are in `range` to `visit`.
+fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
+    for batch in fetched.non_aborted_batches().filter(|batch| !batch.header().is_control()) {
+        batch.for_each_owned_record(range, &mut visit);
+    }
+}
+
+/// A double-ended iterator over records, returned by [`Partition::range`].
+///
+/// It fetches up to 256 KiB at a time, or one batch if that is larger. It does not keep records from being deleted; use
+/// [`Partition::pin`] for that.
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct RecordRange<'a> {
+    partition: &'a Partition,
+    /// The fetched records below `start`.
+    front: VecDeque<OwnedRecord>,
+    /// The start of the offsets that have not been fetched. `None` stands for the log start offset.
+    start: Option<Offset>,
+    /// The end of the offsets that have not been fetched.
+    end: Offset,
+    /// The fetched records at and after `end`.
+    back: VecDeque<OwnedRecord>,
+    /// The size limit of the next fetch. It starts at zero, which fetches one batch.
+    fetch_bytes: usize,
+    /// The group commit generation in which the log was last known to be unchanged below `original_end`.
+    generation: u64,
+    /// The value of `end` when the range was created.
+    original_end: Offset,
+}
+
+/// The end of a range to fetch from.
+#[derive(Clone, Copy)]
+enum Side {
+    Front,
+    Back,
+}
+
+/// The result of one fetch for a [`RecordRange`].
+struct RangeFetch {
+    fetched: FetchData,
+    /// The offsets of the range that the fetch covers. Its batches can extend beyond them.
+    covered: Range<Offset>,
+}
+
+impl RecordRange<'_> {
+    /// Fetches until the buffer on `side` has a record, or the whole range is fetched.
+    #[inline(never)]
+    fn fill(&mut self, side: Side) -> Result<()> {
+        while self.has_unfetched_offsets() && self.buffer(side).is_empty() {
+            if let Err(error) = self.fetch(side) {
+                // The iterator ends after an error.
+                self.start = Some(self.end);
+                self.front = VecDeque::new();
+                self.back = VecDeque::new();
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn has_unfetched_offsets(&self) -> bool {
+        match self.start {
+            Some(start) => start < self.end,
+            None => true,
+        }
+    }
+
+    fn buffer(&mut self, side: Side) -> &mut VecDeque<OwnedRecord> {
+        match side {
+            Side::Front => &mut self.front,
+            Side::Back => &mut self.back,
+        }
+    }
+
+    fn fetch(&mut self, side: Side) -> Result<()> {
+        let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
+        self.check_unchanged()?;
+        let Some(RangeFetch { fetched, covered }) = result? else {
+            self.start = Some(self.end);
+            return Ok(());
+        };
+        match side {
+            Side::Front => self.start = Some(covered.end),
+            Side::Back => self.end = covered.start,
+        }
+        let buffer = self.buffer(side);
+        for_each_record(&fetched, &covered, |record| buffer.push_back(record));
+        self.fetch_bytes = (self.fetch_bytes * 4).clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES);
+        Ok(())
+    }
+
+    /// Reads batches at one side of the remaining offsets. Returns `None` if nothing remains.
+    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RangeFetch>> {
+        let start = self.start.unwrap_or(view.log_start);
+        let end = self.end.min(offsets.log_end);
+        view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
+        if start >= end {
+            return Ok(None);
+        }
+        match side {
+            Side::Front => self.read_front(view, offsets, start..end),
+            Side::Back => self.read_back(view, offsets, start..end).map(Some),
+        }
+    }
+
+    /// Reads the first batches in `range`. Returns `None` if the read makes no progress.
+    fn read_front(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<Option<RangeFetch>> {
+        let Range { start, end } = range;
+        let fetched = self.partition.read_below(view, offsets, start..end, self.fetch_bytes)?;
+        let next = fetched.next_offset().min(end);
+        if next <= start {
+            return Ok(None);
+        }
+        Ok(Some(RangeFetch { fetched, covered: start..next }))
+    }
+
+    /// Reads the last batches in `range`, which must not be empty.
+    fn read_back(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<RangeFetch> {
+        let Range { start, end } = range;
+        // Batches can only be read forwards. Start early enough that one read usually reaches the end.
+        let last = Offset(end.0 - 1);
+        let estimate = match view.segments.get(view.segment_index(last)) {
+            Some(segment) if self.fetch_bytes > 0 => segment.offset_before(last, self.fetch_bytes as u64 / 2)?,
+            _ => last,
+        };
+        let mut from = estimate.clamp(start, last);
+        loop {
+            let later_offsets = from.plus(1)..end;
+            match self.partition.read_below(view, offsets, from..end, self.fetch_bytes) {
+                // The read stopped before the end, so there are later batches.
+                Ok(fetched) if later_offsets.contains(&fetched.next_offset()) => from = fetched.next_offset(),
+                Ok(fetched) => {
+                    let first = match fetched.batches().iter().next() {
+                        Some(batch) => batch.header().base_offset(),
+                        None => from,
+                    };
+                    return Ok(RangeFetch { fetched, covered: first.clamp(start, from)..end });
+                }
+                // Return the records after the corruption first.
+                Err(Error::Corrupt { offsets: corrupt, .. }) if later_offsets.contains(&corrupt.end) => {
+                    from = corrupt.end;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Fails if part of the range may have been removed since it was created.
+    fn check_unchanged(&mut self) -> Result<()> {
+        let group_commit = self.partition.inner.flusher.state().group_commit();
+        let generation = group_commit.check_retained(self.original_end.0, self.generation);
+        self.generation = generation.ok_or(Error::LogChanged { offset: self.original_end })?;
+        Ok(())
+    }
+}
+
+impl Iterator for RecordRange<'_> {
+    type Item = Result<OwnedRecord>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.front.is_empty()
+            && let Err(error) = self.fill(Side::Front)
+        {
+            return Some(Err(error));
+        }
+        if let Some(record) = self.front.pop_front() {
+            return Some(Ok(record));
+        }
+        self.back.pop_front().map(Ok)
+    }
+}
+
+impl DoubleEndedIterator for RecordRange<'_> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        if self.back.is_empty()
+            && let Err(error) = self.fill(Side::Back)
+        {
+            return Some(Err(error));
+        }
+        if let Some(record) = self.back.pop_back() {
+            return Some(Ok(record));
+        }
+        self.front.pop_back().map(Ok)
+    }
+}
+
+impl FusedIterator for RecordRange<'_> {}
+
+impl fmt::Debug for RecordRange<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordRange").field("partition", self.partition.name()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,813 @@
+//! Loads a partition from disk and recovers it after a crash, like Kafka's `LogLoader`.
+//!
+//! 1. Clean up leftover files and replay any entries in the log's journal. Then read the checkpoints, leader epochs and
+//!    flags, and compare the segments with the manifest (the stored list of expected segments).
+//! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
+//!    its last index entry.
+//! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
+//! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
+//! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
+//!
+//! # Invariants
+//!
+//! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
+//!   second run truncates the same bytes.
+//! - The log ends at the first invalid batch in the active segment that could be an interrupted write. If valid
+//!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
+//! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::integrity_check::{IntegrityCheck, end_of_lost_directory};
+use super::leftover_files::{DirectoryContents, clean_up_directory};
+use super::merged_segments::{find_merges, replace_sources};
+use super::replay::{LogPosition, RecoveryState, readers_of};
+use super::report::{RecoveryReport, TruncatedTail};
+use super::segment_split;
+use crate::clock::Clock;
+use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::corruption::tracker::CorruptionHandling;
+use crate::partition::journal::{JournalContents, Marker};
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
+use crate::partition::metadata::store::LogMetadata;
+use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::partition::producers::state::ProducerState;
+use crate::partition::producers::state_manager::ProducerFiles;
+use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
+use crate::partition::published::{LogOffsets, LogSegments};
+use crate::partition::segment_list::SegmentList;
+use crate::partition::write::local_log::LocalLogFiles;
+use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::storage::directory::parent_of;
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::{mutants, trace};
+
+/// The first offset of a partition that has no segment and no checkpoint.
+const FIRST_OFFSET: Offset = Offset::ZERO;
+
+/// The partition state that recovery produces, grouped by the component that takes it over.
+pub(crate) struct LoadedLog {
+    pub(crate) view: LogSegments,
+    pub(crate) offsets: LogOffsets,
+    pub(crate) synced_offset: Offset,
+    pub(crate) segment_files: LocalLogFiles,
+    pub(crate) metadata: LogMetadata,
+    pub(crate) producers: ProducerState,
+    pub(crate) producer_files: ProducerFiles,
+    pub(crate) report: RecoveryReport,
+}
+
+/// The offsets that recovery has determined.
+#[derive(Clone, Copy)]
+struct RecoveredOffsets {
+    log_end: Offset,
+    synced_offset: Offset,
+    /// The cleaner checkpoint.
+    cleaned_offset: Option<Offset>,
+}
+
+/// The inputs for one run of recovery.
+pub(crate) struct LogLoader<'a> {
+    pub(crate) dir: &'a PartitionDir,
+    pub(crate) config: &'a PartitionConfig,
+    pub(crate) segment_config: &'a SegmentConfig,
+    pub(crate) clock: &'a dyn Clock,
+    /// On reopen, the segments that are already open. Their file handles are reused so that existing readers stay
+    /// valid.
+    pub(crate) open_segments: &'a [Arc<SegmentReader>],
+    /// The base offsets of the segments that recovery has replaced by completing a compaction swap. Their old file
+    /// handles must not be reused. The set is kept across failed attempts.
+    pub(crate) replaced: &'a mut BTreeSet<Offset>,
+    pub(crate) clean_shutdown: bool,
+    /// Whether a cluster assigns all leader epochs, including the first.
+    pub(crate) replicated: bool,
+    /// On reopen, the high watermark that the application last requested.
+    pub(crate) requested_high_watermark: Option<Offset>,
+}
+
+impl LogLoader<'_> {
+    pub(crate) fn load(self) -> Result<LoadedLog> {
+        let dir = self.dir;
+        let result = self.recover();
+        // The failed operation may have been an fsync.
+        if matches!(result, Err(Error::Io { .. } | Error::Poisoned { .. })) {
+            dir.mark_failed_sync();
+        }
+        result
+    }
+
+    fn recover(mut self) -> Result<LoadedLog> {
+        let DirectoryContents {
+            mut segment_files,
+            snapshots,
+            has_flags,
+            has_failed_sync,
+            journal_markers,
+            has_active_txn_index,
+        } = self.prepare_directory()?;
+        let has_lost_journal = self.has_lost_journal(&journal_markers)?;
+        let mut checkpoints = self.dir.read_checkpoints()?;
+        if segment_files.is_empty() && !has_flags {
+            self.expect_lost_directory(&mut checkpoints);
+        }
+        let is_reopen = !self.open_segments.is_empty();
+        let flags_file = self.read_flags_file()?;
+        let stored_flags = flags_file.map(|file| file.flags);
+        let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
+        let integrity =
+            IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen, requires_findings)?;
+        let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
+        let previous_end = integrity.durable_end();
+        let has_lost_all_segments = segment_files.is_empty() && previous_end > previous_start;
+        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none() && !has_lost_all_segments;
+        // If all segments are missing, continue after the last synced offset.
+        let starts_after_loss =
+            has_lost_all_segments && !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
+        let log_start = if starts_after_loss { previous_end } else { previous_start };
+        let mut state = self.load_state(&segment_files, snapshots, &checkpoints, stored_flags, log_start, is_new)?;
+        if starts_after_loss {
+            state.record_lost(previous_start..previous_end);
+        }
+        if state.segments.is_empty() {
+            state.segments.push(self.create_segment(log_start)?);
+            if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
+                self.dir.sync_unless_creating()?;
+            }
+        }
+
+        integrity.prepare(&mut state)?;
+        let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
+        integrity.check_segment_ends(&state)?;
+        if self.has_fatal_data_loss(&state) {
+            return Err(self.data_loss_error(&state));
+        }
+        if mutants::is_enabled(mutants::REUSED_OFFSET) {
+            state.discard_verified(verified_from)?;
+        }
+        if has_lost_journal {
+            // It is unknown how many records only the journal had, so at least one offset counts as lost.
+            state.durable_end = state.durable_end.max(state.end.max(state.log_start).plus(1));
+        }
+        let missing = state.end.max(state.log_start)..state.durable_end;
+        if !missing.is_empty() {
+            state.record_lost(missing.clone());
+            if self.reserves_lost_offsets() {
+                integrity.record_lost_tail(&mut state, missing)?;
+                state.end = state.durable_end;
+                state.segments.push(self.create_segment(state.end)?);
+                self.dir.sync_directory()?;
+            }
+        }
+
+        let end = self.resolve_log_end(&mut state, &obsolete)?;
+        integrity.save_findings(&mut state)?;
+        if let Some(lost) = &state.report.lost_offsets {
+            trace::warn(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
+        }
+        state.snapshots.remove_above(self.dir, end)?;
+        let synced = self.sync_recovered(&mut state, verified_from, end)?;
+        // These markers were the only evidence of a lost journal until the findings were saved.
+        for marker in &journal_markers {
+            marker.remove(&*self.dir.storage)?;
+        }
+        if has_failed_sync && state.report.clean_shutdown {
+            // An earlier open or close failed, but left no unsynced records to rewrite.
+            self.dir.clear_failed_sync()?;
+            self.dir.sync_directory()?;
+        }
+
+        let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
+        self.repair_high_watermark_checkpoint(&checkpoints, end)?;
+        self.recover_leader_epoch(&mut state, end)?;
+        self.dir.finish_creation()?;
+        integrity.finish(&mut state, synced);
+        self.finish(state, verified_from, RecoveredOffsets { log_end: end, synced_offset: synced, cleaned_offset })
+    }
+
+    /// Makes recovery report a loss if the directory is empty, although its log has checkpointed it. A replica's node
+    /// deals with that itself.
+    fn expect_lost_directory(&self, checkpoints: &mut CheckpointedOffsets) {
+        let is_reported = matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_));
+        if let Some(recovery_point) = checkpoints.recovery_point
+            && is_reported
+            && !self.dir.is_standalone()
+        {
+            let log_start = checkpoints.log_start.unwrap_or_default();
+            let was_clean = self.dir.log_had_clean_shutdown();
+            checkpoints.recovery_point = Some(end_of_lost_directory(recovery_point, log_start, was_clean));
+        }
+    }
+
+    /// Removes leftover files and the sources of merged segments, and replays the journal. If the directory came from a
+    /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
+    /// entry.
+    ///
+    /// Journal markers remain only if a file of the journal is missing.
+    fn prepare_directory(&mut self) -> Result<DirectoryContents> {
+        let mut is_replayed = false;
+        // Each step that changes the segments starts over, with a new listing of the directory.
+        loop {
+            let mut replaced = BTreeSet::new();
+            let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
+            self.replaced.append(&mut replaced);
+            let mut contents = result?;
+            if !is_replayed && !contents.journal_markers.is_empty() {
+                self.replay_journal(&contents.journal_markers)?;
+                is_replayed = true;
+                continue;
+            }
+            let is_reopen = !self.open_segments.is_empty();
+            if is_reopen {
+                return Ok(contents);
+            }
+            let has_replaced_sources = self.replace_merged_sources(&mut contents)?;
+            if has_replaced_sources {
+                continue;
+            }
+            let is_import = !contents.has_flags;
+            if is_import {
+                let has_split_segment = segment_split::split_next(self.dir, &mut contents, self.segment_config)?;
+                if has_split_segment {
+                    continue;
+                }
+            }
+            return Ok(contents);
+        }
+    }
+
+    /// Removes the segments that a merged segment replaces. Returns `false` if there is no merged segment.
+    fn replace_merged_sources(&self, contents: &mut DirectoryContents) -> Result<bool> {
+        if contents.segment_files.len() < 2 {
+            return Ok(false);
+        }
+        let storage = &*self.dir.storage;
+        let manifest = Manifest::read(storage, &self.dir.path)?;
+        let merges = find_merges(storage, &self.dir.path, &contents.segment_files, contents.has_flags, &manifest)?;
+        let set_aside = |base| self.quarantine(base, &mut Vec::new());
+        for merge in &merges {
+            replace_sources(self.dir, &mut contents.snapshots, merge, self.segment_config, &set_aside)?;
+        }
+        Ok(!merges.is_empty())
+    }
+
+    /// Returns whether records may have been lost with the journal, given the markers that remain after the replay.
+    /// After a reboot, a replica's node assumes that anyway.
+    fn has_lost_journal(&self, remaining: &[Marker]) -> Result<bool> {
+        if remaining.is_empty() || self.replicated {
+            return Ok(false);
+        }
+        // Until a reboot, the segments have all data of the journal.
+        let storage = &*self.dir.storage;
+        let manifest = Manifest::read(storage, &self.dir.path)?;
+        Ok(!manifest.is_from_current_boot(storage))
+    }
+
+    fn log_directory(&self) -> &Path {
+        parent_of(&self.dir.path).unwrap_or(Path::new("."))
+    }
+
+    /// Replays this partition's journal entries. A log replays the entries of all its partitions when it starts. This
+    /// is therefore needed only if that replay failed, on a reopen, or if the partition is opened without its log.
+    fn replay_journal(&self, markers: &[Marker]) -> Result<()> {
+        let storage = &*self.dir.storage;
+        let contents = JournalContents::read(storage, self.log_directory(), markers)?;
+        let open_file = |base| {
+            let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
+            self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
+        };
+        for marker in markers {
+            contents.replay(storage, marker, &open_file)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
+    /// still be restored.
+    fn reserves_lost_offsets(&self) -> bool {
+        matches!(
+            self.dir.corruption.handling(),
+            CorruptionHandling::Repair | CorruptionHandling::Report(CorruptionPolicy::Offline)
+        )
+    }
+
+    /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The
+    /// split-off segments are returned as `(base offset, file size)`. They are only deleted once the log is known to
+    /// reach its start offset.
+    fn split_at_log_start(
+        segment_files: &mut Vec<(Offset, u64)>,
+        checkpoints: &CheckpointedOffsets,
+    ) -> (Offset, Vec<(Offset, u64)>) {
+        let first_base = match segment_files.first() {
+            Some((base, _)) => *base,
+            None => FIRST_OFFSET,
+        };
+        let log_start = checkpoints.log_start.unwrap_or(first_base).max(first_base);
+        // A segment ends at the base offset of the next one.
+        let segment_ends = segment_files.iter().skip(1).map(|(base, _)| *base);
+        let obsolete_count = segment_ends.take_while(|end| *end <= log_start).count();
+        let obsolete = segment_files.drain(..obsolete_count).collect();
+        (log_start, obsolete)
+    }
+
+    fn delete_below_log_start(&self, obsolete: &[(Offset, u64)]) -> Result<()> {
+        if obsolete.is_empty() {
+            return Ok(());
+        }
+        for (base, _) in obsolete {
+            for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
+                self.dir.remove(&format!("{:020}{suffix}", base.0))?;
+            }
+        }
+        self.dir.sync_directory()
+    }
+
+    /// Sets a segment aside by renaming it to `.kept`.
+    fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
+        let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
+        for extension in ["log", "txnindex"] {
+            let name = format!("{:020}.{extension}", base.0);
+            if !names.contains(&name) {
+                continue;
+            }
+            let mut kept_name = format!("{name}.kept");
+            let mut attempt = 1;
+            while names.contains(&kept_name) {
+                attempt += 1;
+                kept_name = format!("{name}.{attempt}.kept");
+            }
+            let from = self.dir.join(&name);
+            let to = self.dir.join(&kept_name);
+            // Renaming through a handle works even if readers have the file open.
+            let file = self.dir.storage.open(&from, 0).map_err(|error| Error::io("open", &from, error))?;
+            file.rename(&to).map_err(|error| Error::io("rename", &from, error))?;
+            quarantined.push(to);
+        }
+        Ok(())
+    }
+
+    fn load_state(
+        &self,
+        segment_files: &[(Offset, u64)],
+        snapshots: SnapshotFiles,
+        checkpoints: &CheckpointedOffsets,
+        stored_flags: Option<PartitionFlags>,
+        log_start: Offset,
+        is_new: bool,
+    ) -> Result<RecoveryState> {
+        // A crash during creation can leave an empty first segment without a flags file.
+        let has_only_empty_segments = segment_files.iter().all(|(_, len)| *len == 0);
+        let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_empty_segments);
+        let flags = match stored_flags {
+            Some(flags) => flags,
+            None => self.write_initial_flags(is_unwritten)?,
+        };
+        let entries = self.read_valid_epochs()?;
+        let imported = stored_flags.is_none() && !is_unwritten;
+        let rebuild_epochs = imported || entries.is_none();
+        let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
+        let segments =
+            segment_files.iter().map(|(base, len)| self.open_segment(*base, *len)).collect::<Result<Vec<_>>>()?;
+        let has_had_gaps = flags.has_gaps || checkpoints.cleaned_offset.is_some();
+        Ok(RecoveryState {
+            segments,
+            log_start,
+            end: log_start,
+            high_watermark: self.known_high_watermark(checkpoints).max(log_start),
+            recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
+            durable_end: Offset::ZERO,
+            synced_end: Offset::ZERO,
+            holes_possible_from: Offset::ZERO,
+            replay_from: None,
+            corrupt_tail: None,
+            contiguous: !has_had_gaps && !self.config.cleanup_policy.compacts(),
+            has_had_gaps,
+            epochs,
+            rebuild_epochs,
+            flags,
+            producers: ProducerState::default(),
+            snapshots,
+            txn_checksums: if flags.has_transactions {
+                TxnIndexChecksums::read(self.dir)?
+            } else {
+                TxnIndexChecksums::default()
+            },
+            now: self.clock.wall(),
+            report: RecoveryReport {
+                clean_shutdown: self.clean_shutdown || is_new,
+                imported,
+                ..RecoveryReport::default()
+            },
+        })
+    }
+
+    /// Creates the flags file of a partition that has none, and returns the flags.
+    fn write_initial_flags(&self, is_unwritten: bool) -> Result<PartitionFlags> {
+        let flags = if is_unwritten {
+            // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
+            let expects_producers = !self.dir.is_standalone() && !self.dir.fails_on_corruption();
+            PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE }
+        } else {
+            PartitionFlags::UNKNOWN
+        };
+        self.dir.write_flags(flags)?;
+        Ok(flags)
+    }
+
+    /// Returns the offset below which any recovered record is committed.
+    fn known_high_watermark(&self, checkpoints: &CheckpointedOffsets) -> Offset {
+        match self.config.high_watermark_mode {
+            HighWatermarkMode::Automatic => Offset::MAX,
+            HighWatermarkMode::Manual => {
+                self.requested_high_watermark.or(checkpoints.high_watermark).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Lowers the checkpoint of a manual high watermark if it is beyond the log end, so that the next recovery does not
+    /// treat new records as committed.
+    fn repair_high_watermark_checkpoint(&self, checkpoints: &CheckpointedOffsets, end: Offset) -> Result<()> {
+        if self.config.high_watermark_mode == HighWatermarkMode::Manual && checkpoints.high_watermark > Some(end) {
+            self.dir.write_checkpoint(CheckpointKind::HighWatermark, end)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the epoch checkpoint. Returns `None` if it is missing or invalid, and must be rebuilt from the log.
+    fn read_valid_epochs(&self) -> Result<Option<Vec<(LeaderEpoch, Offset)>>> {
+        let Some(entries) = self.dir.read_epochs()? else { return Ok(None) };
+        if let Err(reason) = LeaderEpochCache::from_entries(entries.clone()) {
+            trace::warn(&self.dir.path, || {
+                format!("rebuilding invalid leader epoch checkpoint from the log: {reason}")
+            });
+            return Ok(None);
+        }
+        Ok(Some(entries))
+    }
+
+    /// Reads the flags, replacing a corrupt file with [`PartitionFlags::UNKNOWN`].
+    fn read_flags_file(&self) -> Result<Option<FlagsFile>> {
+        match FlagsFile::read(&*self.dir.storage, &self.dir.path) {
+            Err(Error::CorruptFile { path, reason }) => {
+                trace::warn(&path, || format!("resetting corrupt partition flags: {reason}"));
+                self.dir.write_flags(PartitionFlags::UNKNOWN)?;
+                Ok(Some(FlagsFile { flags: PartitionFlags::UNKNOWN, requires_findings: false }))
+            }
+            other => other,
+        }
+    }
+
+    /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
+    fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
+        if let Ok(index) = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()) {
+            let reader = &self.open_segments[index];
+            if !self.replaced.contains(&base) && !reader.is_deleted() {
+                return Segment::reopen_for_append(reader);
+            }
+        }
+        Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config)
+    }
+
+    fn create_segment(&self, base: Offset) -> Result<Segment> {
+        Segment::create(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
+    }
+
+    /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.
+    fn verify_segments(&self, state: &mut RecoveryState, has_active_txn_index: bool) -> Result<LogPosition> {
+        let last = state.segments.len() - 1;
+        let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
+        if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
+            // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
+            // on close.
+            let is_recorded = state.durable_end > Offset::ZERO;
+            let active = &state.segments[last];
+            if let Some(end) = active.clean_end_offset()?
+                && end >= state.recovery_point
+                && (!is_recorded || end == state.durable_end)
+                && (!has_active_txn_index || txn_index_ends_before(active, end)?)
+            {
+                state.end = end;
+                self.rebuild_producers(state, end)?;
+                return Ok(LogPosition { segment: last, byte: state.segments[last].size() });
+            }
+            trace::warn(&self.dir.path, || "active segment changed after a clean shutdown, running recovery");
+        }
+        if state.segments[last].size() > 0 {
+            state.report.clean_shutdown = false;
+        }
+        let unsynced_from =
+            if epochs_are_unknown { LogPosition::start_of_segment(0) } else { state.verification_start()? };
+        let mut from = unsynced_from;
+        if let Some(offset) = state.replay_from {
+            from = from.min(LogPosition::start_of_segment(state.segment_index(offset)));
+        }
+        self.scan_segments(state, from)?;
+        Ok(unsynced_from)
+    }
+
+    /// Verifies and replays every batch at or after `from`, and truncates an invalid tail.
+    fn scan_segments(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
+        let start = state.offset_at(from)?;
+        // Later snapshots may describe records lost to a truncation or power loss.
+        state.snapshots.remove_above(self.dir, start)?;
+        self.rebuild_producers(state, start)?;
+        let had_producers = state.flags.has_producers;
+        for index in from.segment..state.segments.len() {
+            if index > from.segment {
+                state.write_snapshot(self.dir, index);
+            }
+            let scan = state.verify_segment(self.dir, index, from.first_byte_in(index))?;
+            if let Some(tail) = scan.invalid_tail {
+                self.truncate_tail(state, index, &tail)?;
+            }
+        }
+        if state.flags.has_producers && !had_producers {
+            self.dir.write_flags(state.flags)?;
+        }
+        // After a compaction, the replay can produce other entries than those that it replaces.
+        state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
+        if state.replay_from.is_some() {
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.
+    fn rebuild_producers(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
+        if state.flags.has_producers {
+            state.rebuild_producers(self.dir, end)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the invalid tail of the active segment, unless the tail held durable records that may still be restored.
+    fn truncate_tail(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) -> Result<()> {
+        let is_fatal_loss = self.has_fatal_data_loss(state);
+        let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
+        let path = segment.reader().path();
+        if let Some(magic) = tail.legacy_magic {
+            return Err(Error::LegacyFormat { path, position: tail.position, magic });
+        }
+        let precedes_valid_batch = tail.next_valid_position.is_some();
+        let is_fatal_corruption = self.dir.fails_on_corruption() && !tail.all_zeros && precedes_valid_batch;
+        if is_fatal_corruption || is_fatal_loss {
+            let offsets = state.end..state.end.max(state.recovery_point);
+            return Err(Error::Corrupt { path, position: tail.position, offsets, reason: tail.reason.clone() });
+        }
+        if tail.all_zeros {
+            return segment.truncate_bytes(tail.position);
+        }
+        let was_durable = state.end.max(state.log_start) < state.durable_end;
+        if was_durable && self.reserves_lost_offsets() {
+            state.corrupt_tail = Some((tail.position, tail.reason.clone()));
+            return Ok(());
+        }
+        if tail.is_complete_batch && self.config.durability != Durability::Sync {
+            state.report.may_have_lost_tail = true;
+        }
+        let bytes = segment.reader().size().saturating_sub(tail.position);
+        let saved_to = if was_durable || precedes_valid_batch {
+            match self.save_tail(segment, tail.position) {
+                Ok(copy) => Some(copy),
+                // Opening on a full disk takes priority over keeping a copy of unsynced data.
+                Err(error) if lacked_space(&error) && !was_durable => None,
+                Err(error) => return Err(error),
+            }
+        } else {
+            None
+        };
+        trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
+        state.report.truncated_tail =
+            Some(TruncatedTail { path, position: tail.position, bytes, reason: tail.reason.clone(), saved_to });
+        state.report.clean_shutdown = false;
+        segment.truncate_bytes(tail.position)
+    }
+
+    /// Returns whether synced data is missing and the partition is set to fail on corruption.
+    fn has_fatal_data_loss(&self, state: &RecoveryState) -> bool {
+        self.dir.fails_on_corruption() && state.end < state.recovery_point
+    }
+
+    fn data_loss_error(&self, state: &RecoveryState) -> Error {
+        let reason =
+            Corruption::Malformed(format!("the log ends here but was synced up to offset {}", state.recovery_point));
+        let (path, position) = match state.segments.last() {
+            Some(segment) => (segment.reader().path(), segment.size()),
+            None => (self.dir.path.clone(), 0),
+        };
+        Error::Corrupt { path, position, offsets: state.end..state.recovery_point, reason }
+    }
+
+    /// Copies the bytes from `position` onwards to a file next to the segment.
+    fn save_tail(&self, segment: &Segment, position: u64) -> Result<PathBuf> {
+        let path = self.dir.join(&format!("{:020}.cut-{position}", segment.base_offset().0));
+        if let Err(error) = self.dir.storage.remove(&path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(Error::io("remove", path, error));
+        }
+        let end = segment.reader().size();
+        if let Err(error) = segment.reader().copy_range(position..end, &path, &self.dir.storage) {
+            // The error of the copy is the one to report, even if the partial file cannot be removed.
+            let _ = self.dir.storage.remove(&path);
+            return Err(error);
+        }
+        self.dir.sync_directory()?;
+        Ok(path)
+    }
+
+    /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
+    /// quarantines all segments instead, and starts an empty log at the log start offset.
+    ///
+    /// That has two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
+    /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
+    /// both cases. The cases are indistinguishable, and in the second one deletion would lose the whole log, so the
+    /// files are kept and reported.
+    fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
+        let end = state.end;
+        if end >= state.log_start {
+            self.delete_below_log_start(obsolete)?;
+            return Ok(end);
+        }
+        trace::warn(&self.dir.path, || {
+            format!("log end offset {end} is below log start offset {}, restarting with an empty log", state.log_start)
+        });
+        for segment in state.segments.drain(..).rev() {
+            if segment.size() > 0 {
+                self.quarantine(segment.base_offset(), &mut state.report.quarantined)?;
+            } else {
+                segment.reader().mark_deleted(0)?;
+            }
+            self.dir.sync_directory()?;
+        }
+        for (base, _) in obsolete.iter().rev() {
+            self.quarantine(*base, &mut state.report.quarantined)?;
+            self.dir.sync_directory()?;
+        }
+        for path in &state.report.quarantined {
+            trace::warn(path, || "quarantined file because the log ends below its start offset");
+        }
+        // An older snapshot would bring back transactions whose markers were lost.
+        state.snapshots.remove_all(self.dir)?;
+        self.dir.sync_directory()?;
+        state.segments.push(self.create_segment(state.log_start)?);
+        self.dir.sync_directory()?;
+        state.end = state.log_start;
+        state.report.restarted_at = Some(state.log_start);
+        state.producers = ProducerState::default();
+        Ok(state.log_start)
+    }
+
+    /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
+    ///
+    /// `from` is the position from which the log may be unsynced.
+    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, end: Offset) -> Result<Offset> {
+        if state.report.clean_shutdown {
+            return Ok(end);
+        }
+        let requires_sync = self.config.durability != Durability::Os;
+        let had_failed_sync = self.dir.has_failed_sync()?;
+        // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
+        // because the previous process may have been unable to record it.
+        for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
+            segment.rewrite(from.first_byte_in(index))?;
+            if requires_sync {
+                segment.sync()?;
+            }
+        }
+        // Remove `sync-failed.taffrail` before the directory is synced, so that a power loss cannot restore it.
+        if had_failed_sync {
+            self.dir.clear_failed_sync()?;
+        }
+        if !requires_sync {
+            return Ok(state.recovery_point.min(end));
+        }
+        self.dir.sync_directory()?;
+        let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);
+        // Lowering the recovery point is required. Raising it only shortens the next recovery.
+        if end < state.recovery_point {
+            result?;
+        } else {
+            skip_if_disk_full(result)?;
+        }
+        Ok(end)
+    }
+
+    /// Resets a cleaner checkpoint that is beyond the log end, so that new records are not treated as compacted.
+    fn repair_cleaner_checkpoint(
+        &self,
+        checkpoints: &CheckpointedOffsets,
+        log_start: Offset,
+        end: Offset,
+    ) -> Result<Option<Offset>> {
+        let Some(cleaned) = checkpoints.cleaned_offset else { return Ok(None) };
+        if cleaned <= end {
+            return Ok(Some(cleaned));
+        }
+        trace::warn(&self.dir.path, || {
+            format!("resetting cleaner checkpoint {cleaned}, which is beyond log end offset {end}")
+        });
+        self.dir.write_checkpoint(CheckpointKind::Cleaner, log_start)?;
+        Ok(Some(log_start))
+    }
+
+    /// Trims the leader epochs to the recovered log. Starts an epoch if there has never been one, or after an unclean
+    /// shutdown if the high watermark is automatic.
+    fn recover_leader_epoch(&self, state: &mut RecoveryState, end: Offset) -> Result<()> {
+        let previous_entries = state.epochs.entries().to_vec();
+        // Readers may have seen an epoch whose records were lost, so it must not be reused. An epoch that starts
+        // exactly at the log end has no records yet and is kept.
+        let highest_epoch = state.epochs.latest().max(state.flags.highest_epoch);
+        state.epochs.truncate_from_end(end.plus(1));
+        state.epochs.truncate_from_start(state.log_start);
+        let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
+        let next = match highest_epoch {
+            None if self.replicated => None,
+            None => Some(LeaderEpoch(0)),
+            Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
+                latest.checked_add(1).map(LeaderEpoch)
+            }
+            Some(latest) if manages_epochs && state.epochs.latest().is_none() => Some(latest),
+            Some(_) => None,
+        };
+        if let Some(epoch) = next {
+            state.epochs.assign(epoch, end);
+            state.report.new_leader_epoch = if state.report.clean_shutdown { None } else { Some(epoch) };
+        }
+        let is_persisted = state.epochs.latest() >= highest_epoch || state.flags.highest_epoch >= highest_epoch;
+        if !is_persisted {
+            state.flags.highest_epoch = highest_epoch;
+            self.dir.write_flags(state.flags)?;
+        }
+        if state.epochs.entries() != previous_entries {
+            self.dir.write_or_defer_epochs(state.epochs.entries())?;
+        }
+        Ok(())
+    }
+
+    /// Assembles the result of recovery. `from` is the position from which the log may be unsynced.
+    fn finish(self, state: RecoveryState, from: LogPosition, recovered: RecoveredOffsets) -> Result<LoadedLog> {
+        let RecoveredOffsets { log_end, synced_offset, cleaned_offset } = recovered;
+        let RecoveryState {
+            mut segments,
+            high_watermark,
+            log_start,
+            contiguous,
+            epochs,
+            flags,
+            mut producers,
+            mut snapshots,
+            mut txn_checksums,
+            report,
+            ..
+        } = state;
+        let readers = SegmentList::from(readers_of(&segments));
+        snapshots.prune(self.dir, &readers);
+        if flags.has_transactions && !report.clean_shutdown {
+            txn_checksums.record_active(self.dir, &readers);
+        }
+        if flags.has_transactions {
+            txn_checksums.record_missing(self.dir, &readers, log_end);
+        }
+        let sealed = from.segment..readers.len().saturating_sub(1);
+        let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };
+        // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
+        let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
+        let active = segments.pop().ok_or(Error::Internal("recovery left no active segment"))?;
+        let high_watermark = high_watermark.min(log_end);
+        let last_stable = producers.update_last_stable(high_watermark).max(log_start);
+        let view = LogSegments { segments: readers, log_start, epochs: epochs.entries().to_vec(), contiguous };
+        let offsets = LogOffsets { log_end, high_watermark, last_stable };
+        let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
+        trace::info(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
+        Ok(LoadedLog {
+            view,
+            offsets,
+            synced_offset,
+            segment_files: LocalLogFiles { active, unsynced, directory_dirty },
+            metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
+            producers,
+            producer_files: ProducerFiles { snapshots, txn_checksums },
+            report,
+        })
+    }
+}
+
+/// Returns whether all abort markers in the segment's transaction index are below `end`, the log end offset. Otherwise
+/// the index is newer than the segment, and would hide the records that get those offsets next.
+fn txn_index_ends_before(segment: &Segment, end: Offset) -> Result<bool> {
+    let index = match segment.reader().txn_index() {
+        Ok(index) => index,
+        // Recovery rebuilds a corrupt index when it loads the producer state.
+        Err(Error::CorruptFile { .. }) => return Ok(true),
+        Err(error) => return Err(error),
+    };
+    let Some(last) = index.last() else { return Ok(true) };
+    Ok(last.last_offset < end)
+}

@@ -1,0 +1,416 @@
+//! Decides which segments a merged segment replaces.
+//!
+//! Compaction merges consecutive segments, the *sources*, into one that has the base offset of the first. An
+//! interruption can leave the merged segment beside some of its sources: as a `.log.swap` file or, in a broker's
+//! directory, under its final name. Only its offsets show which segments are its sources, and the checksum does not
+//! cover a batch's base offset. So before a segment counts as replaced, its batches are compared with the merged ones.
+//!
+//! ```text
+//!  0.log    | 0 ........................ 199 |                 merged
+//!  50.log            | 50 .. 99 |                              replaced
+//!  100.log                      | 100 .............. 249 |     kept, because it ends later; 0.log is cut at offset 100
+//! ```
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::record::batches::Batches;
+use crate::record::header::BatchHeader;
+use crate::segment::{FileScan, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig};
+use crate::storage::checkpoint::read_all;
+use crate::storage::{Storage, StorageFile};
+use crate::types::Offset;
+use crate::util::trace;
+
+/// An index file larger than this is ignored.
+const MAX_INDEX_BYTES: u64 = 64 << 20;
+/// The records of a batch that is larger than this after decompression are not compared.
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+
+/// A segment that overlaps the following ones, because it was merged from them.
+#[derive(Clone, Debug)]
+pub(crate) struct Merge {
+    pub(crate) base_offset: Offset,
+    /// The size in bytes of the part that belongs to the log. The rest is also in a source that is kept.
+    pub(crate) len: u64,
+    file_len: u64,
+    pub(crate) replaced: Vec<ReplacedSegment>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplacedSegment {
+    pub(crate) base_offset: Offset,
+    /// Whether the merged segment has all of its records.
+    is_duplicate: bool,
+}
+
+impl Merge {
+    pub(crate) fn replaces(&self, base: Offset) -> bool {
+        self.replaced.iter().any(|source| source.base_offset == base)
+    }
+}
+
+/// Returns the merged segments among `files`, which holds the base offset and size of each segment in ascending order.
+///
+/// Only another program leaves such a segment. In a directory that has taffrail's flags file, a segment is therefore
+/// read only if it is larger than the manifest says.
+pub(crate) fn find_merges(
+    storage: &dyn Storage,
+    directory: &Path,
+    files: &[(Offset, u64)],
+    has_flags: bool,
+    manifest: &Manifest,
+) -> Result<Vec<Merge>> {
+    let mut merges: Vec<Merge> = Vec::new();
+    for (index, &(base, len)) in files.iter().enumerate() {
+        let is_replaced = merges.last().is_some_and(|merge| merge.replaces(base));
+        let may_be_merged = !has_flags || manifest.has_grown(base, len);
+        if is_replaced || !may_be_merged {
+            continue;
+        }
+        if let Some(merge) = find_merge(storage, directory, base, len, &files[index + 1..])? {
+            merges.push(merge);
+        }
+    }
+    Ok(merges)
+}
+
+/// Compares a segment with those of the `later` ones that it overlaps. Returns `None` if there are none, or if the
+/// overlap may be corruption.
+fn find_merge(
+    storage: &dyn Storage,
+    directory: &Path,
+    base_offset: Offset,
+    file_len: u64,
+    later: &[(Offset, u64)],
+) -> Result<Option<Merge>> {
+    let Some(&(next_base, _)) = later.first() else { return Ok(None) };
+    let file = ScannedFile::open(storage, directory, base_offset, "")?;
+    let mut merged = file.batches_from(storage, next_base)?;
+    merged.skip_below(next_base)?;
+    let mut len = file_len;
+    let mut replaced = Vec::new();
+    let mut merged_count = 0;
+    let mut has_unique_original = false;
+    for (index, &(source_base, _)) in later.iter().enumerate() {
+        let Some(first_batch) = &merged.current else { break };
+        let start = first_batch.position;
+        let end = match later.get(index + 1) {
+            Some((base, _)) => *base,
+            None => Offset::MAX,
+        };
+        let source = ScannedFile::open(storage, directory, source_base, "")?;
+        let Some(overlap) = compare(&mut merged, &source, end)? else { return Ok(None) };
+        merged_count += overlap.copied + overlap.unmatched;
+        if merged_count == 1
+            && let Some(checksum) = overlap.original_checksum
+        {
+            has_unique_original = source.count_batches_with(checksum)? == 1;
+        }
+        if merged.current.is_some() || !overlap.source_continues {
+            replaced.push(ReplacedSegment { base_offset: source_base, is_duplicate: overlap.is_duplicate });
+        } else if overlap.unmatched == 0 {
+            len = start;
+        } else {
+            return Ok(None);
+        }
+    }
+    // A corrupt base offset moves one batch. That batch can resemble the one at its new offset only if the log has
+    // several identical batches.
+    let is_merge = merged_count > 1 || has_unique_original;
+    if is_merge && !merged.follows_corruption {
+        Ok(Some(Merge { base_offset, len, file_len, replaced }))
+    } else {
+        Ok(None)
+    }
+}
+
+/// The result of comparing a merged segment with one source.
+#[derive(Default)]
+struct Overlap {
+    /// The number of merged batches that come from a batch of the source.
+    copied: u64,
+    /// The number of merged batches at whose offsets the source has no batch.
+    unmatched: u64,
+    /// The checksum of the last source batch that was copied.
+    original_checksum: Option<u32>,
+    /// Whether the source has, or may have, records after the last merged batch.
+    source_continues: bool,
+    is_duplicate: bool,
+}
+
+/// Compares the batches of `merged` below `end` with those of `source`, and moves past them. Returns `None` if one of
+/// them is corrupt or contradicts the source.
+fn compare(merged: &mut BatchPosition<'_>, source: &ScannedFile, end: Offset) -> Result<Option<Overlap>> {
+    let mut originals = source.batches()?;
+    let mut overlap = Overlap::default();
+    let mut copied_records = 0;
+    while let Some(batch) = merged.current.take_if(|batch| batch.header.base_offset() < end) {
+        let header = &batch.header;
+        if merged.follows_corruption || header.base_offset() < source.base_offset || header.next_offset() > end {
+            return Ok(None);
+        }
+        originals.skip_below(header.base_offset())?;
+        match &originals.current {
+            Some(original) if original.header.base_offset() < header.next_offset() => {
+                if !batch.is_copy_of(original) {
+                    return Ok(None);
+                }
+                overlap.copied += 1;
+                overlap.original_checksum = Some(original.header.checksum());
+                copied_records += u64::from(header.record_count());
+                originals.advance()?;
+            }
+            _ => overlap.unmatched += 1,
+        }
+        merged.advance()?;
+    }
+    overlap.source_continues = originals.current.is_some() || originals.follows_corruption;
+    overlap.is_duplicate =
+        !overlap.source_continues && !originals.has_corruption && originals.records == copied_records;
+    Ok(Some(overlap))
+}
+
+/// Removes the sources of `merge` from the directory. A source that has records of its own is passed to `set_aside`
+/// instead. An interrupted call leaves a merged segment that the next recovery finds again.
+pub(crate) fn replace_sources(
+    dir: &PartitionDir,
+    snapshots: &mut SnapshotFiles,
+    merge: &Merge,
+    config: &SegmentConfig,
+    set_aside: &dyn Fn(Offset) -> Result<()>,
+) -> Result<()> {
+    let base = merge.base_offset;
+    let flags = match dir.read_flags() {
+        Err(Error::CorruptFile { .. }) => Some(PartitionFlags::UNKNOWN),
+        result => result?,
+    };
+    if let Some(flags) = flags {
+        dir.write_flags(PartitionFlags { has_gaps: true, ..flags })?;
+        if let Some(manifest) = &dir.manifest {
+            manifest.expect_merge(base, merge.len, |source| merge.replaces(source))?;
+        }
+    }
+    // The indexes may still be those of the first source. Without later producer snapshots, recovery replays the merged
+    // segment and rebuilds its transaction index.
+    snapshots.remove_above(dir, base)?;
+    dir.remove(&format!("{:020}.index", base.0))?;
+    dir.remove(&format!("{:020}.timeindex", base.0))?;
+    dir.sync_directory()?;
+    for source in &merge.replaced {
+        let name = format!("{:020}.log", source.base_offset.0);
+        if source.is_duplicate {
+            trace::info(&dir.join(&name), || format!("deleting a segment that was merged into segment {base}"));
+            dir.remove(&name)?;
+        } else {
+            trace::warn(&dir.join(&name), || format!("setting aside a segment that was compacted into segment {base}"));
+            set_aside(source.base_offset)?;
+        }
+        dir.sync_directory()?;
+    }
+    if merge.len < merge.file_len {
+        shorten_merged_segment(dir, merge, config)?;
+    }
+    Ok(())
+}
+
+/// Cuts the merged segment to `merge.len` bytes. A power loss can tear a truncation, so the file is replaced instead.
+fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentConfig) -> Result<()> {
+    let base = merge.base_offset;
+    let segment = Segment::load(&dir.storage, &dir.path, base, merge.file_len, config)?;
+    let path = segment.reader().path();
+    let copy = path.with_extension("log.cleaned");
+    segment.reader().copy_range(0..merge.len, &copy, &dir.storage)?;
+    drop(segment);
+    dir.remove(&format!("{:020}.txnindex", base.0))?;
+    dir.sync_directory()?;
+    dir.storage.rename(&copy, &path).map_err(|error| Error::io("rename", copy, error))?;
+    dir.sync_directory()
+}
+
+/// Returns the offset up to which the `.log.swap` file at `base` replaces segments. `segments` holds the base offsets
+/// of the `.log` files in ascending order.
+pub(crate) fn swap_end_offset(
+    storage: &dyn Storage,
+    directory: &Path,
+    base: Offset,
+    segments: &[Offset],
+) -> Result<Offset> {
+    let file = ScannedFile::open(storage, directory, base, ".swap")?;
+    let mut batches = file.batches_from(storage, Offset::MAX)?;
+    let Some(mut last) = batches.current.take() else { return Ok(base) };
+    let mut previous_end = base;
+    batches.advance()?;
+    while let Some(next) = batches.current.take() {
+        previous_end = last.header.next_offset();
+        last = next;
+        batches.advance()?;
+    }
+    // The order of the batches confirms every base offset except the last one.
+    let Some(index) = segments.iter().rposition(|source| base < *source && *source <= last.header.last_offset()) else {
+        return Ok(last.header.next_offset());
+    };
+    let source = ScannedFile::open(storage, directory, segments[index], "")?;
+    let mut originals = source.batches_from(storage, last.header.base_offset())?;
+    originals.skip_below(last.header.base_offset())?;
+    let is_confirmed = match &originals.current {
+        Some(original) => last.is_copy_of(original),
+        // The batch comes from a source that is already deleted. The active segment is never a source.
+        None => index + 1 < segments.len(),
+    };
+    Ok(if is_confirmed { last.header.next_offset() } else { previous_end })
+}
+
+/// A `.log` or `.log.swap` file that is open for reading.
+struct ScannedFile {
+    base_offset: Offset,
+    path: PathBuf,
+    index_path: PathBuf,
+    file: Arc<dyn StorageFile>,
+}
+
+impl ScannedFile {
+    fn open(storage: &dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
+        let path = directory.join(format!("{:020}.log{suffix}", base_offset.0));
+        let index_path = directory.join(format!("{:020}.index{suffix}", base_offset.0));
+        let file = storage.open_read_only(&path).map_err(|error| Error::io("open", &path, error))?;
+        Ok(Self { base_offset, path, index_path, file })
+    }
+
+    fn batches(&self) -> Result<BatchPosition<'_>> {
+        BatchPosition::new(self.scan()?, &self.path)
+    }
+
+    /// Returns the batches from some point below `offset` onwards.
+    fn batches_from(&self, storage: &dyn Storage, offset: Offset) -> Result<BatchPosition<'_>> {
+        let mut scan = self.scan()?;
+        // The index is only a hint, so an unreadable one counts as empty.
+        let bytes = match read_all(storage, &self.index_path, MAX_INDEX_BYTES) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) | Err(_) => Bytes::new(),
+        };
+        if let Ok(index) = OffsetIndex::from_bytes(self.base_offset, &bytes) {
+            let entry = index.lookup(Offset(offset.0.saturating_sub(1)));
+            scan.seek(entry).map_err(|error| Error::io("read", &self.path, error))?;
+        }
+        BatchPosition::new(scan, &self.path)
+    }
+
+    fn scan(&self) -> Result<FileScan<'_>> {
+        let scan = FileScan::new(&*self.file, self.base_offset, &ReadBounds::default());
+        scan.map_err(|error| Error::io("read", &self.path, error))
+    }
+
+    fn count_batches_with(&self, checksum: u32) -> Result<u64> {
+        let mut batches = self.batches()?;
+        let mut count = 0;
+        while let Some(batch) = &batches.current {
+            if batch.header.checksum() == checksum {
+                count += 1;
+            }
+            batches.advance()?;
+        }
+        Ok(count)
+    }
+}
+
+/// A position among the valid batches of a file.
+struct BatchPosition<'a> {
+    scan: FileScan<'a>,
+    path: &'a Path,
+    /// `None` at the end of the file.
+    current: Option<StoredBatch>,
+    /// Whether invalid bytes directly precede the current batch or the end of the file.
+    follows_corruption: bool,
+    /// Whether any invalid bytes have been skipped.
+    has_corruption: bool,
+    /// The number of records up to and including the current batch.
+    records: u64,
+}
+
+impl<'a> BatchPosition<'a> {
+    fn new(scan: FileScan<'a>, path: &'a Path) -> Result<Self> {
+        let mut batches =
+            Self { scan, path, current: None, follows_corruption: false, has_corruption: false, records: 0 };
+        batches.advance()?;
+        Ok(batches)
+    }
+
+    fn advance(&mut self) -> Result<()> {
+        self.current = None;
+        self.follows_corruption = false;
+        while let Some((bytes, region)) =
+            self.scan.next_region().map_err(|error| Error::io("read", self.path, error))?
+        {
+            match region {
+                Region::Batch(header, batch) => {
+                    self.records += u64::from(header.record_count());
+                    let batch = Bytes::copy_from_slice(batch);
+                    self.current = Some(StoredBatch { position: bytes.start, header, bytes: batch });
+                    break;
+                }
+                Region::Corrupt { .. } | Region::Legacy => {
+                    self.follows_corruption = true;
+                    self.has_corruption = true;
+                }
+                Region::Zeros => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves to the first batch that has an offset at or after `offset`.
+    fn skip_below(&mut self, offset: Offset) -> Result<()> {
+        while self.current.as_ref().is_some_and(|batch| batch.header.next_offset() <= offset) {
+            self.advance()?;
+        }
+        Ok(())
+    }
+}
+
+struct StoredBatch {
+    position: u64,
+    header: BatchHeader,
+    bytes: Bytes,
+}
+
+impl StoredBatch {
+    /// Returns whether compaction can have made this batch from `original`. Compaction keeps the offset range and the
+    /// producer of a batch, and only removes records.
+    fn is_copy_of(&self, original: &Self) -> bool {
+        let identity = |header: &BatchHeader| {
+            (header.base_offset(), header.last_offset(), header.producer_id(), header.base_sequence())
+        };
+        if identity(&self.header) != identity(&original.header) {
+            return false;
+        }
+        if self.header.checksum() == original.header.checksum() {
+            return true;
+        }
+        if self.header.record_count() == 0 {
+            return self.header.max_timestamp() == original.header.max_timestamp();
+        }
+        let copies = Batches::parse(self.bytes.clone(), MAX_DECOMPRESSED_BYTES);
+        let originals = Batches::parse(original.bytes.clone(), MAX_DECOMPRESSED_BYTES);
+        let (Ok(copies), Ok(originals)) = (copies, originals) else {
+            // This build cannot decode the records, so the headers have to suffice.
+            return self.header.record_count() <= original.header.record_count();
+        };
+        let mut candidates = originals.iter().flat_map(|batch| batch.records());
+        for record in copies.iter().flat_map(|batch| batch.records()) {
+            let Some(candidate) = candidates.find(|candidate| candidate.offset() == record.offset()) else {
+                return false;
+            };
+            if candidate.key() != record.key() || candidate.value() != record.value() {
+                return false;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,423 @@
+//! Scans batches during recovery to verify them and to rebuild leader epochs, producer state and transaction indexes.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::report::{CorruptRange, RecoveryReport};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::corruption::tracker::CorruptionHandling;
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
+use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
+use crate::partition::segment_list::SegmentList;
+use crate::record::header::{BatchHeader, verify_checksum};
+use crate::segment::{
+    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader, SegmentRecovery,
+};
+use crate::types::{Offset, Timestamp};
+use crate::util::trace;
+
+/// The partition state while recovery is in progress.
+pub(crate) struct RecoveryState {
+    pub(crate) segments: Vec<Segment>,
+    pub(crate) log_start: Offset,
+    /// The offset after the last batch seen so far.
+    pub(crate) end: Offset,
+    pub(crate) recovery_point: Offset,
+    /// Records below this offset should have survived the crash, so a missing one indicates corruption. It can be
+    /// above `recovery_point`, which is only checkpointed periodically.
+    pub(crate) durable_end: Offset,
+    /// The log end offset at the last sync that is known to have completed.
+    pub(crate) synced_end: Offset,
+    /// From this offset on, unsynced writes may have reached the disk out of order. A crash can then leave a *hole*: an
+    /// invalid batch followed by valid ones.
+    pub(crate) holes_possible_from: Offset,
+    /// If set, verification starts no later than this offset, because the producer state and transaction indexes from
+    /// there on may have been derived from corrupt data.
+    pub(crate) replay_from: Option<Offset>,
+    /// The byte position and cause of an invalid tail that recovery did not truncate.
+    pub(crate) corrupt_tail: Option<(u64, Corruption)>,
+    /// Records below this offset are committed. It can be beyond the end of the log.
+    pub(crate) high_watermark: Offset,
+    /// Whether the log is expected to have no offset gaps between batches.
+    pub(crate) contiguous: bool,
+    /// Whether the log has ever been compacted, or has had another offset gap. `contiguous` is also `false` if
+    /// compaction is merely enabled.
+    pub(crate) has_had_gaps: bool,
+    pub(crate) epochs: LeaderEpochCache,
+    /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
+    pub(crate) rebuild_epochs: bool,
+    pub(crate) flags: PartitionFlags,
+    pub(crate) producers: ProducerState,
+    pub(crate) snapshots: SnapshotFiles,
+    pub(crate) txn_checksums: TxnIndexChecksums,
+    /// Wall-clock time used as `last_seen` for all loaded producers.
+    pub(crate) now: Timestamp,
+    pub(crate) report: RecoveryReport,
+}
+
+/// A byte position in one of the segments. Positions are ordered as in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogPosition {
+    /// An index into [`RecoveryState::segments`].
+    pub(crate) segment: usize,
+    pub(crate) byte: u64,
+}
+
+impl LogPosition {
+    pub(crate) const fn start_of_segment(segment: usize) -> Self {
+        Self { segment, byte: 0 }
+    }
+
+    /// Returns the byte at which a scan from this position starts in `segment`, which is this segment or a later one.
+    pub(crate) const fn first_byte_in(self, segment: usize) -> u64 {
+        if segment == self.segment { self.byte } else { 0 }
+    }
+}
+
+impl RecoveryState {
+    /// Marks the shutdown as unclean and reports the offsets in `lost` as lost. Only the first range is kept.
+    pub(crate) fn record_lost(&mut self, lost: Range<Offset>) {
+        self.report.clean_shutdown = false;
+        if self.report.lost_offsets.is_none() {
+            self.report.lost_offsets = Some(lost);
+        }
+    }
+
+    /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+    pub(crate) fn segment_index(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
+    }
+
+    /// Returns the indexed position at or before the recovery point. Falls back to the start of the segment if there is
+    /// no valid header at that position.
+    pub(crate) fn verification_start(&self) -> Result<LogPosition> {
+        let index = self.segment_index(self.recovery_point);
+        let Some(segment) = self.segments.get(index) else { return Ok(LogPosition::start_of_segment(index)) };
+        let byte = segment.reader().indexed_position(self.recovery_point)?;
+        if byte > 0 && segment.reader().header_at(byte)?.is_some() {
+            return Ok(LogPosition { segment: index, byte });
+        }
+        Ok(LogPosition::start_of_segment(index))
+    }
+
+    /// Returns the base offset of the batch at `position`.
+    pub(crate) fn offset_at(&self, position: LogPosition) -> Result<Offset> {
+        let Some(segment) = self.segments.get(position.segment) else { return Ok(self.end) };
+        if position.byte > 0
+            && let Some(header) = segment.reader().header_at(position.byte)?
+        {
+            return Ok(header.base_offset());
+        }
+        Ok(segment.base_offset())
+    }
+
+    /// Discards the active segment's batches from `start` onwards after an unclean shutdown. This is a deliberate bug,
+    /// used only by the `REUSED_OFFSET` mutant to check that the tests detect it.
+    pub(crate) fn discard_verified(&mut self, start: LogPosition) -> Result<()> {
+        if !self.report.clean_shutdown && start.segment + 1 == self.segments.len() {
+            self.end = self.offset_at(start)?;
+            self.segments[start.segment].truncate_bytes(start.byte)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies and replays one segment, starting at `start_position`.
+    pub(crate) fn verify_segment(
+        &mut self,
+        dir: &PartitionDir,
+        index: usize,
+        start_position: u64,
+    ) -> Result<SegmentRecovery> {
+        let is_last = index + 1 == self.segments.len();
+        let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
+        let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
+        let options = RecoveryOptions {
+            mode,
+            start_position,
+            holes_possible_from: self.holes_possible_from,
+            synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
+            // The checksum does not cover a base offset. In the last unsynced batch, a corrupt one looks like a gap, so
+            // the active segment may have gaps only if the log has had one before.
+            contiguous: self.contiguous || (is_last && !self.has_had_gaps),
+            next_base_offset,
+        };
+        let mut replayer = BatchReplayer {
+            epochs: &mut self.epochs,
+            rebuild_epochs: self.rebuild_epochs,
+            producers: &mut self.producers,
+            has_producers: self.flags.has_producers,
+            now: self.now,
+        };
+        let Some(segment) = self.segments.get_mut(index) else { return Ok(SegmentRecovery::default()) };
+        let base = segment.base_offset();
+        let scan = segment.recover(&options, &mut replayer)?;
+        self.flags.has_producers |= replayer.has_producers;
+        if scan.next_offset.is_none() && start_position > 0 {
+            // The batch at `start_position` was invalid, so scan the whole segment to find where the log ends.
+            if self.flags.has_producers {
+                self.rebuild_producers(dir, base)?;
+            }
+            return self.verify_segment(dir, index, 0);
+        }
+        self.end = scan.next_offset.unwrap_or(base);
+        self.report.segments_verified += 1;
+        self.report.bytes_verified += scan.valid_bytes.saturating_sub(start_position);
+        let path = segment.reader().path();
+        for corruption in &scan.corrupt_ranges {
+            let offsets = corruption.offsets.clone();
+            let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
+            dir.corruption.add(&CorruptRange {
+                path: path.clone(),
+                position: corruption.position,
+                offsets,
+                reason: corruption.reason.clone(),
+                was_durable,
+            });
+        }
+        Ok(scan)
+    }
+}
+
+/// Checks the leader epoch of each well-formed batch and applies the batch to the producer state.
+struct BatchReplayer<'a> {
+    epochs: &'a mut LeaderEpochCache,
+    rebuild_epochs: bool,
+    producers: &'a mut ProducerState,
+    /// Whether the partition has ever had a batch with a producer id.
+    has_producers: bool,
+    now: Timestamp,
+}
+
+impl RecoveryChecks for BatchReplayer<'_> {
+    fn check_batch(
+        &mut self,
+        _position: u64,
+        header: &BatchHeader,
+        bytes: &[u8],
+    ) -> std::result::Result<Option<AbortedTransaction>, Corruption> {
+        self.check_epoch(header)?;
+        if header.producer_id().is_none() {
+            return Ok(None);
+        }
+        self.has_producers = true;
+        Ok(self.producers.apply(header, parse_control_record(header, bytes), self.now))
+    }
+}
+
+impl BatchReplayer<'_> {
+    /// Checks a batch's leader epoch. Epochs are checkpointed before their batches are written, so a mismatch is
+    /// corruption.
+    fn check_epoch(&mut self, header: &BatchHeader) -> std::result::Result<(), Corruption> {
+        let Some(found) = header.leader_epoch() else { return Ok(()) };
+        let base = header.base_offset();
+        if self.rebuild_epochs && Some(found) > self.epochs.latest() {
+            self.epochs.assign(found, base);
+        }
+        match self.epochs.epoch_for_offset(base) {
+            Some(expected) if expected != found => Err(Corruption::Epoch { found: found.0, expected: Some(expected) }),
+            // A missing entry is accepted, because epochs below the log start offset are not retained.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl RecoveryState {
+    /// Rebuilds the producer state up to `end` from the newest snapshot. If a transaction index is invalid, first
+    /// rebuilds that index by replaying the log from its segment onwards.
+    pub(crate) fn rebuild_producers(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
+        let readers = SegmentList::from(readers_of(&self.segments));
+        if let Some(first_invalid) = self.first_invalid_txn_index(&readers)? {
+            self.replay_producers(dir, &readers, first_invalid, end)?;
+            self.txn_checksums.record_rebuilt(dir, &readers.to_vec());
+        }
+        self.replay_producers(dir, &readers, end, end)
+    }
+
+    /// Loads the newest snapshot at or below `max_snapshot_offset` and replays the log up to `end`. Rebuilds any
+    /// transaction index that lacks an abort, since such an index would expose aborted records.
+    fn replay_producers(
+        &mut self,
+        dir: &PartitionDir,
+        readers: &SegmentList,
+        max_snapshot_offset: Offset,
+        end: Offset,
+    ) -> Result<()> {
+        let snapshot = self.snapshots.read_newest(dir, max_snapshot_offset)?;
+        let (snapshot_offset, mut producers) = snapshot.unwrap_or_default();
+        producers.reset_last_seen(self.now);
+        let uncommitted = self.high_watermark..snapshot_offset;
+        restore_uncommitted(&mut producers, dir, &mut self.snapshots, readers, uncommitted, self.now)?;
+        for index in segment_index(readers, snapshot_offset)..readers.len() {
+            let Some(segment) = self.segments.get_mut(index) else { break };
+            let Some(reader) = readers.get(index) else { break };
+            let is_active = index + 1 == readers.len();
+            if is_active && (snapshot_offset..end).contains(&reader.base_offset()) {
+                self.snapshots.write(dir, reader.base_offset(), &producers);
+            }
+            let aborted = replay_segment(dir, &mut producers, reader, snapshot_offset..end, self.now)?;
+            if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
+                trace::warn(&reader.path(), || "rebuilding transaction index from the log");
+                let mut entries = Vec::new();
+                if reader.base_offset() < snapshot_offset {
+                    // The replay started inside this segment, so it has not seen the earlier aborts.
+                    let indexed = reader.aborted_transactions()?;
+                    entries.extend(indexed.iter().copied().filter(|entry| entry.last_offset < snapshot_offset));
+                }
+                entries.extend(aborted);
+                segment.rebuild_txn_index(0, &entries)?;
+            }
+        }
+        self.producers = producers;
+        Ok(())
+    }
+
+    /// Returns the base offset of the first segment whose transaction index needs rebuilding.
+    fn first_invalid_txn_index(&self, readers: &SegmentList) -> Result<Option<Offset>> {
+        if !self.flags.has_transactions {
+            return Ok(None);
+        }
+        for reader in readers.iter() {
+            if self.txn_checksums.needs_rebuild(reader)? {
+                return Ok(Some(reader.base_offset()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Writes a producer snapshot at the base offset of segment `index`, to shorten the next recovery.
+    pub(crate) fn write_snapshot(&mut self, dir: &PartitionDir, index: usize) {
+        if !self.flags.has_producers {
+            return;
+        }
+        let Some(segment) = self.segments.get(index) else { return };
+        self.snapshots.write(dir, segment.base_offset(), &self.producers);
+    }
+}
+
+/// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
+fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
+    readers.partition_point(|base| base <= offset).saturating_sub(1)
+}
+
+/// Returns whether the segment's transaction index contains every entry in `aborted`.
+fn is_indexed(reader: &SegmentReader, aborted: &[AbortedTransaction]) -> Result<bool> {
+    let indexed = match reader.aborted_transactions() {
+        Ok(indexed) => indexed,
+        Err(Error::CorruptFile { .. }) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    Ok(aborted.iter().all(|entry| {
+        let found = indexed.binary_search_by_key(&entry.last_offset, |other| other.last_offset);
+        found.is_ok_and(|index| indexed[index] == *entry)
+    }))
+}
+
+/// Applies a segment's batches in `range` to `producers`, and returns the transactions they abort.
+fn replay_segment(
+    dir: &PartitionDir,
+    producers: &mut ProducerState,
+    reader: &SegmentReader,
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<Vec<AbortedTransaction>> {
+    let mut aborted = Vec::new();
+    let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
+    let mut has_bad_checksum = false;
+    let has_bad_header = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+        if is_replica && verify_checksum(bytes, header).is_err() {
+            has_bad_checksum = true;
+        }
+        if let Some(transaction) = producers.apply(header, parse_control_record(header, bytes), now) {
+            aborted.push(transaction);
+        }
+    })?;
+    if is_replica && (has_bad_header || has_bad_checksum) {
+        report_invalid_segment(dir, reader);
+        dir.corruption.require_replay_after_repair();
+    }
+    Ok(aborted)
+}
+
+/// Reports a segment with an empty offset range, unless it is already reported. The repair scans the segment to find
+/// the unreadable offsets.
+fn report_invalid_segment(dir: &PartitionDir, reader: &SegmentReader) {
+    let base = reader.base_offset();
+    let is_reported = dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base));
+    if !is_reported {
+        dir.corruption.add(&CorruptRange {
+            path: reader.path(),
+            position: 0,
+            offsets: base..base,
+            reason: Corruption::Malformed("the segment has an invalid batch".to_owned()),
+            was_durable: true,
+        });
+    }
+}
+
+/// Returns the producer state as of `end`, by replaying the log from the newest valid snapshot at or below it.
+pub(crate) fn rebuild_producers(
+    dir: &PartitionDir,
+    snapshots: &mut SnapshotFiles,
+    readers: &SegmentList,
+    end: Offset,
+    high_watermark: Offset,
+    now: Timestamp,
+) -> Result<ProducerState> {
+    let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
+    producers.reset_last_seen(now);
+    restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
+    for reader in readers.range(segment_index(readers, snapshot_offset)..readers.len()) {
+        replay_segment(dir, &mut producers, reader, snapshot_offset..end, now)?;
+    }
+    Ok(producers)
+}
+
+/// Restores the state that a snapshot omits for the batches in `range`, which runs from the high watermark to the
+/// snapshot's offset. That state consists of the completed transactions that still hold back the last stable offset,
+/// and the batches that producers may retry.
+fn restore_uncommitted(
+    producers: &mut ProducerState,
+    dir: &PartitionDir,
+    snapshots: &mut SnapshotFiles,
+    readers: &SegmentList,
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<()> {
+    if range.is_empty() {
+        return Ok(());
+    }
+    let mut replayed = ProducerState::default();
+    let has_marker = replay_range(&mut replayed, readers, range.clone(), now)?;
+    if has_marker {
+        // A marker's transaction may have started below the high watermark, so replay again from an earlier snapshot.
+        let (snapshot_offset, snapshot) = snapshots.read_newest(dir, range.start)?.unwrap_or_default();
+        replayed = snapshot;
+        replay_range(&mut replayed, readers, snapshot_offset..range.end, now)?;
+    }
+    producers.restore_from_replay(replayed);
+    Ok(())
+}
+
+/// Applies the batches in `range` to `producers`. Returns whether any of them is a transaction marker.
+fn replay_range(
+    producers: &mut ProducerState,
+    readers: &SegmentList,
+    range: Range<Offset>,
+    now: Timestamp,
+) -> Result<bool> {
+    let mut has_marker = false;
+    for reader in readers.range(segment_index(readers, range.start)..readers.len()) {
+        reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+            has_marker |= header.is_control();
+            producers.apply(header, parse_control_record(header, bytes), now);
+        })?;
+    }
+    Ok(has_marker)
+}
+
+pub(crate) fn readers_of(segments: &[Segment]) -> Vec<Arc<SegmentReader>> {
+    segments.iter().map(|segment| Arc::clone(segment.reader())).collect()
+}

@@ -1,0 +1,114 @@
+//! The report of what recovery found and repaired.
+
+use std::ops::Range;
+use std::path::PathBuf;
+
+use crate::error::{Corruption, Error};
+use crate::types::{LeaderEpoch, Offset};
+
+/// The problems found and the repairs made while opening a partition.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RecoveryReport {
+    /// Whether the partition is new or was closed cleanly, and so needed no recovery.
+    pub clean_shutdown: bool,
+    /// Whether the directory came from elsewhere, such as a Kafka broker.
+    pub imported: bool,
+    /// Number of segments verified.
+    pub segments_verified: usize,
+    /// Number of log bytes verified.
+    pub bytes_verified: u64,
+    /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
+    pub truncated_tail: Option<TruncatedTail>,
+    /// The corrupt and missing ranges, in ascending order. Corrupt bytes are left in place.
+    pub corrupt_ranges: Vec<CorruptRange>,
+    /// Durable offsets that were missing from the end of the log, because files were modified or the disk lost data.
+    ///
+    /// The log continues after this range. Under
+    /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate), the offsets are instead reused under
+    /// a new leader epoch, provided that a segment survived.
+    pub lost_offsets: Option<Range<Offset>>,
+    /// The log start offset, if the log ended below it and was restarted there as an empty log.
+    pub restarted_at: Option<Offset>,
+    /// The segment files set aside by such a restart. Later opens ignore them.
+    ///
+    /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
+    pub quarantined: Vec<PathBuf>,
+    /// The leader epoch that was started because of an unclean shutdown.
+    pub new_leader_epoch: Option<LeaderEpoch>,
+    /// Whether the end of the log shows corruption that a process crash alone cannot cause, so that acknowledged but
+    /// unsynced records may be missing.
+    pub(crate) may_have_lost_tail: bool,
+}
+
+impl RecoveryReport {
+    /// Returns `true` if recovery found no missing or corrupt data. A torn write at the end of the log counts as
+    /// neither.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
+        !truncated_valid_batches
+            && self.corrupt_ranges.is_empty()
+            && self.lost_offsets.is_none()
+            && self.restarted_at.is_none()
+    }
+
+    /// Returns the first corrupt offset in data that may never have been synced. A replica should truncate its log
+    /// there and fetch the rest again.
+    pub(crate) fn first_corrupt_offset(&self) -> Option<Offset> {
+        self.corrupt_ranges.iter().filter(|range| !range.was_durable).map(|range| range.offsets.start).min()
+    }
+}
+
+/// Bytes that recovery removed from the end of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TruncatedTail {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the file was truncated.
+    pub position: u64,
+    /// Number of bytes removed.
+    pub bytes: u64,
+    /// The corruption found at `position`.
+    pub reason: Corruption,
+    /// Path of a copy of the removed bytes, saved if they contain valid batches or had been durable.
+    pub saved_to: Option<PathBuf>,
+}
+
+/// A range of a segment that cannot be read.
+///
+/// If the file that records these ranges is itself corrupt or missing, it is reported as a range without offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CorruptRange {
+    /// Path of the segment file.
+    pub path: PathBuf,
+    /// Byte position at which the corruption starts.
+    pub position: u64,
+    /// The offsets that cannot be read.
+    pub offsets: Range<Offset>,
+    /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
+    /// [`Corruption::Malformed`] with the same message.
+    pub reason: Corruption,
+    /// Whether the data had been durable. `false` if it may never have been synced, so that a power loss can explain
+    /// the corruption. Such a range does not take the partition offline.
+    pub was_durable: bool,
+}
+
+impl CorruptRange {
+    /// Returns the base offset of the segment.
+    pub(crate) fn segment(&self) -> Option<Offset> {
+        let digits = self.path.file_stem()?.to_str()?;
+        Offset::from_i64(digits.parse().ok()?)
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.reason == Corruption::Missing
+    }
+
+    pub(crate) fn to_error(&self) -> Error {
+        let Self { path, position, offsets, reason, .. } = self.clone();
+        Error::Corrupt { path, position, offsets, reason }
+    }
+}

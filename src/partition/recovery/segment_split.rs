@@ -1,0 +1,47 @@
+//! Splits segments from a Kafka broker whose relative offsets do not fit in an index entry, like Kafka's
+//! `splitOverflowedSegment`.
+//!
+//! Old brokers could write such segments during compaction (KAFKA-6264). The parts replace the segment through the same
+//! `.cleaned` and `.swap` files as a compaction, so a crash leaves either the original or all parts.
+
+use super::leftover_files::DirectoryContents;
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::segment::{Segment, SegmentConfig};
+use crate::types::Offset;
+use crate::util::trace;
+
+/// Commits a swap that splits the first overflowed segment, and returns `false` if there is none. The next cleanup of
+/// the directory completes the swap.
+pub(crate) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, config: &SegmentConfig) -> Result<bool> {
+    for (index, &(base, size)) in contents.segment_files.iter().enumerate() {
+        let end = contents.segment_files.get(index + 1).map_or(Offset::MAX, |(next, _)| *next);
+        let offsets_fit = i32::try_from(end.0.saturating_sub(base.0)).is_ok();
+        if size == 0 || offsets_fit {
+            continue;
+        }
+        let segment = Segment::load(&dir.storage, &dir.path, base, size, config)?;
+        let parts = segment.reader().split_points(end)?;
+        if parts.len() < 2 {
+            continue;
+        }
+        trace::info(&segment.reader().path(), || {
+            format!("splitting into {} segments: its offsets overflow", parts.len())
+        });
+        // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
+        contents.snapshots.remove_above(dir, base)?;
+        dir.invalidate_manifest()?;
+        let path = |base: Offset, suffix| dir.join(&format!("{:020}.log.{suffix}", base.0));
+        for (index, &(base, start)) in parts.iter().enumerate() {
+            let end = parts.get(index + 1).map_or(size, |(_, position)| *position);
+            segment.reader().copy_range(start..end, &path(base, "cleaned"), &dir.storage)?;
+        }
+        for &(base, _) in parts.iter().rev() {
+            dir.sync_directory()?;
+            let from = path(base, "cleaned");
+            dir.storage.rename(&from, &path(base, "swap")).map_err(|error| Error::io("rename", from, error))?;
+        }
+        return Ok(true);
+    }
+    Ok(false)
+}

@@ -1,0 +1,257 @@
+//! Crate-internal API through which a node replicates a partition: roles, commits, durability and follower operations.
+//!
+//! A replicated partition makes no replication decisions itself. The node supplies its leader epochs and high
+//! watermark.
+
+use std::io;
+
+use super::history::CatchUpPoint;
+use super::role::CommitStatus;
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::health::FailedWrite;
+use crate::partition::internal_api::AppendTicket;
+use crate::partition::published::LogSegments;
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::sync::Arc;
+
+/// A consistent snapshot of a partition's offsets and leader epochs. Do not store the snapshot, because it keeps the
+/// files of deleted segments on disk.
+#[derive(Clone, Debug)]
+pub(crate) struct LogState {
+    pub(crate) log_start: Offset,
+    pub(crate) log_end: Offset,
+    /// See [`Partition::durable_offset`].
+    pub(crate) durable: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) last_stable: Offset,
+    view: Arc<LogSegments>,
+}
+
+impl LogState {
+    /// Returns the leader epoch of the offset before the log end offset, if it is known.
+    pub(crate) fn last_record_epoch(&self) -> Option<LeaderEpoch> {
+        self.epochs().iter().rfind(|(_, start)| *start < self.log_end).map(|(epoch, _)| *epoch)
+    }
+
+    /// Returns each leader epoch and its start offset, in ascending order.
+    pub(crate) fn epochs(&self) -> &[(LeaderEpoch, Offset)] {
+        &self.view.epochs
+    }
+}
+
+impl Partition {
+    /// Returns whether the partition is a replica in a cluster.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.inner.role.is_some()
+    }
+
+    /// Rejects a public call that would interfere with replication.
+    pub(crate) fn check_not_replicated(&self) -> Result<()> {
+        if self.is_replicated() {
+            return Err(Error::PolicyViolation(
+                "the cluster manages the replication, truncation and recovery of this partition",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Durably starts `epoch` at the log end offset, unless it has already started, and accepts leader appends. Returns
+    /// the epoch's start offset. If this replica is already the leader, appends that are pending from its earlier epoch
+    /// can still be committed. On a full disk, the epoch is stored before its first record instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PolicyViolation`] if the partition has seen a later epoch, or an error from writing the epoch
+    /// checkpoint. The role is then unchanged.
+    pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
+        let start = self.inner.lock_writer()?.become_leader(epoch)?;
+        self.inner.published.notify();
+        Ok(start)
+    }
+
+    /// Waits for an append in progress, and rejects all later leader appends.
+    pub(crate) fn become_follower(&self) {
+        if self.leading_epoch().is_some() {
+            self.inner.writer.lock().become_follower();
+            self.inner.published.notify();
+        }
+    }
+
+    /// Returns the epoch in which this replica leads, or `None` if it is a follower or not replicated.
+    pub(crate) fn leading_epoch(&self) -> Option<LeaderEpoch> {
+        let role = self.inner.role.as_ref()?;
+        let (_, epoch) = role.leadership()?;
+        Some(epoch)
+    }
+
+    /// Returns `Some(Ok(()))` if the append was committed while this replica was the leader, or `None` if it is still
+    /// pending. Without replication, an append is committed once it is durable.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if it was
+    /// closed. Another leader may still commit the records.
+    pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
+        // Check the health first, so that records committed by a concurrent close are reported as committed.
+        let health = self.inner.health.check_writable();
+        let status = match ticket.leadership {
+            Some(id) => role.commit_status(id, ticket.end()),
+            None => CommitStatus::LeadershipLost,
+        };
+        match (status, health) {
+            (CommitStatus::Committed, _) => Some(Ok(())),
+            (CommitStatus::Pending, Ok(())) => None,
+            (CommitStatus::LeadershipLost, _) | (CommitStatus::Pending, Err(Error::Poisoned { .. })) => {
+                Some(Err(Error::LeadershipLost { partition: self.name().clone() }))
+            }
+            (CommitStatus::Pending, Err(error)) => Some(Err(error)),
+        }
+    }
+
+    /// Advances the high watermark to `offset` or the log end offset, whichever is lower, as soon as those records are
+    /// durable here. Does not wait for the writer lock.
+    ///
+    /// Does nothing if the partition is not writable, or while it is being truncated or recovered.
+    pub(crate) fn update_high_watermark(&self, offset: Offset) {
+        if !self.is_writable() {
+            return;
+        }
+        let has_advanced = self.inner.high_watermark.request(offset);
+        if has_advanced {
+            self.inner.published.notify();
+        }
+    }
+
+    /// Sets the offset below which every assigned replica, in sync or not, has synced the log. It starts at zero.
+    ///
+    /// Compaction keeps all tombstones and transaction markers at or after this offset. Otherwise a lagging replica
+    /// could miss one, and would keep the deleted key, or never end the transaction.
+    pub(crate) fn set_fully_replicated_offset(&self, offset: Offset) {
+        self.inner.settings.set_fully_replicated_offset(offset);
+    }
+
+    /// Sets whether this is the only in-sync replica, in which case `Durability::Auto` requires syncs. If syncs become
+    /// required, this call requests a flush, and the high watermark does not advance until the flush has synced all
+    /// earlier records.
+    pub(crate) fn set_sole_replica(&self, is_sole: bool) {
+        let has_changed = self.inner.settings.set_sole_replica(is_sole);
+        if has_changed {
+            self.inner.high_watermark.mark_durable(self.durable_offset());
+            self.request_flush();
+            self.inner.published.notify();
+        }
+    }
+
+    /// Returns the offset below which records are durable here. It can decrease when syncs become required.
+    pub(crate) fn durable_offset(&self) -> Offset {
+        self.inner.flusher.state().durable_offset()
+    }
+
+    /// Asks the log's flush threads to sync now if any record is not durable. Does not block.
+    pub(crate) fn request_flush(&self) {
+        if self.inner.flusher.needs_flush() && self.is_writable() {
+            self.inner.flusher.state().request_flush();
+        }
+    }
+
+    /// Returns the latest append as the leader, or write before a sync, that has failed since the previous call.
+    pub(crate) fn take_failed_write(&self) -> Option<FailedWrite> {
+        self.inner.health.take_failed_write()
+    }
+
+    /// Checks that the disk and the quota would accept `bytes` of records now. Does not change the log.
+    pub(crate) fn probe_write(&self, bytes: u64) -> Result<()> {
+        self.inner.lock_writer()?.probe_write(bytes)
+    }
+
+    /// Returns the current offsets and leader epochs, without waiting for the writer lock.
+    pub(crate) fn log_state(&self) -> LogState {
+        let (view, offsets) = self.inner.published.load();
+        // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
+        let log_end = offsets.log_end;
+        LogState {
+            log_start: view.log_start.min(log_end),
+            log_end,
+            durable: self.durable_offset().min(log_end),
+            high_watermark: offsets.high_watermark.min(log_end),
+            last_stable: offsets.last_stable.min(offsets.high_watermark).min(log_end),
+            view,
+        }
+    }
+
+    /// Sets the function to call after an offset, the role or the health has changed. Only the first call has an
+    /// effect.
+    ///
+    /// The function may run under the partition's locks, so it must not block or call into the partition.
+    pub(crate) fn set_observer(&self, observer: Box<dyn Fn() + Send + Sync>) {
+        self.inner.published.set_observer(observer);
+    }
+
+    /// Durably discards a follower's records, leader epochs and producer state, and continues with an empty log at
+    /// `offset`. A crash leaves either that log or a prefix of the old one.
+    pub(crate) fn truncate_fully_and_start_at(&self, offset: Offset) -> Result<()> {
+        let _removal = self.inner.lock_removals()?;
+        self.inner.lock_writer()?.truncate_fully_and_start_at(offset)?;
+        self.inner.published.notify();
+        Ok(())
+    }
+
+    /// Advances a follower's log start offset towards the leader's, as far as its high watermark and pins allow.
+    pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
+        self.inner.retention.follow_log_start_offset(leader_start)
+    }
+
+    /// Returns the latest leader epoch in which the part of `log` below `end` had caught up with its leader. That part
+    /// has every record that was committed in earlier epochs. Elections rank logs by this epoch.
+    pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
+        // The epoch at the log start offset counts even without records, because retention may have deleted them.
+        let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);
+        let record_epoch = log.epochs().iter().rfind(|(_, start)| is_reached(*start)).map(|(epoch, _)| *epoch);
+        match self.inner.published.replica_history().caught_up {
+            Some(point) if point.offset <= end => record_epoch.max(Some(point.epoch)),
+            _ => record_epoch,
+        }
+    }
+
+    /// Durably records that the replica has caught up. The records below the point's offset must be durable.
+    pub(crate) fn record_catch_up(&self, point: CatchUpPoint) -> Result<()> {
+        self.inner.lock_writer()?.update_replica_history(|history| history.caught_up = Some(point))
+    }
+
+    /// Returns the offset below which tombstones and transaction markers may have been removed from some replica.
+    pub(crate) fn tombstone_horizon(&self) -> Offset {
+        self.inner.published.replica_history().tombstone_horizon
+    }
+
+    /// Durably raises [`Self::tombstone_horizon`] to `offset`, unless it is already higher.
+    pub(crate) fn raise_tombstone_horizon(&self, offset: Offset) -> Result<()> {
+        self.inner.lock_writer()?.raise_tombstone_horizon(offset)
+    }
+
+    /// Durably keeps the segments that have records at or after `offset` under a second name, which is
+    /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
+    pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
+        self.sync()?;
+        let dir = &self.inner.dir;
+        let _writer = self.inner.lock_writer()?;
+        let view = self.inner.published.view();
+        for segment in view.segments.range(view.segment_index(offset)..view.segments.len()) {
+            if segment.size() == 0 {
+                continue;
+            }
+            let path = segment.path();
+            let target = path.with_extension(format!("log.epoch-{epoch}.kept"));
+            match dir.storage.link(&path, &target) {
+                Ok(()) => {}
+                // An earlier call has kept the segment, which can only have become shorter since.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                // The segment is one that this replica has lost.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Error::io("link", target, error)),
+            }
+        }
+        dir.sync_directory()
+    }
+}

@@ -1,0 +1,120 @@
+//! Appends batches fetched from the leader, preserving their offsets, leader epochs and compression.
+//!
+//! All batches are parsed and validated first, then split into chunks that fit in a segment. For each chunk, the
+//! `PartitionFlags` and leader epochs are persisted before the roll and the write. A chunk is a single write, so
+//! readers see all of it or none. If a write fails, earlier chunks remain in the log.
+
+use crate::error::{Corruption, Error, Result};
+use crate::partition::Partition;
+use crate::partition::write::append::AppendInfo;
+use crate::partition::write::writer::OFFSET_OVERFLOW;
+use crate::record::header::{self, BatchHeader, HEADER_BYTES};
+use crate::types::{LeaderEpoch, Offset};
+
+impl Partition {
+    /// Appends encoded batches from another replica, preserving their offsets, leader epochs and compression.
+    ///
+    /// Offsets must be increasing and start at or after the log end offset. Gaps left by compaction are allowed, and a
+    /// partial batch at the end is ignored. `epoch` is the leader epoch used for the fetch: the first batch with a
+    /// newer epoch and everything after it are ignored too.
+    ///
+    /// An empty log also accepts a first batch that contains the log start offset, and keeps that start offset. Size
+    /// limits do not apply, and records are not decompressed.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidBatch`] if a batch is corrupt, or its offset or epoch goes backwards.
+    /// - [`Error::InvalidRecord`] if the offsets would overflow.
+    /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
+    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
+    /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
+    ///
+    /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.
+    pub fn append_as_follower(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
+        self.check_not_replicated()?;
+        self.inner.dir.check_online()?;
+        self.append_from_leader(batches, epoch)
+    }
+
+    /// Implements [`Self::append_as_follower`]. A replicated partition must be a follower.
+    pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
+        self.inner.health.check_writable()?;
+        let headers = parse_fetched_batches(batches, epoch)?;
+        loop {
+            let mut writer = self.inner.writer.lock();
+            self.inner.health.check_writable()?;
+            let first_offset = writer.append_as_follower(batches, &headers);
+            let end = self.inner.published.log_end();
+            let generation = self.inner.flusher.state().generation();
+            drop(writer);
+            self.inner.published.notify();
+            if let Err(error) = &first_offset {
+                // Leading batches may have been appended, so only the caller can retry.
+                self.free_space(batches.len() as u64, error);
+            }
+            if let Some(first_offset) = first_offset? {
+                return Ok(AppendInfo {
+                    offsets: first_offset..end,
+                    duplicate: false,
+                    partition: self,
+                    generation,
+                    leadership: None,
+                    append_time: None,
+                });
+            }
+            // The active segment must be synced before it can roll.
+            self.inner.flusher.sync_for_roll()?;
+        }
+    }
+}
+
+/// Validates framing, checksums and the order of offsets and epochs. Returns the headers of the complete batches up to
+/// leader epoch `epoch`.
+pub(crate) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<Vec<BatchHeader>> {
+    let mut headers: Vec<BatchHeader> = Vec::new();
+    let mut latest: Option<LeaderEpoch> = None;
+    let mut position = 0_usize;
+    while bytes.len() - position >= HEADER_BYTES {
+        let rest = &bytes[position..];
+        let invalid = |reason| Error::InvalidBatch { position: position as u64, reason };
+        let header = BatchHeader::parse(rest).map_err(invalid)?;
+        let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+        let Some(batch) = rest.get(..size) else { break };
+        if header.leader_epoch().is_some_and(|batch_epoch| batch_epoch > epoch) {
+            break;
+        }
+        if header.next_offset() > Offset::MAX {
+            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+        }
+        header::verify_checksum(batch, &header).map_err(invalid)?;
+        check_epoch(batch, &header).map_err(invalid)?;
+        let next_offset = headers.last().map_or(Offset::ZERO, BatchHeader::next_offset);
+        if header.base_offset() < next_offset {
+            return Err(invalid(Corruption::UnexpectedBaseOffset {
+                found: header.base_offset().to_i64(),
+                expected: next_offset,
+            }));
+        }
+        if let Some(found) = header.leader_epoch()
+            && let Some(expected) = latest
+            && found < expected
+        {
+            return Err(invalid(Corruption::Epoch { found: found.0, expected: latest }));
+        }
+        latest = latest.max(header.leader_epoch());
+        headers.push(header);
+        position += size;
+    }
+    Ok(headers)
+}
+
+/// Rejects negative leader epochs other than −1, which means no epoch.
+fn check_epoch(batch: &[u8], header: &BatchHeader) -> std::result::Result<(), Corruption> {
+    // The leader epoch is at bytes 12..16 of the batch header.
+    let epoch_bytes = std::array::from_fn(|index| batch.get(12 + index).copied().unwrap_or_default());
+    let raw = i32::from_be_bytes(epoch_bytes);
+    if header.leader_epoch().is_none() && raw != -1 {
+        return Err(Corruption::Epoch { found: raw, expected: None });
+    }
+    Ok(())
+}

@@ -1,0 +1,420 @@
+//! Applies the retention rules and explicit deletion requests to the start of the log, subject to retention pins.
+
+use std::sync::Arc;
+
+use super::pending_deletes::PendingDeletes;
+use super::pins::{PinRegistry, RetentionPin};
+use super::rules::{
+    self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
+};
+use crate::error::{Error, Result};
+use crate::partition::handles::Handles;
+use crate::partition::health::Health;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::producers::snapshot_files;
+use crate::partition::published::{LogSegments, PublishedState};
+use crate::partition::write::flusher::Flusher;
+use crate::partition::write::writer::{PendingDeletion, Writer};
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
+use crate::types::{Offset, Timestamp};
+use crate::util::sync::{Mutex, MutexGuard};
+use crate::util::{mutants, trace};
+
+/// Decides how far the log start offset advances, and has the [`Writer`] delete the segments below it.
+pub(crate) struct RetentionManager {
+    pins: Arc<PinRegistry>,
+    pending_deletes: Arc<PendingDeletes>,
+    dir: Arc<PartitionDir>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    removal_lock: Arc<Mutex<()>>,
+    writer: Arc<Mutex<Writer>>,
+    flusher: Arc<Flusher>,
+}
+
+impl RetentionManager {
+    pub(crate) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>, flusher: &Arc<Flusher>) -> Self {
+        Self {
+            pins: Arc::clone(&handles.pins),
+            pending_deletes: Arc::clone(&handles.pending_deletes),
+            dir: Arc::clone(&handles.dir),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            removal_lock: Arc::clone(&handles.removal_lock),
+            writer: Arc::clone(writer),
+            flusher: Arc::clone(flusher),
+        }
+    }
+
+    pub(crate) fn pending_deletes(&self) -> &PendingDeletes {
+        &self.pending_deletes
+    }
+
+    /// Pins the whole log. The caller must hold the removal lock and the writer lock.
+    pub(crate) fn pin_log_start(&self) -> RetentionPin {
+        self.pins.add(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::pin`].
+    pub(crate) fn pin(&self, offset: Offset) -> Result<RetentionPin> {
+        self.health.check_readable()?;
+        let _removal = self.removal_lock.lock();
+        let _writer = self.writer.lock();
+        self.check_offset_in_range(offset)?;
+        Ok(self.pins.add(offset))
+    }
+
+    /// Implements [`crate::Partition::advance_log_start_offset`].
+    pub(crate) fn advance_log_start_offset(&self, offset: Offset) -> Result<Offset> {
+        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
+        writer.check_leader(/* expected epoch */ None)?;
+        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
+        self.check_deletable(offset)?;
+        self.advance_log_start(writer, offset.min(pinned))?;
+        Ok(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::follow_log_start_offset`].
+    pub(crate) fn follow_log_start_offset(&self, leader_start: Offset) -> Result<()> {
+        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
+        writer.check_follower()?;
+        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
+        self.advance_log_start(writer, leader_start.min(self.published.high_watermark()).min(pinned))
+    }
+
+    /// Implements [`crate::Partition::delete_records`].
+    pub(crate) fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
+        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
+        writer.check_leader(/* expected epoch */ None)?;
+        if !writer.config().cleanup_policy.deletes() {
+            return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
+        }
+        let requested = offset.unwrap_or_else(|| self.published.high_watermark());
+        self.check_deletable(requested)?;
+        if let Some(pinned) = self.pins.min_offset()
+            && pinned < requested
+        {
+            return Err(Error::OffsetPinned { pinned, requested });
+        }
+        self.advance_log_start(writer, requested)?;
+        Ok(self.published.view().log_start)
+    }
+
+    /// Implements [`crate::Partition::delete_segments_while`].
+    pub(crate) fn delete_segments_while(
+        &self,
+        mut predicate: impl FnMut(&SegmentSummary) -> bool,
+    ) -> Result<Vec<DeletedSegment>> {
+        self.health.check_writable()?;
+        let (old_view, offsets) = self.published.load();
+        let accepted: Vec<_> =
+            self.deletable_segments(&old_view, offsets.log_end).take_while(|summary| predicate(summary)).collect();
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
+        writer.check_leader(/* expected epoch */ None)?;
+        let view = self.published.view();
+        let deletable = self.deletable_segments(&view, self.published.log_end());
+        // The predicate ran without locks, so delete only the leading segments that have not changed since.
+        let same_summaries = accepted.iter().zip(deletable).map(|(old, new)| *old == new);
+        let same_files = old_view.segments.iter().zip(view.segments.iter()).map(|(old, new)| Arc::ptr_eq(old, new));
+        let count =
+            same_summaries.zip(same_files).take_while(|&(same_summary, same_file)| same_summary && same_file).count();
+        drop((old_view, view)); // lets each deletion free its space at once
+
+        let start = self.published.view().log_start;
+        self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
+    }
+
+    /// Deletes the segments that exceed the retention limits.
+    pub(crate) fn apply_retention(
+        &self,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<Vec<DeletedSegment>> {
+        let _removal = self.removal_lock.lock();
+        let mut writer = self.lock_writer()?;
+        self.pending_deletes.prune();
+        let mut plan = self.deletion_plan(&writer, now, progress)?;
+        // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
+        if !plan.is_empty() && self.flusher.needs_flush() {
+            drop(writer);
+            skip_if_disk_full(self.flusher.flush())?;
+            writer = self.lock_writer()?;
+            let count = plan.len();
+            plan = self.deletion_plan(&writer, now, progress)?;
+            plan.truncate(count);
+        }
+        let start = self.published.view().log_start;
+        let deleted = self.delete_oldest_segments(writer, &plan, start)?;
+        for segment in deleted.iter().filter(|segment| segment.is_unread()) {
+            let DeletedSegment { base_offset, end_offset, bytes, .. } = segment;
+            trace::warn(&self.dir.path, || {
+                format!("group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} bytes)")
+            });
+        }
+        Ok(deleted)
+    }
+
+    /// Implements [`crate::Partition::quota_candidates`].
+    pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+        self.health.check_writable()?;
+        self.dir.check_online()?;
+        let (view, offsets) = self.published.load();
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
+        let mut newest = Timestamp(i64::MIN);
+        for (index, summary) in self.deletable_segments(&view, offsets.log_end).enumerate() {
+            if bytes >= max_bytes {
+                break;
+            }
+            bytes += summary.bytes;
+            let largest = view.largest_timestamp(&self.dir, index, Timestamp(i64::MIN), now)?;
+            newest = newest.max(largest.min(now));
+            candidates.push((newest, summary));
+        }
+        Ok(candidates)
+    }
+
+    /// Implements [`crate::Partition::delete_for_quota`].
+    pub(crate) fn delete_for_quota(&self, end: Offset) -> Result<Vec<DeletedSegment>> {
+        let _removal = self.removal_lock.lock();
+        let writer = self.lock_writer()?;
+        if !writer.config().cleanup_policy.deletes() {
+            return Ok(Vec::new());
+        }
+        let count = self
+            .deletable_segments(&self.published.view(), self.published.log_end())
+            .take_while(|summary| summary.base_offset < end)
+            .count();
+        let start = self.published.view().log_start;
+        self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
+    }
+
+    /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
+    /// accepted.
+    fn check_deletable(&self, requested: Offset) -> Result<()> {
+        let requested = requested.max(self.published.view().log_start);
+        self.check_offset_in_range(requested)?;
+        let high_watermark = self.published.high_watermark();
+        if requested > high_watermark {
+            return Err(Error::AboveHighWatermark { partition: self.dir.name.clone(), requested, high_watermark });
+        }
+        Ok(())
+    }
+
+    fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
+        let log_end_offset = self.published.log_end();
+        let log_start_offset = self.published.view().log_start;
+        if requested < log_start_offset || requested > log_end_offset {
+            return Err(Error::OffsetOutOfRange {
+                partition: self.dir.name.clone(),
+                requested,
+                log_start_offset,
+                log_end_offset,
+            });
+        }
+        Ok(())
+    }
+
+    fn deletion_plan(
+        &self,
+        writer: &Writer,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<rules::DeletionPlan> {
+        let config = writer.config();
+        // A follower deletes only what is below the leader's log start offset.
+        let policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
+        let view = self.published.view();
+        let summaries = summaries_of(&view, self.published.log_end());
+        let age = config.retention.age.unwrap_or_default();
+        let cutoff = rules::age_cutoff(now, age);
+        let largest = |index: usize| view.largest_timestamp(&self.dir, index, cutoff, now);
+        let mut limits = self.deletion_limits();
+        limits.group_hold = GroupHold::from_config(config, progress, limits.high_watermark);
+        rules::plan(summaries, view.size_bytes(), policy, limits, now, largest)
+    }
+
+    /// Returns the leading segments that are eligible for deletion. `end` is the log end offset.
+    fn deletable_segments<'v>(
+        &self,
+        view: &'v LogSegments,
+        end: Offset,
+    ) -> impl Iterator<Item = SegmentSummary> + use<'v> {
+        rules::deletable(summaries_of(view, end), self.deletion_limits())
+    }
+
+    fn deletion_limits(&self) -> DeletionLimits {
+        let mut limits = DeletionLimits {
+            log_start: self.published.view().log_start,
+            high_watermark: self.published.high_watermark(),
+            pinned: self.pins.min_offset(),
+            group_hold: None,
+        };
+        if limits.pinned.is_some() && mutants::is_enabled(mutants::RETENTION_IGNORES_PINS) {
+            limits.pinned = None;
+        }
+        limits
+    }
+
+    /// Advances the log start offset to `start` and deletes the segments below it.
+    fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
+        if start <= self.published.view().log_start {
+            return Ok(());
+        }
+        let is_below_start = |summary: &SegmentSummary| summary.end_offset <= start;
+        let mut count =
+            summaries_of(&self.published.view(), self.published.log_end()).take_while(is_below_start).count();
+        if count == self.published.view().segments.len() && writer.active_size() == 0 {
+            count -= 1; // keep an empty active segment
+        }
+        self.delete_oldest_segments(writer, &vec![DeletionReason::BelowLogStart; count], start)?;
+        Ok(())
+    }
+
+    /// Deletes one of the oldest segments for each entry in `reasons`, and advances the log start offset to at least
+    /// `start`.
+    fn delete_oldest_segments(
+        &self,
+        writer: MutexGuard<'_, Writer>,
+        reasons: &[DeletionReason],
+        start: Offset,
+    ) -> Result<Vec<DeletedSegment>> {
+        let summaries: Vec<_> =
+            summaries_of(&self.published.view(), self.published.log_end()).take(reasons.len()).collect();
+        drop(writer);
+        let result = self.delete_segments(&summaries, start);
+        let view = self.published.view();
+        let first_kept = view.segments.first().map(|segment| segment.base_offset());
+        let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
+        // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
+        let has_made_progress = count > 0 && view.log_start >= start;
+        match result {
+            Ok(()) => {}
+            Err(error) if has_made_progress && error.is_disk_full() => {}
+            Err(error) => return Err(error),
+        }
+        let to_deleted = |(summary, reason): (&SegmentSummary, &DeletionReason)| DeletedSegment {
+            base_offset: summary.base_offset,
+            end_offset: summary.end_offset,
+            bytes: summary.bytes,
+            reason: *reason,
+        };
+        Ok(summaries.iter().zip(reasons).take(count).map(to_deleted).collect())
+    }
+
+    /// Deletes `planned`, which are the oldest segments, and advances the log start offset to at least `start`. The
+    /// caller must hold the removal lock. Appends continue meanwhile.
+    ///
+    /// If the disk is too full for the checkpoint, the oldest segments are deleted one at a time until the checkpoint
+    /// can be written. Some segments may therefore have been deleted even if an error is returned.
+    fn delete_segments(&self, mut planned: &[SegmentSummary], start: Offset) -> Result<()> {
+        loop {
+            let error = match self.checkpoint_and_delete(planned, start) {
+                Err(error) if lacked_space(&error) => error,
+                result => return result,
+            };
+            let mut writer = self.lock_writer()?;
+            if self.count_unchanged(planned) == 0 {
+                return Err(error);
+            }
+            let is_deleted = writer.delete_first_segment()?;
+            if !is_deleted {
+                return Err(error);
+            }
+            planned = planned.get(1..).unwrap_or_default();
+        }
+    }
+
+    /// Makes one attempt to delete `planned`. The order of the steps ensures that a crash leaves a suffix of the log:
+    ///
+    /// 1. Roll, if the active segment is among `planned`.
+    /// 2. Checkpoint the new log start offset. From here on, recovery deletes the segments below it.
+    /// 3. Publish a view without those segments.
+    /// 4. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
+    fn checkpoint_and_delete(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
+        let previous_start = self.published.view().log_start;
+        if planned.is_empty() && start <= previous_start {
+            return Ok(());
+        }
+        let mut writer = self.lock_writer()?;
+        let includes_active = || self.count_unchanged(planned) == self.published.view().segments.len();
+        while includes_active() {
+            let has_rolled = writer.try_roll(self.published.log_end())?;
+            if has_rolled {
+                break;
+            }
+            drop(writer);
+            self.flusher.sync_for_roll()?;
+            writer = self.lock_writer()?;
+        }
+        let sealed_count = self.published.view().segments.len().saturating_sub(1);
+        let deletion = writer.prepare_deletion(self.count_unchanged(planned).min(sealed_count), start)?;
+        drop(writer);
+        self.persist_deletion(&deletion, previous_start)?;
+        self.writer.lock().complete_deletion(&deletion);
+        Ok(())
+    }
+
+    /// Returns how many leading segments in `planned` still have their planned size. Only the last one can differ, if
+    /// it was the active segment and has grown since.
+    fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
+        let view = self.published.view();
+        planned
+            .iter()
+            .zip(view.segments.iter())
+            .take_while(|(summary, segment)| summary.bytes == segment.size())
+            .count()
+    }
+
+    /// Makes a deletion durable, without holding the writer lock.
+    fn persist_deletion(&self, deletion: &PendingDeletion, previous_start: Offset) -> Result<()> {
+        // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
+        // that never synced it.
+        if let Some(offset) = deletion.snapshot {
+            let is_synced = snapshot_files::sync(&self.dir, offset)?;
+            if !is_synced {
+                self.lock_writer()?.ensure_durable_snapshot(offset)?;
+            }
+        }
+        if deletion.needs_directory_sync {
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        } else if deletion.snapshot.is_some() {
+            self.dir.sync_directory()?;
+        }
+        if let Err(error) = self.dir.write_checkpoint(CheckpointKind::LogStart, deletion.start) {
+            if lacked_space(&error) {
+                return Err(error);
+            }
+            // The failed write may still have reached the disk, so restore the old checkpoint.
+            return match self.dir.write_checkpoint(CheckpointKind::LogStart, previous_start) {
+                Ok(()) => Err(error),
+                Err(_) => Err(self.health.poison(error)),
+            };
+        }
+        Ok(())
+    }
+
+    fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
+        let writer = self.writer.lock();
+        self.health.check_writable()?;
+        Ok(writer)
+    }
+}
+
+fn summaries_of(view: &LogSegments, end: Offset) -> impl ExactSizeIterator<Item = SegmentSummary> {
+    (0..view.segments.len()).map(move |index| {
+        let (base_offset, bytes) = match view.segments.get(index) {
+            Some(segment) => (segment.base_offset(), segment.size()),
+            None => (end, 0),
+        };
+        SegmentSummary { base_offset, end_offset: view.next_base(index).unwrap_or(end), bytes }
+    })
+}

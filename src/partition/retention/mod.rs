@@ -1,0 +1,9 @@
+//! Deletes the oldest segments, and advances the log start offset.
+
+pub(super) mod api;
+pub(super) mod cleanup_stall;
+pub(super) mod clock_monitor;
+pub(super) mod manager;
+pub(super) mod pending_deletes;
+pub(super) mod pins;
+pub(super) mod rules;

@@ -1,0 +1,55 @@
+//! Accounts for deleted segments that stay on disk because readers still reference them.
+
+use std::sync::{Arc, Weak};
+
+use crate::clock::MonotonicTime;
+use crate::segment::SegmentReader;
+use crate::util::sync::Mutex;
+
+/// The deleted segments of a partition that may not have been unlinked yet.
+pub(crate) struct PendingDeletes {
+    segments: Mutex<Vec<PendingDelete>>,
+}
+
+struct PendingDelete {
+    reader: Weak<SegmentReader>,
+    bytes: u64,
+    deleted_at: MonotonicTime,
+}
+
+impl PendingDelete {
+    fn is_referenced(&self) -> bool {
+        self.reader.strong_count() > 0
+    }
+}
+
+impl PendingDeletes {
+    pub(crate) fn new() -> Self {
+        Self { segments: Mutex::new(Vec::new()) }
+    }
+
+    pub(crate) fn add(&self, segment: &Arc<SegmentReader>, now: MonotonicTime) {
+        let pending = PendingDelete { reader: Arc::downgrade(segment), bytes: segment.size(), deleted_at: now };
+        let mut segments = self.segments.lock();
+        // Prune only when the vector would otherwise have to grow. Pruning on every call would make the deletion of
+        // many segments take quadratic time.
+        if segments.len() == segments.capacity() {
+            segments.retain(PendingDelete::is_referenced);
+        }
+        segments.push(pending);
+    }
+
+    /// Forgets the segments whose last reader has been dropped.
+    pub(crate) fn prune(&self) {
+        self.segments.lock().retain(PendingDelete::is_referenced);
+    }
+
+    /// Returns the total size of the segments that are still referenced, and when the oldest was deleted.
+    pub(crate) fn size_and_oldest(&self) -> (u64, Option<MonotonicTime>) {
+        let segments = self.segments.lock();
+        let referenced = || segments.iter().filter(|segment| segment.is_referenced());
+        let bytes = referenced().map(|segment| segment.bytes).sum();
+        let oldest = referenced().map(|segment| segment.deleted_at).min();
+        (bytes, oldest)
+    }
+}

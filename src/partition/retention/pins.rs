@@ -1,0 +1,64 @@
+//! Retention pins, which protect records from deletion and compaction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::types::Offset;
+use crate::util::sync::{Mutex, ProcessLocal};
+
+/// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
+///
+/// Created by [`Partition::pin`](crate::Partition::pin). A pin does not prevent truncation.
+#[derive(Debug)]
+#[must_use = "dropping the pin releases it"]
+pub struct RetentionPin {
+    id: u64,
+    offset: Offset,
+    registry: ProcessLocal<Arc<PinRegistry>>,
+}
+
+impl RetentionPin {
+    /// Returns the first pinned offset.
+    #[must_use]
+    pub fn offset(&self) -> Offset {
+        self.offset
+    }
+}
+
+impl Drop for RetentionPin {
+    fn drop(&mut self) {
+        if !self.registry.is_inherited() {
+            self.registry.table.lock().offsets.remove(&self.id);
+        }
+    }
+}
+
+/// The live retention pins of a partition.
+#[derive(Debug)]
+pub(crate) struct PinRegistry {
+    table: Mutex<PinTable>,
+}
+
+#[derive(Debug, Default)]
+struct PinTable {
+    next_id: u64,
+    offsets: BTreeMap<u64, Offset>,
+}
+
+impl PinRegistry {
+    pub(crate) fn new() -> Self {
+        Self { table: Mutex::new(PinTable::default()) }
+    }
+
+    pub(crate) fn add(self: &Arc<Self>, offset: Offset) -> RetentionPin {
+        let mut table = self.table.lock();
+        let id = table.next_id;
+        table.next_id += 1;
+        table.offsets.insert(id, offset);
+        RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
+    }
+
+    pub(crate) fn min_offset(&self) -> Option<Offset> {
+        self.table.lock().offsets.values().min().copied()
+    }
+}

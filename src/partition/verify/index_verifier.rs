@@ -1,0 +1,250 @@
+//! Compares the indexes of a segment with its batches, in one pass.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+
+use crate::error::{Corruption, Error, Result};
+use crate::partition::producers::state::parse_control_record;
+use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
+use crate::record::control::ControlRecord;
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, TimeIndexEntry, TxnIndex};
+use crate::storage::Storage;
+use crate::storage::checkpoint::read_all;
+use crate::types::{Offset, ProducerId, Timestamp};
+
+/// Enough for a time index entry for every batch of the largest segment.
+const MAX_INDEX_BYTES: u64 = 512 << 20;
+/// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
+const MAX_OPEN_TRANSACTIONS: usize = 100_000;
+
+/// One of the three index files of a segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IndexKind {
+    Offset,
+    Time,
+    Transaction,
+}
+
+impl IndexKind {
+    const fn extension(self) -> &'static str {
+        match self {
+            Self::Offset => "index",
+            Self::Time => "timeindex",
+            Self::Transaction => "txnindex",
+        }
+    }
+
+    const fn entry_bytes(self) -> usize {
+        match self {
+            Self::Offset => 8,
+            Self::Time => 12,
+            Self::Transaction => 34,
+        }
+    }
+}
+
+/// The index entries of one segment that no batch has matched yet.
+#[derive(Default)]
+pub(crate) struct IndexVerifier {
+    offsets: VecDeque<IndexEntry>,
+    times: VecDeque<TimeIndexEntry>,
+    aborted: VecDeque<AbortedTransaction>,
+    /// Whether the transaction index matches its stored checksum. If so, an entry without an abort marker is not
+    /// reported, because the index is known to be correct and the marker must have been lost.
+    is_txn_index_confirmed: bool,
+    /// Whether an index file ends in zero-filled entries.
+    is_preallocated: bool,
+    has_time_index: bool,
+    last_offset_entry: Option<IndexEntry>,
+    last_time_entry: Option<TimeIndexEntry>,
+    max_timestamp: Option<Timestamp>,
+    /// The first problem of each index, by file extension.
+    problems: BTreeMap<&'static str, String>,
+}
+
+impl IndexVerifier {
+    /// Reads the indexes of the segment at `log`. A missing or empty offset or time index is valid: it is built on
+    /// first use.
+    ///
+    /// `may_be_torn` means that a power loss may have damaged the files that are never synced: those two indexes, and
+    /// `checksums`. The log checks them before it relies on them, so they are then not reported.
+    pub(crate) fn read(
+        storage: &dyn Storage,
+        log: &Path,
+        base: Offset,
+        checksums: &TxnIndexChecksums,
+        may_be_torn: bool,
+    ) -> Result<Self> {
+        let mut verifier = Self::default();
+        for kind in [IndexKind::Offset, IndexKind::Time, IndexKind::Transaction] {
+            if may_be_torn && kind != IndexKind::Transaction {
+                continue;
+            }
+            let parsed = match read_all(storage, &log.with_extension(kind.extension()), MAX_INDEX_BYTES) {
+                Ok(Some(bytes)) => verifier.parse(kind, base, &bytes),
+                Ok(None) => Ok(()),
+                Err(Error::CorruptFile { reason, .. }) => Err(reason),
+                Err(error) => return Err(error),
+            };
+            if let Err(reason) = parsed {
+                verifier.report(kind, reason.to_string());
+            }
+        }
+        let checksum_matches = checksums.matches(base, verifier.aborted.make_contiguous());
+        verifier.is_txn_index_confirmed = checksum_matches == Some(true);
+        if checksum_matches == Some(false) && !may_be_torn {
+            verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
+        }
+        verifier.last_offset_entry = verifier.offsets.back().copied();
+        verifier.last_time_entry = verifier.times.back().copied();
+        Ok(verifier)
+    }
+
+    fn parse(&mut self, kind: IndexKind, base: Offset, bytes: &[u8]) -> std::result::Result<(), Corruption> {
+        let entry_bytes = kind.entry_bytes();
+        // Ignore the zeros with which a broker preallocates the offset index and time index of its active segment.
+        let used = match bytes.iter().rposition(|byte| *byte != 0) {
+            Some(last_nonzero) => (last_nonzero + 1).next_multiple_of(entry_bytes),
+            None => 0,
+        };
+        if used + entry_bytes <= bytes.len() {
+            self.is_preallocated = true;
+        }
+        if kind == IndexKind::Time && !bytes.is_empty() {
+            self.has_time_index = true;
+        }
+        let entries = bytes.get(..used).unwrap_or(bytes);
+        match kind {
+            IndexKind::Offset => self.offsets = OffsetIndex::from_bytes(base, entries)?.entries().into(),
+            IndexKind::Time => self.times = TimeIndex::from_bytes(base, entries)?.entries().into(),
+            IndexKind::Transaction => self.aborted = TxnIndex::from_bytes(base, bytes)?.entries().into(),
+        }
+        Ok(())
+    }
+
+    /// Checks and removes the index entries up to and including the batch at byte `position`. If the batch is an abort
+    /// marker, `aborted_from` is the first known offset of its transaction.
+    pub(crate) fn check_batch(&mut self, position: u64, header: &BatchHeader, aborted_from: Option<Offset>) {
+        self.check_offset_entries(position, header);
+        self.check_time_entries(header);
+        self.check_txn_entries(header, aborted_from);
+    }
+
+    fn check_offset_entries(&mut self, position: u64, header: &BatchHeader) {
+        // One entry can cover several batches that were appended together, so its offset may lie after this batch.
+        while let Some(entry) = self.offsets.pop_front_if(|entry| entry.position <= position) {
+            if entry.position != position || entry.offset < header.base_offset() {
+                self.report_offset_entry(entry);
+            }
+        }
+    }
+
+    fn check_time_entries(&mut self, header: &BatchHeader) {
+        // A broker's time index entry may point to any offset within the batch, so only the timestamp is compared.
+        self.max_timestamp = self.max_timestamp.max(header.max_timestamp());
+        while let Some(entry) = self.times.pop_front_if(|entry| entry.offset <= header.last_offset()) {
+            if Some(entry.timestamp) != self.max_timestamp {
+                self.report_time_entry(entry);
+            }
+        }
+    }
+
+    fn check_txn_entries(&mut self, header: &BatchHeader, aborted_from: Option<Offset>) {
+        let last = header.last_offset();
+        // Stays set if the batch is an abort marker that no transaction index entry covers.
+        let mut unindexed = aborted_from;
+        while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
+            let refers_to_batch =
+                header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id);
+            if refers_to_batch {
+                if unindexed.is_some_and(|first| entry.first_offset <= first) {
+                    unindexed = None;
+                }
+            } else if entry.last_offset >= header.base_offset() {
+                self.report_txn_entry(entry);
+            }
+        }
+        if unindexed.is_some() {
+            self.report(IndexKind::Transaction, format!("no entry matches the abort marker at offset {last}"));
+        }
+    }
+
+    /// Returns the problems by file extension. `end` is the offset at which the segment ends.
+    pub(crate) fn finish(mut self, end: Offset, is_sealed: bool) -> BTreeMap<&'static str, String> {
+        if let Some(entry) = self.offsets.pop_front() {
+            self.report_offset_entry(entry);
+        } else if let Some(entry) = self.last_offset_entry
+            && entry.offset >= end
+        {
+            self.report_offset_entry(entry);
+        }
+        if let Some(entry) = self.times.pop_front() {
+            self.report_time_entry(entry);
+        }
+        let is_time_index_final = is_sealed && self.has_time_index && !self.is_preallocated;
+        let max_indexed_timestamp = self.last_time_entry.map(|entry| entry.timestamp);
+        if is_time_index_final && max_indexed_timestamp < self.max_timestamp {
+            self.report(IndexKind::Time, "the segment's largest timestamp has no entry".to_owned());
+        }
+        if let Some(entry) = self.aborted.pop_back()
+            && entry.last_offset >= end
+        {
+            self.report_txn_entry(entry);
+        }
+        self.problems
+    }
+
+    fn report_offset_entry(&mut self, entry: IndexEntry) {
+        self.report(IndexKind::Offset, format!("no batch matches offset {} at byte {}", entry.offset, entry.position));
+    }
+
+    fn report_time_entry(&mut self, entry: TimeIndexEntry) {
+        let description = format!("the max timestamp up to offset {} is not {}", entry.offset, entry.timestamp);
+        self.report(IndexKind::Time, description);
+    }
+
+    fn report_txn_entry(&mut self, entry: AbortedTransaction) {
+        if !self.is_txn_index_confirmed {
+            self.report(
+                IndexKind::Transaction,
+                format!("no abort marker at offset {} for producer {}", entry.last_offset, entry.producer_id.0),
+            );
+        }
+    }
+
+    fn report(&mut self, kind: IndexKind, description: String) {
+        self.problems.entry(kind.extension()).or_insert(description);
+    }
+}
+
+/// The transactions that are known to be open during a scan.
+#[derive(Default)]
+pub(crate) struct OpenTransactions {
+    first_offsets: BTreeMap<ProducerId, Offset>,
+    next_offset: Offset,
+}
+
+impl OpenTransactions {
+    /// Applies the next batch. If it aborts a transaction, returns the first offset seen of that transaction.
+    pub(crate) fn apply(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
+        // An offset gap may have contained markers, so the transactions are no longer known to be open.
+        if header.base_offset() != self.next_offset || self.first_offsets.len() >= MAX_OPEN_TRANSACTIONS {
+            self.first_offsets.clear();
+        }
+        self.next_offset = header.next_offset();
+        if !header.is_transactional() {
+            return None;
+        }
+        let producer = header.producer_id()?;
+        if header.is_control() {
+            let is_abort = matches!(parse_control_record(header, bytes), Some(ControlRecord::Abort { .. }));
+            let first_offset = self.first_offsets.remove(&producer);
+            return if is_abort { first_offset } else { None };
+        }
+        if header.record_count() > 0 {
+            self.first_offsets.entry(producer).or_insert(header.base_offset());
+        }
+        None
+    }
+}

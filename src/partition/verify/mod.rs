@@ -1,0 +1,7 @@
+//! Verifies and repairs the files of a partition that is not open.
+
+pub(super) mod index_verifier;
+pub(super) mod offline_repair;
+pub(crate) mod problem;
+pub(super) mod stored_state;
+pub(super) mod verifier;

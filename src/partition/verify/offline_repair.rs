@@ -1,0 +1,141 @@
+//! Repairs a closed partition: removes invalid indexes and checkpoints, runs recovery, and acknowledges the loss.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::problem::{Problem, ProblemKind};
+use super::verifier::VerifiedPartition;
+use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
+use crate::error::{CloseReason, Corruption, Error, Result};
+use crate::partition::corruption::findings::FINDINGS_FILE;
+use crate::partition::corruption::tracker::CorruptionHandling;
+use crate::partition::metadata::manifest::ManifestWriter;
+use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, parse_base_offset, read_findings};
+use crate::partition::open::{LogContext, PartitionBuilder};
+use crate::partition::recovery::report::CorruptRange;
+use crate::storage::Storage;
+use crate::storage::checkpoint::clean_shutdown_file;
+use crate::types::Offset;
+
+/// Returns whether a repair of `partition` may discard data from the file called `name`.
+pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -> bool {
+    let Some(base) = file_base_offset(name) else { return true };
+    let has_problem = partition.problems.iter().any(|problem| base_offset(&problem.path) == Some(base));
+    let is_last_segment = partition.segments.last().is_some_and(|path| base_offset(path) == Some(base));
+    has_problem || is_last_segment
+}
+
+/// Repairs the problems in `verified`. `log` is `None` for a standalone partition.
+pub(crate) fn repair_partition(
+    storage: &Arc<dyn Storage>,
+    verified: &VerifiedPartition,
+    log: Option<LogContext>,
+) -> Result<()> {
+    let path = &verified.path;
+    let policy = CorruptionPolicy::Offline;
+    let dir = match &log {
+        Some(log) => PartitionDir::open_in_log(
+            Arc::clone(storage),
+            path,
+            Arc::clone(&log.checkpoints),
+            CorruptionHandling::Report(policy),
+        )?,
+        None => PartitionDir::open_standalone(Arc::clone(storage), path, policy)?,
+    };
+    prepare_recovery(&dir, verified)?;
+    drop(dir);
+
+    // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
+    let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
+    let mut builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
+    if let Some(log) = log {
+        builder = builder.in_log(log);
+    }
+    let partition = builder.open()?;
+    // Recovery does not scan the whole log, so add the corruption that the verifier has found.
+    for problem in verified.problems.iter().filter(|problem| problem.kind == ProblemKind::Records) {
+        if let Some(base) = base_offset(&problem.path)
+            && let Some(position) = problem.position
+        {
+            partition.inner.dir.corruption.add(&CorruptRange {
+                path: problem.path.clone(),
+                position,
+                offsets: problem.offsets.clone().unwrap_or(base..base),
+                reason: Corruption::Malformed(problem.description.clone()),
+                was_durable: true,
+            });
+        }
+    }
+    partition.acknowledge_corruption()?;
+    for segment in partition.inner.published.view().segments.iter() {
+        // Using an index rebuilds it if it is missing.
+        segment.indexed_position(Offset::MAX)?;
+        segment.largest_timestamp()?;
+    }
+    // Write the rebuilt leader epochs here, because recovery writes them only if it starts or removes an epoch.
+    partition.inner.dir.write_epochs(&partition.inner.published.view().epochs)?;
+    partition.close_with_reason(CloseReason::LogClosed)?;
+    if !verified.is_clean {
+        // Closing has marked the shutdown as clean. Undo that, so that the next open starts a new leader epoch.
+        clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
+    }
+    Ok(())
+}
+
+/// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.
+fn prepare_recovery(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    remove_invalid_files(dir, verified)?;
+    if !verified.is_clean {
+        record_log_as_synced(dir, verified)?;
+    }
+    dir.sync_directory()
+}
+
+fn remove_invalid_files(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    let invalid: Vec<&Problem> =
+        verified.problems.iter().filter(|problem| problem.kind == ProblemKind::DerivedFile).collect();
+    let has_invalid_findings = invalid.iter().any(|problem| problem.path.ends_with(FINDINGS_FILE));
+    // A missing transaction index would expose aborted records. Before deleting one, record that recovery must replay
+    // the log to rebuild it. If the findings are invalid, recovery replays the whole log anyway.
+    let first_txn_index = invalid
+        .iter()
+        .filter(|problem| problem.path.extension().is_some_and(|extension| extension == "txnindex"))
+        .filter_map(|problem| base_offset(&problem.path))
+        .min();
+    if !has_invalid_findings && let Some(base) = first_txn_index {
+        let mut findings = read_findings(&*dir.storage, &dir.path)?;
+        findings.require_replay(base);
+        dir.write_file(FINDINGS_FILE, &findings.encode().unwrap_or_default())?;
+    }
+    for problem in invalid {
+        let Some(name) = problem.path.file_name().and_then(|name| name.to_str()) else { continue };
+        if name != FINDINGS_FILE {
+            dir.remove(name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Syncs the whole log and records that. Otherwise, recovery would treat a corrupt batch as the start of an unsynced
+/// tail, and truncate the valid batches after it.
+fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    for path in &verified.segments {
+        dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
+    }
+    dir.sync_directory()?;
+    // Recovery may still have to shorten the last batch, which the verifier has counted in full (see `batch_split.rs`).
+    let last_base = verified.segments.last().and_then(|path| base_offset(path));
+    let mut end = verified.summary.offsets.end;
+    for entry in dir.list()? {
+        if let Some(swap_base) = parse_base_offset(&entry.name, ".log.swap")
+            && Some(swap_base) >= last_base
+        {
+            end = end.min(swap_base);
+        }
+    }
+    ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
+}
+
+fn base_offset(path: &Path) -> Option<Offset> {
+    file_base_offset(path.file_name()?.to_str()?)
+}

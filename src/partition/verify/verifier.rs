@@ -1,0 +1,336 @@
+//! Checks all files of a partition without opening it, by the same rules as recovery and reads.
+
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::index_verifier::{IndexVerifier, OpenTransactions};
+use super::problem::{PartitionSummary, Problem, ProblemKind};
+use super::stored_state::{StoredCheckpoints, StoredState};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
+use crate::partition::metadata::leader_epochs::LeaderEpochCache;
+use crate::partition::metadata::offset_checkpoints::CheckpointKind;
+use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
+use crate::record::batches::Batches;
+use crate::record::header::BatchHeader;
+use crate::segment::{FileScan, ReadBounds, Region};
+use crate::storage::Storage;
+use crate::storage::checkpoint::partition_metadata;
+use crate::storage::directory::file_exists;
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+
+/// Once a segment has this many problems, further ones are merged into the last.
+const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
+/// The decompression limit for one batch, if records are decoded.
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+
+/// A partition directory to check.
+pub(crate) struct PartitionVerifier<'a> {
+    pub(crate) storage: &'a dyn Storage,
+    pub(crate) path: &'a Path,
+    pub(crate) name: &'a TopicPartition,
+    /// The topic id in the log's metadata, if it is known.
+    pub(crate) topic_id: Option<TopicId>,
+    /// Whether to decompress and decode the records, in addition to verifying the checksums.
+    pub(crate) decode_records: bool,
+}
+
+/// The result of checking a partition.
+pub(crate) struct VerifiedPartition {
+    pub(crate) path: PathBuf,
+    pub(crate) summary: PartitionSummary,
+    pub(crate) problems: Vec<Problem>,
+    /// The `.log` files that were scanned, in order.
+    pub(crate) segments: Vec<PathBuf>,
+    pub(crate) topic_id: Option<TopicId>,
+    /// Whether the partition was shut down cleanly.
+    pub(crate) is_clean: bool,
+}
+
+impl PartitionVerifier<'_> {
+    /// Checks the partition, and passes the size of each scanned region to `on_bytes`. `parent` holds the checkpoints
+    /// of the parent directory.
+    pub(crate) fn run(&self, parent: &StoredCheckpoints, on_bytes: &mut dyn FnMut(u64)) -> Result<VerifiedPartition> {
+        let state = StoredState::read(self.storage, self.path, self.name, parent)?;
+        let mut scan = Scan::run(self, &state, &state.epochs, on_bytes)?;
+        let epoch_mismatch = scan.epoch_mismatch.take();
+        if let Some(mismatch) = epoch_mismatch {
+            // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint. If the
+            // batches' epochs are then in order, report the checkpoint instead of the batches.
+            let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
+            let keeps_more = without_checkpoint.result.summary.batches > scan.result.summary.batches;
+            if keeps_more && without_checkpoint.epoch_mismatch.is_none() {
+                scan = without_checkpoint;
+                scan.report_file(EPOCH_CHECKPOINT_FILE, &mismatch.to_string());
+            }
+        }
+        scan.check_auxiliary_files();
+        scan.add_findings(&state.findings);
+        scan.result.summary.offsets.end = scan.next_offset.max(state.durable_end).max(state.log_start);
+        Ok(scan.result)
+    }
+}
+
+/// One pass over the segments.
+struct Scan<'a> {
+    verifier: &'a PartitionVerifier<'a>,
+    state: &'a StoredState,
+    /// The offset after the last batch or reported range.
+    next_offset: Offset,
+    /// The highest leader epoch of the batches scanned so far.
+    epoch: Option<LeaderEpoch>,
+    /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
+    epoch_mismatch: Option<Corruption>,
+    transactions: OpenTransactions,
+    result: VerifiedPartition,
+}
+
+impl<'a> Scan<'a> {
+    fn run(
+        verifier: &'a PartitionVerifier<'a>,
+        state: &'a StoredState,
+        epochs: &LeaderEpochCache,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<Self> {
+        let partition = verifier.name.clone();
+        let offsets = state.log_start..state.log_start;
+        let result = VerifiedPartition {
+            path: verifier.path.to_owned(),
+            summary: PartitionSummary { partition, segments: 0, batches: 0, records: 0, bytes: 0, offsets },
+            problems: state.problems.clone(),
+            segments: Vec::new(),
+            topic_id: verifier.topic_id.or(state.topic_id),
+            is_clean: state.is_clean,
+        };
+        let mut scan = Self {
+            verifier,
+            state,
+            next_offset: Offset::ZERO,
+            epoch: None,
+            epoch_mismatch: None,
+            transactions: OpenTransactions::default(),
+            result,
+        };
+        let mut segments = state.segments.iter().peekable();
+        while let Some((&base, &is_incomplete)) = segments.next() {
+            let bounds = ReadBounds {
+                next_base_offset: segments.peek().map(|(base, _)| **base),
+                contiguous: state.contiguous,
+                leader_epochs: Some(epochs.entries()),
+                ..ReadBounds::default()
+            };
+            let path = verifier.path.join(format!("{:020}.log", base.0));
+            scan.next_offset = base;
+            let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
+            let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
+            if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
+                scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
+            }
+        }
+        Ok(scan)
+    }
+
+    /// Returns the offset at which the scanned segment should end, if it ends earlier.
+    fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
+        let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
+        let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
+        if self.next_offset < end && !may_have_gap { Some(end) } else { None }
+    }
+
+    /// Checks the segment that starts at `next_offset`, and returns the byte position after its last valid batch.
+    fn scan_segment(
+        &mut self,
+        path: &Path,
+        is_incomplete: bool,
+        bounds: &ReadBounds<'_>,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<u64> {
+        let storage = self.verifier.storage;
+        let state = self.state;
+        let base = self.next_offset;
+        let next_base = bounds.next_base_offset;
+        let read_error = |error| Error::io("read", path, error);
+        let file = match storage.open_read_only(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+            result => result.map_err(read_error)?,
+        };
+        self.result.summary.segments += 1;
+        self.result.segments.push(path.to_owned());
+        // Check only indexes that no longer change. Those above the recovery point are still being written, or will be
+        // rebuilt by recovery.
+        let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
+        // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
+        // is opened, and its missing transaction indexes must not be reported.
+        let has_indexes = state.is_clean || (is_final && file_exists(storage, &path.with_extension("index"))?);
+        let merge = state.merges.iter().find(|merge| merge.base_offset == base);
+        let mut indexes = None;
+        // Recovery rebuilds the indexes of a merged segment.
+        if has_indexes && merge.is_none() {
+            let may_be_torn = base < state.boot_start;
+            indexes = Some(IndexVerifier::read(storage, path, base, &state.txn_checksums, may_be_torn)?);
+        }
+        let end = next_base.unwrap_or(state.durable_end);
+        let mut valid_bytes = 0;
+        let len = match merge {
+            Some(merge) => merge.len,
+            None => file.len().map_err(read_error)?,
+        };
+        let mut regions = FileScan::with_len(&*file, len, base, bounds);
+        if state.is_imported {
+            regions.allow_overflow();
+        }
+        if next_base.is_none() && state.durable_end > state.log_start {
+            regions.set_synced_offset(state.durable_end);
+        }
+        while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
+            let size = bytes.end - bytes.start;
+            let is_complete = self.next_offset >= end;
+            on_bytes(size);
+            if let Region::Corrupt { reason: reason @ Corruption::Epoch { .. }, .. } = &region {
+                self.epoch_mismatch = Some(reason.clone());
+            }
+            let (kind, resume_offset, description) = match region {
+                Region::Batch(header, batch) => {
+                    let aborted_from = self.transactions.apply(&header, batch);
+                    if let Some(indexes) = &mut indexes {
+                        indexes.check_batch(bytes.start, &header, aborted_from);
+                    }
+                    self.add_batch(path, bytes.start, &header, batch);
+                    valid_bytes = bytes.end;
+                    continue;
+                }
+                Region::Zeros if is_complete => break,
+                // The last write is in progress, or a crash has interrupted it.
+                Region::Corrupt { resume_offset: None, .. } if is_complete && !is_final => break,
+                Region::Corrupt { reason, resume_offset } => {
+                    (ProblemKind::Records, resume_offset, format!("{size} bytes are corrupt: {reason}"))
+                }
+                Region::Zeros => (ProblemKind::Records, None, format!("the last {size} bytes are zeros")),
+                Region::Legacy => (ProblemKind::Unsupported, None, "unsupported legacy message format".to_owned()),
+            };
+            indexes = None;
+            self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(end), description);
+        }
+        if let Some(indexes) = indexes
+            && self.missing_end(is_incomplete, bounds).is_none()
+        {
+            let is_cleanly_sealed = state.is_clean && next_base.is_some();
+            for (extension, description) in indexes.finish(end.max(self.next_offset), is_cleanly_sealed) {
+                self.report_file(&format!("{:020}.{extension}", base.0), &description);
+            }
+        }
+        Ok(valid_bytes)
+    }
+
+    fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {
+        self.next_offset = header.base_offset();
+        if let Some(found) = header.leader_epoch()
+            && self.epoch.is_some_and(|highest| found < highest)
+        {
+            let mismatch = Corruption::Epoch { found: found.0, expected: self.epoch };
+            let description = mismatch.to_string();
+            self.epoch_mismatch = Some(mismatch);
+            self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), description);
+            return;
+        }
+        if self.verifier.decode_records
+            && let Err(error) = Batches::parse(Bytes::copy_from_slice(bytes), MAX_DECOMPRESSED_BYTES)
+        {
+            let description = format!("cannot decode the records: {error}");
+            self.report_unreadable(ProblemKind::Unsupported, path, position, header.next_offset(), description);
+        }
+        self.next_offset = header.next_offset();
+        if self.next_offset > self.state.log_start {
+            self.epoch = self.epoch.max(header.leader_epoch());
+        }
+        let summary = &mut self.result.summary;
+        summary.batches += 1;
+        summary.records += u64::from(header.record_count());
+        summary.bytes += header.size();
+    }
+
+    /// Reports the offsets from `next_offset` to `end`, and continues after them.
+    fn report_unreadable(&mut self, kind: ProblemKind, path: &Path, position: u64, end: Offset, description: String) {
+        let start = self.next_offset.max(self.state.log_start);
+        let offsets = if start < end { Some(start..end) } else { None };
+        self.next_offset = self.next_offset.max(end);
+        let problems = &mut self.result.problems;
+        // A segment's problems are consecutive, and those of this segment are at the end of the list.
+        let oldest_counted = problems.iter().rev().nth(MAX_PROBLEMS_PER_SEGMENT - 1);
+        let has_reached_limit = oldest_counted.is_some_and(|problem| problem.path == path);
+        if !has_reached_limit {
+            problems.push(Problem { position: Some(position), offsets, ..Problem::new(kind, path, description) });
+        } else if let Some(last) = problems.last_mut() {
+            if let Some(offsets) = offsets {
+                match &mut last.offsets {
+                    Some(merged) => merged.end = offsets.end,
+                    None => last.offsets = Some(offsets),
+                }
+            }
+            "many batches are invalid, although some in this range may be intact".clone_into(&mut last.description);
+        }
+    }
+
+    fn report_file(&mut self, name: &str, description: &str) {
+        let path = self.verifier.path.join(name);
+        if !self.result.problems.iter().any(|problem| problem.path == path) {
+            self.result.problems.push(Problem::new(ProblemKind::DerivedFile, &path, description));
+        }
+    }
+
+    fn check_auxiliary_files(&mut self) {
+        let state = self.state;
+        if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
+            self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
+        }
+        if state.is_clean && state.log_start > self.next_offset {
+            self.report_file(CheckpointKind::LogStart.file_name(), "the log start offset is after the end of the log");
+        }
+        match (state.topic_id, self.verifier.topic_id) {
+            (None, Some(_)) if state.is_clean => self.report_file(partition_metadata::NAME, "the file is missing"),
+            (Some(found), Some(expected)) if partition_metadata::is_corrupted_id(found, expected) => {
+                self.report_file(partition_metadata::NAME, &format!("the topic id is {found} instead of {expected}"));
+            }
+            (Some(found), Some(expected)) if found != expected => {
+                let description =
+                    format!("it belongs to topic id {found}, not {expected}; move it out of the log directory");
+                self.result.problems.push(Problem::new(ProblemKind::Directory, self.verifier.path, description));
+            }
+            _ => {}
+        }
+    }
+
+    /// Adds the losses that an earlier open has recorded, unless the scan has found them too.
+    fn add_findings(&mut self, findings: &Findings) {
+        let path = self.verifier.path.join(FINDINGS_FILE);
+        let problems = &mut self.result.problems;
+        let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
+        let mut losses = Vec::new();
+        for range in &findings.ranges {
+            if range.is_stand_in() {
+                problems.push(Problem::new(ProblemKind::Records, &path, range.reason.to_string()));
+            } else {
+                losses.push(&range.offsets);
+            }
+        }
+        if let Some(lost) = &findings.lost_offsets
+            && !findings.ranges.iter().any(|range| range.offsets == *lost)
+        {
+            losses.push(lost);
+        }
+        for offsets in losses {
+            let overlaps = |other: &Range<Offset>| other.start < offsets.end && offsets.start < other.end;
+            if !problems.iter().filter_map(|problem| problem.offsets.as_ref()).any(overlaps) {
+                let description =
+                    format!("the loss of offsets {}..{} was reported earlier", offsets.start, offsets.end);
+                problems.push(Problem { description, ..problem.clone() });
+            }
+        }
+        if findings.truncated_tail.is_some() || findings.restarted_at.is_some() {
+            problems.push(problem);
+        }
+    }
+}

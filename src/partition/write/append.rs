@@ -1,0 +1,271 @@
+//! The leader's append API. Batches are validated and sealed (encoded, compressed and checksummed) here, before the
+//! writer lock is taken.
+
+use std::ops::Range;
+use std::sync::Weak;
+
+use super::decompression_slots::DecompressionSlots;
+use super::log_validator::{LogValidator, ValidatedBatch};
+use crate::error::{Error, Result};
+use crate::partition::Partition;
+use crate::partition::producers::state::AppendOrigin;
+use crate::partition::producers::state_manager::ProducerCheck;
+use crate::partition::replica::role::LeadershipId;
+use crate::record::builder::BatchBuilder;
+use crate::record::header::BatchHeader;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+
+/// The most times that an append is retried after the log has freed space. Other appends can take that space first.
+const MAX_DISK_FULL_RETRIES: u32 = 16;
+
+/// The result of a successful append.
+///
+/// The records have been written but may not be durable until [`AppendInfo::wait`] returns. Dropping this value does
+/// not cancel the append.
+#[derive(Debug)]
+#[must_use = "the records may not be durable until `wait` returns"]
+pub struct AppendInfo<'p> {
+    /// The offsets of the records.
+    pub offsets: Range<Offset>,
+    /// Whether the batch was a producer retry. If so, nothing was written and `offsets` are those of the original
+    /// batch.
+    pub duplicate: bool,
+    pub(crate) partition: &'p Partition,
+    /// The group commit generation in which the offsets were assigned. The generation changes when the log is truncated
+    /// or reopened.
+    pub(crate) generation: u64,
+    /// The period as leader in which the append happened. `None` for follower appends and outside a cluster.
+    pub(crate) leadership: Option<LeadershipId>,
+    /// The timestamp of all records, if the partition uses `LogAppendTime`.
+    pub(crate) append_time: Option<Timestamp>,
+}
+
+/// The conditions of a leader append that are checked under the writer lock.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AppendPreconditions {
+    /// The required log end offset, if any.
+    pub(crate) log_end: Option<Offset>,
+    /// The epoch in which this replica must be the leader. Ignored unless the partition is replicated.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+}
+
+impl AppendInfo<'_> {
+    /// Blocks until the records are durable under the partition's [`Durability`](crate::config::Durability). Concurrent
+    /// waiters share one fsync.
+    ///
+    /// Under `Durability::Os` the append itself made the records durable, so this always returns `Ok` immediately, even
+    /// if they have been truncated since.
+    ///
+    /// In a cluster this covers only the local replica, so a change of leader can still discard the records. To wait
+    /// until they are committed, send them with a [`Producer`](crate::Producer).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LogChanged`] if the log was truncated or reopened in the meantime, in which case the outcome is
+    /// unknown. Also returns the errors of [`Partition::sync`].
+    pub fn wait(self) -> Result<()> {
+        self.partition.wait_durable(self.ticket())
+    }
+
+    /// Sets the batch's log append time, if any. A duplicate keeps the append time of the original batch.
+    fn with_append_time(mut self, append_time: Option<Timestamp>) -> Self {
+        if append_time.is_none() || !self.duplicate {
+            self.append_time = append_time;
+        }
+        self
+    }
+}
+
+impl Partition {
+    /// Appends a batch at the log end offset and clears the builder, keeping its buffer.
+    ///
+    /// Appends with a producer id ([`BatchBuilder::producer`]) are idempotent (KIP-98). Sequence numbers must be
+    /// consecutive, and a retry of one of the producer's last five batches is not written again.
+    ///
+    /// # Errors
+    ///
+    /// If the batch is rejected, nothing is appended and the builder keeps its records.
+    ///
+    /// - [`Error::InvalidRecord`] if the batch is empty or its offsets would overflow.
+    /// - [`Error::BatchTooLarge`] or [`Error::DecompressedSizeExceeded`] if it exceeds a size limit.
+    /// - [`Error::NullKey`] if the partition is compacted and a record has no key.
+    /// - [`Error::InvalidTimestamp`] if a timestamp is outside the configured bounds.
+    /// - [`Error::CodecDisabled`] if the compression codec is not enabled in this build.
+    /// - [`Error::ProducerFenced`] if the partition has seen a newer producer epoch.
+    /// - [`Error::OutOfOrderSequence`] if the sequence does not follow the previous batch.
+    /// - [`Error::InvalidTransactionState`] if the producer has an open transaction that the batch does not belong to.
+    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`Error::Io`] if the write fails, for example on a full disk.
+    /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    #[inline]
+    pub fn append(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        self.append_builder(AppendOrigin::Client, None, batch)
+    }
+
+    /// Appends a batch only if the log end offset equals `expected_end`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LogEndOffsetMismatch`], without appending, if the offsets differ. Also returns the errors of
+    /// [`Partition::append`].
+    pub fn append_at(&self, expected_end: Offset, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        self.append_builder(AppendOrigin::Client, Some(expected_end), batch)
+    }
+
+    /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
+    ///
+    /// If `leader_epoch` is given, a replicated partition fails with [`Error::NotLeader`] unless it leads in that
+    /// epoch.
+    pub(crate) fn append_sealed(
+        &self,
+        batch: &mut BatchBuilder,
+        origin: AppendOrigin,
+        leader_epoch: Option<LeaderEpoch>,
+    ) -> Result<AppendInfo<'_>> {
+        self.seal_and_append(origin, AppendPreconditions { log_end: None, leader_epoch }, batch)
+    }
+
+    /// Appends one encoded batch from an untrusted client.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
+    /// may send. Otherwise fails like [`Self::append_sealed`].
+    pub(crate) fn append_encoded(
+        &self,
+        batch: &[u8],
+        origin: AppendOrigin,
+        leader_epoch: Option<LeaderEpoch>,
+        slots: &DecompressionSlots,
+    ) -> Result<AppendInfo<'_>> {
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
+        let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
+        let expected = AppendPreconditions { log_end: None, leader_epoch };
+        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, &mut bytes)?;
+        Ok(info.with_append_time(append_time))
+    }
+
+    /// Appends a batch and clears the builder.
+    pub(crate) fn append_builder(
+        &self,
+        origin: AppendOrigin,
+        expected_end: Option<Offset>,
+        batch: &mut BatchBuilder,
+    ) -> Result<AppendInfo<'_>> {
+        let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None };
+        let info = self.seal_and_append(origin, expected, batch)?;
+        batch.clear();
+        Ok(info)
+    }
+
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
+    #[inline(always)]
+    fn seal_and_append(
+        &self,
+        origin: AppendOrigin,
+        expected: AppendPreconditions,
+        batch: &mut BatchBuilder,
+    ) -> Result<AppendInfo<'_>> {
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        let append_time = inner.settings.validate_client_batch(batch, &*inner.clock)?;
+        let header = *batch.seal(append_time)?;
+        inner.settings.check_decompressed_size(&header, batch.size_bytes())?;
+        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, batch.sealed_bytes_mut())?;
+        Ok(info.with_append_time(append_time))
+    }
+
+    /// Appends a sealed batch.
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
+    #[inline(always)]
+    pub(crate) fn append_bytes(
+        &self,
+        check: ProducerCheck<'_>,
+        expected: AppendPreconditions,
+        header: BatchHeader,
+        bytes: &mut [u8],
+    ) -> Result<AppendInfo<'_>> {
+        let inner = &*self.inner;
+        inner.settings.check_batch_size(&header)?;
+        let mut retries = 0;
+        loop {
+            let mut writer = inner.writer.lock();
+            inner.health.check_open()?;
+            let leadership = writer.check_leader(expected.leader_epoch)?;
+            let original = writer.check_producer(check, &header)?;
+            let duplicate = original.is_some();
+            let append_time = original.as_ref().and_then(|original| original.timestamp);
+            let offsets = match original {
+                Some(original) => Ok(Some(original.offsets)),
+                None => writer.append_as_leader(expected.log_end, header, bytes),
+            };
+            let generation = inner.flusher.state().generation();
+            let has_waiters = inner.published.changed().has_waiters();
+            drop(writer);
+            // Wake readers even if the append failed, because it may still have rolled the segment, which syncs earlier
+            // records.
+            if has_waiters && !duplicate {
+                inner.published.changed().notify();
+            }
+            inner.published.notify_observer();
+            if let Err(error) = &offsets {
+                inner.health.record_failed_write(header.size(), error);
+            }
+            match offsets {
+                Ok(Some(offsets)) => {
+                    return Ok(AppendInfo { offsets, duplicate, partition: self, generation, leadership, append_time });
+                }
+                // Nothing was appended, because the active segment must be synced before it can roll.
+                Ok(None) => inner.flusher.sync_for_roll()?,
+                Err(error) if retries == MAX_DISK_FULL_RETRIES => return Err(error),
+                Err(error) => {
+                    let has_room = self.free_space(header.size(), &error);
+                    if !has_room {
+                        return Err(error);
+                    }
+                    retries += 1;
+                }
+            }
+        }
+    }
+
+    /// Asks the log to free space if an append of `bytes` failed for lack of it. Returns `true` if a retry may succeed.
+    #[cold]
+    pub(crate) fn free_space(&self, bytes: u64, error: &Error) -> bool {
+        let Some(handler) = self.inner.disk_full_handler.get().and_then(Weak::upgrade) else { return false };
+        if !error.is_disk_full() {
+            return false;
+        }
+        handler.free_space(bytes, error)
+    }
+
+    /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
+    /// empty.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]
+    /// if the partition is not writable. A failed fsync poisons the partition.
+    pub fn roll(&self) -> Result<()> {
+        let inner = &*self.inner;
+        let mut writer = inner.lock_writer()?;
+        if writer.active_size() == 0 {
+            return Ok(());
+        }
+        let mut result = writer.try_roll(inner.published.log_end());
+        drop(writer);
+        // `Ok(false)` means that the active segment must be synced before it can roll.
+        while matches!(result, Ok(false)) {
+            inner.flusher.sync_for_roll()?;
+            result = inner.lock_writer().and_then(|mut writer| writer.resume_roll());
+        }
+        inner.published.notify();
+        result?;
+        if inner.settings.requires_sync() {
+            inner.flusher.sync_sealed()?;
+        }
+        Ok(())
+    }
+}

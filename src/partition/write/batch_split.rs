@@ -1,0 +1,100 @@
+//! Truncates the log in the middle of a batch.
+//!
+//! Overwriting the batch in place could lose its remaining records in a crash. Those records are instead written to a
+//! new segment, which replaces the batch through the same renames as compaction output (see `segment_swap.rs`). The
+//! cost therefore depends on the size of the batch, and not on the size of its segment.
+//!
+//! ```text
+//!  before   0.log  | 0..20 | 20..30 | 30..40 |
+//!  step 2   0.log  | 0..20 | 20..30 |           20.log.cleaned  | 20..27 |
+//!  step 3   0.log  | 0..20 | 20..30 |           20.log.swap     | 20..27 |
+//!  after    0.log  | 0..20 |                    20.log          | 20..27 |
+//! ```
+//!
+//! 1. Write the shortened batch to a `.cleaned` segment, and sync it.
+//! 2. Remove the later batches, as any truncation does.
+//! 3. Rename the new segment to `.swap`. This is the commit point, after which recovery completes the remaining steps.
+//! 4. Publish the new segment and the new log end offset together, so that readers never miss a remaining record.
+//! 5. Remove the original batch from its segment, or delete that segment if it has the same base offset.
+//! 6. Give the new segment its final name.
+
+use std::ops::Range;
+
+use super::segment_swap;
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::published::LogSegments;
+use crate::record::header::BatchHeader;
+use crate::record::rewrite::BatchRewriter;
+use crate::segment::{ReadBounds, Segment, SegmentConfig};
+use crate::types::Offset;
+
+/// A batch that is about to be shortened.
+pub(crate) struct BatchSplit {
+    /// The offsets of the original batch.
+    pub(crate) original: Range<Offset>,
+    /// The `.cleaned` segment that holds the shortened batch. Dropping it deletes its files.
+    pub(crate) segment: Segment,
+}
+
+impl BatchSplit {
+    /// Returns whether truncating at `offset` would split a valid batch, that is, one that starts below `offset` and
+    /// contains it.
+    pub(crate) fn is_needed(view: &LogSegments, offset: Offset) -> Result<bool> {
+        let index = view.segment_index(offset);
+        let Some(segment) = view.segments.get(index) else { return Ok(false) };
+        match segment.header_for_offset(offset, &view.read_bounds(index, Offset::MAX)) {
+            Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset)),
+            Err(Error::Corrupt { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes the part of a batch that is below `end` to a new segment (step 1). Does not change the log.
+    pub(crate) fn prepare(dir: &PartitionDir, view: &LogSegments, end: Offset, config: &SegmentConfig) -> Result<Self> {
+        const NO_BATCH: Error = Error::Internal("no batch contains the truncation offset");
+        let index = view.segment_index(end);
+        let source = view.segments.get(index).ok_or(NO_BATCH)?;
+        let read = source.read(end, 0, &view.read_bounds(index, Offset::MAX))?;
+        let batch = read.batches.iter().next().ok_or(NO_BATCH)?;
+        let original = batch.header().base_offset()..batch.header().next_offset();
+        let mut rewriter = BatchRewriter::default();
+        rewriter.begin(&batch.header().with_next_offset(end), None);
+        for record in batch.records().take_while(|record| record.offset() < end) {
+            rewriter.push(&record)?;
+        }
+        rewriter.skip_compression_above(config.max_decompressed_bytes);
+        let bytes = rewriter.finish()?;
+        let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        let mut segment = segment_swap::create(dir, original.start, config, &[source.path()])?;
+        segment.append(bytes, &[header])?;
+        segment.seal()?;
+        segment.sync()?;
+        Ok(Self { original, segment })
+    }
+}
+
+/// Repeats step 5 after a crash: durably removes the batch at `base` from the end of `segment`, if it is still there.
+pub(crate) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> {
+    let has_original = match segment.reader().header_for_offset(base, &ReadBounds::default()) {
+        Ok(header) => header.is_some(),
+        // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
+        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+            segment.reader().valid_end_offset(base)? == base || starts_with_offset(&segment, position, base)?
+        }
+        Err(error) => return Err(error),
+    };
+    if has_original {
+        segment.truncate(base)?;
+        segment.seal()?;
+    }
+    segment.sync()
+}
+
+/// Returns whether the bytes at `position` are, as far as they go, those of a batch with the base offset `base`.
+fn starts_with_offset(segment: &Segment, position: u64, base: Offset) -> Result<bool> {
+    let reader = segment.reader();
+    let end = reader.size().min(position + 8);
+    let bytes = reader.log_file().read(position..end).map_err(|error| Error::io("read", reader.path(), error))?;
+    Ok(base.0.to_be_bytes().starts_with(&bytes))
+}

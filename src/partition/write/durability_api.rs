@@ -1,0 +1,133 @@
+//! The API for syncing and closing a partition, and for managing its high watermark and leader epoch.
+
+use std::sync::Arc;
+
+use crate::error::{CloseReason, Error, Result};
+use crate::partition::Partition;
+use crate::types::{LeaderEpoch, Offset};
+
+impl Partition {
+    /// Blocks until everything appended so far is synced to disk. The records are then visible to readers, unless the
+    /// application manages the high watermark.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Poisoned`] if this or an earlier sync failed.
+    /// - [`Error::Io`] if the disk is too full to update the partition's metadata. The call can be retried.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
+    pub fn sync(&self) -> Result<()> {
+        self.inner.health.check_writable()?;
+        self.inner.flusher.flush()
+    }
+
+    /// Blocks until everything below `offset` is synced. Concurrent callers share one fsync.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::LogEndOffsetMismatch`] if `offset` is beyond the log end offset, or [`Error::LogChanged`] if
+    /// the log is truncated or reopened during the call. Otherwise fails like [`Partition::sync`].
+    pub fn sync_to(&self, offset: Offset) -> Result<()> {
+        self.inner.health.check_writable()?;
+        self.inner.flusher.sync_to(offset, self.inner.flusher.state().generation())
+    }
+
+    /// Syncs each partition up to its log end offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error from [`Partition::sync`]. The remaining partitions are still synced.
+    pub fn sync_many<'p>(partitions: impl IntoIterator<Item = &'p Self>) -> Result<()> {
+        let mut first_error = None;
+        for partition in partitions {
+            if let Err(error) = partition.sync() {
+                first_error.get_or_insert(error);
+            }
+        }
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
+    }
+
+    /// Advances the high watermark to `offset` under
+    /// [`HighWatermarkMode::Manual`](crate::config::HighWatermarkMode::Manual).
+    ///
+    /// The high watermark never moves backwards. Records that are not yet durable become visible once they are.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::PolicyViolation`] if the high watermark mode is automatic, or the partition is part of a cluster.
+    /// - [`Error::OffsetOutOfRange`] if `offset` is beyond the log end offset.
+    /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
+        self.check_not_replicated()?;
+        let inner = &*self.inner;
+        inner.health.check_writable()?;
+        if inner.settings.high_watermark_mode() != crate::config::HighWatermarkMode::Manual {
+            return Err(Error::PolicyViolation("advance_high_watermark requires HighWatermarkMode::Manual"));
+        }
+        let writer = inner.writer.lock();
+        inner.health.check_open()?;
+        let log_end_offset = inner.published.log_end();
+        if offset > log_end_offset {
+            let partition = self.name().clone();
+            let log_start_offset = self.log_start_offset();
+            return Err(Error::OffsetOutOfRange { partition, requested: offset, log_start_offset, log_end_offset });
+        }
+        inner.high_watermark.request(offset);
+        drop(writer);
+        inner.published.notify();
+        Ok(())
+    }
+
+    /// Starts a leader epoch at the log end offset (KIP-101). The epoch is durable on return, and subsequent leader
+    /// appends carry it.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::PolicyViolation`] if `epoch` is not greater than the current epoch, or the partition is part of a
+    ///   cluster.
+    /// - [`Error::Io`] if the epoch checkpoint cannot be written.
+    /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
+    pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
+        self.check_not_replicated()?;
+        self.inner.lock_writer()?.begin_leader_epoch(epoch)
+    }
+
+    /// Returns the error that poisoned the partition, or `None` if it is healthy or closed. A poisoned partition
+    /// rejects writes until [`Partition::reopen`] succeeds.
+    #[must_use]
+    pub fn poison_cause(&self) -> Option<Arc<Error>> {
+        self.inner.health.poison_cause()
+    }
+
+    /// Poisons the partition because its log has failed, and ends all waits for it. Does not access the storage, which
+    /// may be the cause.
+    pub(crate) fn mark_log_failed(&self, cause: Error) {
+        self.inner.health.mark_log_failed(cause);
+    }
+
+    /// Syncs the log, writes the indexes, checkpoints and clean-shutdown file, and unlocks the directory.
+    ///
+    /// Other handles return [`Error::Closed`] afterwards. Closing a closed partition succeeds.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Io`] or [`Error::Poisoned`] if the shutdown was not clean. The partition is still closed, and the
+    ///   next open recovers it.
+    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log).
+    /// - [`Error::Forked`] if called in a forked child process.
+    pub fn close(self) -> Result<()> {
+        if !self.inner.dir.is_standalone() {
+            return Err(Error::PolicyViolation(
+                "cannot close a partition that belongs to a log; close the log instead",
+            ));
+        }
+        self.inner.close(CloseReason::PartitionClosed)
+    }
+
+    /// Closes a partition on behalf of the log that owns it.
+    pub(crate) fn close_with_reason(&self, reason: CloseReason) -> Result<()> {
+        self.inner.close(reason)
+    }
+}

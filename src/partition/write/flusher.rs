@@ -1,0 +1,337 @@
+//! Syncs the log without blocking appends.
+//!
+//! A sync extends the zero-filled preallocation under the writer lock, then releases the lock and syncs the segments
+//! and, if needed, the directory. The high watermark advances afterwards. The recovery point never passes the synced
+//! offset.
+//!
+//! If the partition belongs to a `Log` and has only a little unsynced data, that data is first offered to the log's
+//! *journal*, which makes the data of many partitions durable with one fsync. The synced offset then covers the data,
+//! although the segment itself is synced only later.
+//!
+//! The *group commit* lets concurrent waiters share one fsync. Each truncation or reopen starts a new *generation* of
+//! the group commit. Offsets can be reused afterwards, so a request to sync names both an offset and the generation in
+//! which that offset was observed.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::flush_state::{FlushState, JournalHandle, PendingSync};
+use super::writer::Writer;
+use crate::error::{Error, Result};
+use crate::partition::handles::Handles;
+use crate::partition::health::Health;
+use crate::partition::journal::{JournalClient, Tail};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::producers::snapshot_files;
+use crate::partition::published::PublishedState;
+use crate::partition::replica::high_watermark::HighWatermark;
+use crate::partition::settings::AtomicSettings;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// Runs syncs on the calling thread, which must not hold the writer lock.
+pub(crate) struct Flusher {
+    state: Arc<FlushState>,
+    sync_count: AtomicU64,
+    writer: Arc<Mutex<Writer>>,
+    dir: Arc<PartitionDir>,
+    settings: Arc<AtomicSettings>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    high_watermark: Arc<HighWatermark>,
+}
+
+/// The offset that a flush must reach, and the state of the log in which that offset was observed.
+struct FlushTarget {
+    end: Offset,
+    /// The group commit generation of `end`, or an earlier one.
+    generation: u64,
+    reopen_count: u64,
+}
+
+impl Flusher {
+    pub(crate) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>) -> Self {
+        Self {
+            state: Arc::clone(&handles.flush),
+            sync_count: AtomicU64::new(0),
+            writer: Arc::clone(writer),
+            dir: Arc::clone(&handles.dir),
+            settings: Arc::clone(&handles.settings),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            high_watermark: Arc::clone(&handles.high_watermark),
+        }
+    }
+
+    pub(crate) fn state(&self) -> &FlushState {
+        &self.state
+    }
+
+    pub(crate) fn sync_count(&self) -> u64 {
+        self.sync_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether some records are not durable until the next sync.
+    pub(crate) fn needs_flush(&self) -> bool {
+        self.settings.requires_sync() && self.state.synced_offset() < self.published.log_end()
+    }
+
+    /// Returns the outcome of an append that ended at `end` in `generation`, or `None` if it still needs a sync.
+    pub(crate) fn poll_durable(&self, end: Offset, generation: u64) -> Option<Result<()>> {
+        if self.settings.requires_sync() { self.poll_synced(end, generation) } else { Some(Ok(())) }
+    }
+
+    /// Like [`Self::poll_durable`], but requires a sync even if the partition's durability does not.
+    pub(crate) fn poll_synced(&self, end: Offset, generation: u64) -> Option<Result<()>> {
+        // Check the health before the synced offset, so that records synced by a concurrent close are reported as
+        // durable.
+        let readable = self.health.check_readable();
+        let outcome = self.state.group_commit().try_result(end.0, generation);
+        let is_synced = matches!(outcome, Some(Ok(())));
+        if !is_synced && let Err(error) = readable {
+            return Some(Err(error));
+        }
+        outcome
+    }
+
+    /// Syncs up to `offset`, which was observed in the given group commit generation.
+    pub(crate) fn sync_to(&self, offset: Offset, generation: u64) -> Result<()> {
+        if self.state.has_dirty_flags() {
+            self.flush_flags_before_sync()?;
+        }
+        self.try_journal_commit(offset, generation);
+        let publish = |end| {
+            self.on_synced(Offset(end));
+            self.published.notify();
+        };
+        let sync = || self.run_sync().map(|synced| synced.end.0);
+        self.state.group_commit().sync_to(offset.0, generation, sync, publish, || self.writer.lock())
+    }
+
+    /// Makes the records below `offset` durable through the journal, if that is possible and worthwhile.
+    fn try_journal_commit(&self, offset: Offset, generation: u64) {
+        let Some(JournalHandle { journal, key, .. }) = self.state.journal() else { return };
+        let is_done = || self.state.synced_offset() >= offset || self.state.generation() != generation;
+        if !is_done() && journal.is_in_demand() && self.writer.lock().can_journal() {
+            journal.commit(*key, is_done);
+        }
+    }
+
+    /// Publishes a sync that ran outside the group commit.
+    fn publish_synced(&self, end: Offset, generation: u64) {
+        let is_published = self.state.group_commit().publish_synced(end.0, generation, || self.on_synced(end));
+        if is_published {
+            self.published.notify();
+        } else {
+            self.resume_timer();
+        }
+    }
+
+    /// Starts the flush timer again after an abandoned sync, because every sync stops the timer when it begins.
+    fn resume_timer(&self) {
+        let _writer = self.writer.lock();
+        if self.needs_flush() && self.health.check_open().is_ok() {
+            self.state.start_timer();
+        }
+    }
+
+    /// Writes pending changes to the `PartitionFlags`. This happens before the sync, so that a full disk only causes an
+    /// error. During the sync, any failure would poison the partition.
+    fn flush_flags_before_sync(&self) -> Result<()> {
+        let writer = self.writer.lock();
+        if self.health.check_writable().is_err() {
+            // Let the group commit report the result, because closing may have synced the requested offset.
+            return Ok(());
+        }
+        let Err(error) = writer.flush_flags() else { return Ok(()) };
+        if !error.is_disk_full() {
+            return Err(self.health.poison(error));
+        }
+        self.health.record_failed_write(0, &error);
+        self.state.restart_timer();
+        if self.needs_flush() {
+            // Records appended before syncs became required have not started the timer.
+            self.state.start_timer();
+        }
+        Err(error)
+    }
+
+    /// Syncs all records appended before this call, unless they are truncated in the meantime. Later appends are not
+    /// waited for, so concurrent writers cannot starve the caller.
+    pub(crate) fn flush(&self) -> Result<()> {
+        let mut target = self.flush_target();
+        loop {
+            match self.sync_to(target.end, target.generation) {
+                Err(Error::LogChanged { .. } | Error::LogEndOffsetMismatch { .. }) => {}
+                result => return result,
+            }
+            target = self.flush_target_after_log_change(&target);
+        }
+    }
+
+    /// Returns what remains to be synced of `previous` after a truncation or reopen.
+    fn flush_target_after_log_change(&self, previous: &FlushTarget) -> FlushTarget {
+        let _truncation_guard = self.writer.lock();
+        let mut target = self.flush_target();
+        let retained_end = self.state.group_commit().retained_since(previous.generation);
+        // After a reopen it is unknown which records predate the flush, so sync all of them.
+        let was_reopened = target.reopen_count != previous.reopen_count;
+        if !was_reopened && let Some(retained_end) = retained_end {
+            target.end = target.end.min(previous.end).min(Offset(retained_end));
+        }
+        target
+    }
+
+    /// Syncs the active segment so that it can be rolled. Call this when [`Writer::try_roll`] returns `false`.
+    pub(crate) fn sync_for_roll(&self) -> Result<()> {
+        // Sync through the group commit first, so that a failure reaches everyone who is waiting for these records.
+        self.flush()?;
+        let is_roll_waiting = self.writer.lock().is_roll_waiting();
+        if is_roll_waiting {
+            self.sync_own_files()?;
+        }
+        Ok(())
+    }
+
+    /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
+    /// log end.
+    fn sync_own_files(&self) -> Result<()> {
+        if self.state.has_dirty_flags() {
+            self.flush_flags_before_sync()?;
+        }
+        let synced = self.run_sync()?;
+        self.publish_synced(synced.end, synced.generation);
+        Ok(())
+    }
+
+    /// Returns a target that covers the whole log.
+    fn flush_target(&self) -> FlushTarget {
+        loop {
+            let reopen_count = self.state.reopen_count();
+            let generation = self.state.generation();
+            let end = self.published.log_end();
+            if self.state.generation() == generation {
+                return FlushTarget { end, generation, reopen_count };
+            }
+        }
+    }
+
+    /// Publishes a completed sync. The group commit cannot be reset while this runs.
+    fn on_synced(&self, end: Offset) {
+        if let Some(manifest) = &self.dir.manifest {
+            manifest.record_sync(end);
+        }
+        if self.settings.requires_sync() {
+            self.high_watermark.mark_durable(end);
+        }
+    }
+
+    /// Syncs everything written so far in the partition's own files, and returns what was synced.
+    fn run_sync(&self) -> Result<PendingSync> {
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        let mut pending = writer.prepare_sync()?;
+        let in_progress = self.state.begin_segment_sync();
+        drop(writer);
+
+        self.sync_pending(&mut pending)?;
+        drop(in_progress);
+        // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
+        self.state.wait_for_segment_syncs();
+        self.health.check_open()?;
+        self.sync_count.fetch_add(1, Ordering::Relaxed);
+        let has_other_files =
+            !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();
+        if has_other_files || pending.uses_journal || pending.roll_request.is_some() {
+            self.writer.lock().complete_sync(&pending);
+        }
+        Ok(pending)
+    }
+
+    /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
+    /// of segments synced.
+    pub(crate) fn sync_sealed(&self) -> Result<usize> {
+        let mut pending = {
+            let writer = self.writer.lock();
+            self.health.check_writable()?;
+            writer.prepare_sealed_sync()?
+        };
+        self.sync_pending(&mut pending)?;
+        let mut writer = self.writer.lock();
+        let is_completed = writer.complete_sync(&pending);
+        if is_completed && !pending.sealed.is_empty() {
+            self.state.mark_synced(pending.end);
+            if pending.end >= self.published.log_end() {
+                self.state.clear_timer();
+            }
+            // The partition may have switched to requiring syncs since the segments were sealed.
+            self.on_synced(self.state.recovery_point());
+            drop(writer);
+            self.published.notify();
+        }
+        Ok(pending.sealed.len())
+    }
+
+    fn sync_pending(&self, pending: &mut PendingSync) -> Result<()> {
+        // A snapshot whose sync fails is left out, so that it is not marked as synced.
+        pending.snapshots.retain(|offset| self.sync_snapshot(*offset));
+        for segment in &pending.sealed {
+            segment.sync().map_err(|error| self.health.poison(error))?;
+        }
+        if let Some(active) = &pending.active {
+            active.sync().map_err(|error| self.health.poison(error))?;
+        }
+        if pending.directory_version.is_some() {
+            self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        }
+        Ok(())
+    }
+
+    /// Syncs a producer snapshot. On failure, records the error and returns `false`, but does not poison the partition.
+    fn sync_snapshot(&self, offset: Offset) -> bool {
+        match snapshot_files::sync(&self.dir, offset) {
+            Ok(_) => true,
+            Err(error) => {
+                snapshot_files::record_failure(&self.dir, &error);
+                false
+            }
+        }
+    }
+}
+
+impl JournalClient for Flusher {
+    fn directory(&self) -> &Path {
+        &self.dir.path
+    }
+
+    fn begin_commit(&self) -> Option<Tail> {
+        // Waiting for the lock would let one slow partition delay all the others.
+        let Some(mut writer) = self.writer.try_lock() else {
+            self.state.offer_to_journal();
+            return None;
+        };
+        if self.health.check_open().is_err() {
+            return None;
+        }
+        writer.take_journal_tail()
+    }
+
+    fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool) {
+        if is_durable {
+            self.sync_count.fetch_add(1, Ordering::Relaxed);
+            self.publish_synced(end, generation);
+        } else {
+            self.writer.lock().abandon_journal_tail();
+            self.resume_timer();
+        }
+    }
+
+    fn sync_segment(&self) -> bool {
+        let needs_sync = self.writer.lock().has_journal_only_records();
+        if !needs_sync {
+            return true;
+        }
+        self.sync_own_files().is_ok()
+    }
+}

@@ -1,0 +1,465 @@
+//! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
+//!
+//! The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::flush_state::PendingSync;
+use super::segment_swap;
+use crate::clock::{Clock, MonotonicTime};
+use crate::config::PartitionConfig;
+use crate::error::{Error, Result};
+use crate::partition::handles::Handles;
+use crate::partition::health::Health;
+use crate::partition::metadata::partition_dir::{PartitionDir, parse_base_offset};
+use crate::partition::published::{LogSegments, PublishedState};
+use crate::partition::retention::pending_deletes::PendingDeletes;
+use crate::partition::segment_list::SegmentList;
+use crate::record::header::BatchHeader;
+use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
+use crate::types::{Offset, Timestamp};
+use crate::util::{mutants, trace};
+
+/// Maximum size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
+const MAX_PREALLOCATION_BYTES: u64 = 512 << 10;
+/// The usual block size of a file system. Preallocating to the end of a block takes no additional space.
+const BLOCK_BYTES: u64 = 4 << 10;
+
+/// The write side of a partition's segments. Guarded by the writer lock.
+pub(crate) struct LocalLog {
+    files: LocalLogFiles,
+    segment_config: SegmentConfig,
+    /// Segments below the log start offset whose rename to `.deleted` must be retried.
+    failed_deletes: Vec<Arc<SegmentReader>>,
+    /// The error of the last retry of `failed_deletes`.
+    delete_error: Option<Error>,
+    /// Whether a failed creation or deletion may have left a `.log` file that is not in the view.
+    may_have_stray_segments: bool,
+    /// Makes the `.<n>.deleted` file names unique.
+    delete_sequence: u64,
+    /// The number of bytes appended since the partition was opened, or since [`Self::restart_preallocation`].
+    appended_bytes: u64,
+    /// The log end offset that maintenance last saw.
+    last_seen_end: Offset,
+    /// The time at which maintenance first saw `last_seen_end`.
+    idle_since: MonotonicTime,
+    index_unloaded: bool,
+    dir: Arc<PartitionDir>,
+    clock: Arc<dyn Clock>,
+    published: Arc<PublishedState>,
+    health: Arc<Health>,
+    pending_deletes: Arc<PendingDeletes>,
+}
+
+/// The files that may have unsynced changes.
+pub(crate) struct LocalLogFiles {
+    pub(crate) active: Segment,
+    /// Sealed segments whose bytes may not all be synced.
+    pub(crate) unsynced: Vec<Arc<SegmentReader>>,
+    /// Whether a file has been created, renamed or removed since the last directory sync.
+    pub(crate) directory_dirty: bool,
+}
+
+impl LocalLog {
+    pub(crate) fn new(handles: &Handles, files: LocalLogFiles, config: &PartitionConfig, now: MonotonicTime) -> Self {
+        Self {
+            files,
+            segment_config: SegmentConfig::from(config),
+            failed_deletes: Vec::new(),
+            delete_error: None,
+            may_have_stray_segments: false,
+            delete_sequence: 0,
+            appended_bytes: 0,
+            last_seen_end: handles.published.log_end(),
+            idle_since: now,
+            index_unloaded: false,
+            dir: Arc::clone(&handles.dir),
+            clock: Arc::clone(&handles.clock),
+            published: Arc::clone(&handles.published),
+            health: Arc::clone(&handles.health),
+            pending_deletes: Arc::clone(&handles.pending_deletes),
+        }
+    }
+
+    /// Replaces the files with the result of recovery.
+    pub(crate) fn reload(&mut self, files: LocalLogFiles) {
+        self.files = files;
+        self.failed_deletes.clear(); // recovery has removed them
+        self.index_unloaded = false;
+    }
+
+    pub(crate) fn set_config(&mut self, config: &PartitionConfig) {
+        self.segment_config = SegmentConfig::from(config);
+        self.files.active.limit_size(self.segment_config.segment_bytes);
+        for segment in self.published.view().segments.iter() {
+            segment.set_max_decompressed_bytes(config.max_decompressed_bytes);
+        }
+    }
+
+    pub(crate) fn active(&self) -> &Arc<SegmentReader> {
+        self.files.active.reader()
+    }
+
+    pub(crate) fn active_mut(&mut self) -> &mut Segment {
+        &mut self.files.active
+    }
+
+    /// Writes batches to the active segment. `indexed_abort` is the transaction index entry that was already written
+    /// for them, if any. It is removed if the write fails.
+    #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
+    #[inline(always)]
+    pub(crate) fn append(
+        &mut self,
+        bytes: &[u8],
+        headers: &[BatchHeader],
+        indexed_abort: Option<AbortedTransaction>,
+    ) -> Result<()> {
+        if let Err(error) = self.files.active.append(bytes, headers) {
+            if indexed_abort.is_some() {
+                self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
+            }
+            if matches!(error, Error::Poisoned { .. }) {
+                return Err(self.health.poison(error));
+            }
+            return Err(error);
+        }
+        self.appended_bytes += bytes.len() as u64;
+        self.index_unloaded = false;
+        Ok(())
+    }
+
+    /// Returns whether the active segment cannot accept the batches.
+    pub(crate) fn needs_roll(
+        &mut self,
+        base: Offset,
+        bytes: u64,
+        headers: &[BatchHeader],
+        max_age: Option<Duration>,
+    ) -> bool {
+        let Some(last) = headers.last() else { return false };
+        let max_timestamp = headers.iter().filter_map(BatchHeader::max_timestamp).max();
+        let roll_params = RollParams { bytes, max_timestamp, last_offset: last.last_offset() };
+        // The wall clock is only needed if the segment's first batch has no timestamp.
+        let needs_wall_clock = max_age.is_some() && self.files.active.first_timestamp().is_none();
+        let now = if needs_wall_clock { self.clock.wall() } else { Timestamp::default() };
+        // A failed append may have left an empty segment that starts after this batch, or below the log end offset.
+        let active = &self.files.active;
+        let is_misplaced = active.base_offset() > base
+            || (active.size() == 0 && active.base_offset() < base.min(self.published.log_end()));
+        is_misplaced || self.files.active.roll_reason(&roll_params, max_age, now).is_some()
+    }
+
+    /// Starts and publishes a new active segment. The previous one must have been sealed, or deleted if it was empty.
+    pub(crate) fn start_segment(&mut self, base: Offset) -> Result<()> {
+        let is_empty = self.files.active.reader().size() == 0;
+        let dir = &self.dir;
+        let created = self.clock.wall();
+        let next = match Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created) {
+            Ok(next) => next,
+            Err(error) => {
+                self.may_have_stray_segments = true;
+                if is_empty {
+                    // The empty segment was deleted, so no segment is left to append to.
+                    return Err(self.health.poison(error));
+                }
+                return Err(error);
+            }
+        };
+        self.files.directory_dirty = !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC);
+        let reader = Arc::clone(next.reader());
+        self.files.active = next;
+        self.index_unloaded = false;
+        self.published.update_view(|view| view.segments.push(reader));
+        trace::info(&dir.path, || format!("rolled new segment at offset {base}"));
+        Ok(())
+    }
+
+    /// Deletes the empty active segment so that one with a different base offset can replace it.
+    pub(crate) fn delete_empty_active(&mut self) -> Result<()> {
+        let empty = Arc::clone(self.files.active.reader());
+        self.mark_segments_deleted(std::slice::from_ref(&empty))?;
+        self.published.update_view(|view| view.segments.truncate(view.segments.len() - 1));
+        Ok(())
+    }
+
+    /// Unloads the active segment's indexes after `timeout` without an append. Returns whether this call did so.
+    pub(crate) fn unload_index_if_idle(&mut self, now: MonotonicTime, timeout: Duration) -> bool {
+        let end = self.published.log_end();
+        if self.last_seen_end != end {
+            self.last_seen_end = end;
+            self.idle_since = now;
+        }
+        if self.index_unloaded || now.since(self.idle_since) < timeout {
+            return false;
+        }
+        self.files.active.release_index_memory();
+        self.index_unloaded = true;
+        true
+    }
+
+    /// Extends the zero-filled preallocation of the active segment if less than half of it remains. Its size grows
+    /// with the data appended, so that partitions with little traffic take little space.
+    pub(crate) fn preallocate(&mut self) -> Result<()> {
+        let size = self.files.active.size();
+        let wanted = self.appended_bytes.min(MAX_PREALLOCATION_BYTES);
+        let bytes = (size + wanted).next_multiple_of(BLOCK_BYTES) - size;
+        // Preallocation is only an optimization. A full disk must not fail the sync of existing records.
+        let result = self.files.active.preallocate(wanted / 2, bytes);
+        if let Err(error @ Error::Poisoned { .. }) = result {
+            return Err(self.health.poison(error));
+        }
+        Ok(())
+    }
+
+    /// Makes the size of the preallocation grow from zero again. Called when a sync does not benefit from
+    /// preallocation, because it is large or goes through the journal.
+    pub(crate) const fn restart_preallocation(&mut self) {
+        self.appended_bytes = 0;
+    }
+
+    /// Leaves the sync of the active segment, which has just been sealed, to a later flush.
+    pub(crate) fn defer_active_sync(&mut self) {
+        self.files.unsynced.push(Arc::clone(self.files.active.reader()));
+    }
+
+    pub(crate) fn unsynced_sealed(&self) -> &[Arc<SegmentReader>] {
+        &self.files.unsynced
+    }
+
+    pub(crate) fn sync_sealed(&mut self) -> Result<()> {
+        for segment in self.files.unsynced.drain(..) {
+            segment.sync()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn sync_segments(&mut self) -> Result<()> {
+        self.sync_sealed()?;
+        self.active().sync()
+    }
+
+    /// Returns a value that changes whenever a segment is created or deleted, or `None` if the directory is synced.
+    pub(crate) fn unsynced_directory_version(&self) -> Option<(Offset, u64)> {
+        if !self.files.directory_dirty {
+            return None;
+        }
+        Some((self.files.active.base_offset(), self.delete_sequence))
+    }
+
+    pub(crate) fn mark_directory_synced(&mut self) {
+        self.files.directory_dirty = false;
+    }
+
+    /// Marks the sealed segments in `pending` as synced, and the directory too unless it has changed since.
+    pub(crate) fn mark_synced(&mut self, pending: &PendingSync) {
+        self.remove_from_unsynced(&pending.sealed);
+        if pending.directory_version == self.unsynced_directory_version() {
+            self.mark_directory_synced();
+        }
+    }
+
+    fn remove_from_unsynced(&mut self, segments: &[Arc<SegmentReader>]) {
+        let removed: BTreeSet<_> = segments.iter().map(Arc::as_ptr).collect();
+        self.files.unsynced.retain(|segment| !removed.contains(&Arc::as_ptr(segment)));
+    }
+
+    /// Deletes segments that are no longer in the published view. The deletion has thus already taken effect, so a
+    /// failure to rename their files is not returned. The rename is retried later.
+    pub(crate) fn delete_segments(&mut self, deleted: Vec<Arc<SegmentReader>>) {
+        self.remove_from_unsynced(&deleted);
+        for segment in deleted {
+            if let Err(error) = self.mark_segments_deleted(std::slice::from_ref(&segment)) {
+                trace::warn(&self.dir.path, || format!("failed to rename deleted segment, will retry: {error}"));
+                self.failed_deletes.push(segment);
+            }
+        }
+    }
+
+    /// Retries renaming deleted segments. Skips those that are no longer below the first segment in the view. Only a
+    /// truncation can move the first segment back, and it has already removed the files of those segments.
+    pub(crate) fn retry_failed_deletes(&mut self) {
+        let start = self.published.view().segments.first().map_or(Offset::ZERO, |segment| segment.base_offset());
+        self.delete_error = None;
+        for segment in std::mem::take(&mut self.failed_deletes) {
+            self.delete_sequence += 1;
+            if segment.base_offset() >= start {
+                continue;
+            }
+            match segment.mark_deleted(self.delete_sequence) {
+                Ok(()) => self.files.directory_dirty = true,
+                Err(error) => {
+                    self.delete_error = Some(error);
+                    self.failed_deletes.push(segment);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn delete_error(&self) -> Option<Error> {
+        self.delete_error.clone()
+    }
+
+    /// Renames the segments' files to `.deleted`, and returns the first error after trying all of them. Recovery
+    /// removes any that remain below the log start offset.
+    fn mark_segments_deleted(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+        if !deleted.is_empty() {
+            self.files.directory_dirty = true;
+        }
+        let now = self.clock.monotonic();
+        let mut result = Ok(());
+        for segment in deleted {
+            self.pending_deletes.add(segment, now);
+            self.delete_sequence += 1;
+            let base = segment.base_offset();
+            trace::info(&self.dir.path, || format!("deleting segment at offset {base}"));
+            if let Err(error) = segment.mark_deleted(self.delete_sequence) {
+                self.may_have_stray_segments = true;
+                if result.is_ok() {
+                    result = Err(error);
+                }
+            }
+        }
+        result
+    }
+
+    /// Returns the log end offset after truncating at `offset`: the end of the last valid batch before it, or `offset`
+    /// itself if it precedes all segments.
+    pub(crate) fn truncation_point(&self, view: &LogSegments, offset: Offset) -> Result<Offset> {
+        let index = view.segment_index(offset);
+        let Some(segment) = view.segments.get(index) else { return Ok(offset) };
+        if offset < segment.base_offset() {
+            return Ok(offset);
+        }
+        let limit = view.read_bounds(index, self.published.log_end());
+        match segment.header_for_offset(offset, &limit) {
+            Ok(Some(batch)) => segment.end_offset_before(batch.base_offset().min(offset)),
+            Ok(None) => segment.end_offset_before(offset),
+            Err(Error::Corrupt { .. }) => {
+                let valid_end = segment.valid_end_offset(offset)?;
+                let lower_bound = view.log_start.min(offset);
+                Ok(valid_end.max(lower_bound))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. The two differ
+    /// if `new_end` is inside a batch. Returns the remaining segments for the caller to publish.
+    pub(crate) fn truncate(&mut self, view: &LogSegments, new_end: Offset, boundary: Offset) -> Result<SegmentList> {
+        let mut retained = view.segments.clone();
+        retained.truncate(view.segments.partition_point(|base| base <= new_end));
+        let deleted: Vec<_> = view.segments.range(retained.len()..view.segments.len()).cloned().collect();
+        self.remove_stray_segments(view)?;
+        self.delete_newest_first(&deleted)?;
+        match retained.last() {
+            None => self.create_first_segment(new_end)?,
+            Some(new_active) => self.truncate_segment(new_active, boundary)?,
+        }
+        self.index_unloaded = false;
+        retained.set_last(Arc::clone(self.active()));
+        Ok(retained)
+    }
+
+    /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`.
+    /// Publishes and returns the new list of segments. See [`batch_split`](super::batch_split) for the steps.
+    pub(crate) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<SegmentList> {
+        segment_swap::remove_stale_files(&self.dir, std::slice::from_ref(&next))?;
+        segment_swap::commit(&self.dir, std::slice::from_ref(&next))?;
+        let base = next.base_offset();
+        let mut previous = std::mem::replace(&mut self.files.active, next);
+        let mut segments = self.published.view().segments.clone();
+        let keeps_previous = previous.base_offset() < base;
+        if keeps_previous {
+            previous.hide_from(base)?;
+            segments.set_last(Arc::clone(previous.reader()));
+            segments.push(Arc::clone(self.active()));
+        } else {
+            segments.set_last(Arc::clone(self.active()));
+        }
+        self.published.update_view_and_lower_all(new_end, |view| view.segments.clone_from(&segments));
+        if keeps_previous {
+            previous.seal()?;
+            previous.sync()?;
+        } else {
+            self.mark_segments_deleted(std::slice::from_ref(previous.reader()))?;
+        }
+        segment_swap::install(&self.dir, std::slice::from_ref(&self.files.active))?;
+        Ok(segments)
+    }
+
+    /// Removes the files of deleted segments whose rename failed, so that they cannot reappear after the new log end.
+    pub(crate) fn remove_stray_segments(&self, view: &LogSegments) -> Result<()> {
+        if !self.may_have_stray_segments {
+            return Ok(());
+        }
+        let mut removed_any = false;
+        for entry in self.dir.list()? {
+            let base = parse_base_offset(&entry.name, ".log");
+            if base.is_some_and(|base| view.segments.find(base).is_none()) {
+                self.dir.remove(&entry.name)?;
+                removed_any = true;
+            }
+        }
+        if removed_any {
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes segments in descending order, syncing the directory after each.
+    pub(crate) fn delete_newest_first(&mut self, deleted: &[Arc<SegmentReader>]) -> Result<()> {
+        for segment in deleted.iter().rev() {
+            self.files.unsynced.retain(|other| !Arc::ptr_eq(segment, other));
+            self.mark_segments_deleted(std::slice::from_ref(segment))?;
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Creates an empty segment at `new_end` after truncation has deleted all others.
+    pub(crate) fn create_first_segment(&mut self, new_end: Offset) -> Result<()> {
+        let dir = &self.dir;
+        self.files.active = Segment::create(&dir.storage, &dir.path, new_end, &self.segment_config, self.clock.wall())?;
+        dir.sync_directory()
+    }
+
+    /// Truncates a segment durably and makes it the active one.
+    fn truncate_segment(&mut self, reader: &Arc<SegmentReader>, new_end: Offset) -> Result<()> {
+        if !Arc::ptr_eq(reader, self.files.active.reader()) {
+            self.files.active = Segment::reopen_for_append(reader)?;
+        }
+        self.files.unsynced.retain(|other| !Arc::ptr_eq(reader, other));
+        self.files.active.truncate(new_end)?;
+        self.files.active.reader().sync()?;
+        self.dir.sync_directory()
+    }
+
+    /// Replaces `old`, which must be consecutive in the view, with `new`. See [`segment_swap`] for the steps.
+    pub(crate) fn swap_segments(&mut self, old: &[Arc<SegmentReader>], new: &[Segment]) -> Result<()> {
+        segment_swap::remove_stale_files(&self.dir, new)?;
+        if let Err(error) = segment_swap::commit(&self.dir, new) {
+            let rollback = segment_swap::roll_back(&self.dir, new);
+            if rollback.is_err() {
+                return Err(self.health.poison(error));
+            }
+            return Err(error);
+        }
+        self.mark_segments_deleted(old).map_err(|error| self.health.poison(error))?;
+        segment_swap::install(&self.dir, new).map_err(|error| self.health.poison(error))?;
+        self.publish_swapped(old, new);
+        self.remove_from_unsynced(old);
+        self.mark_directory_synced();
+        Ok(())
+    }
+
+    fn publish_swapped(&self, old: &[Arc<SegmentReader>], new: &[Segment]) {
+        self.published.update_view(|view| {
+            if let Some(index) = old.first().and_then(|first| view.segments.index_of(first)) {
+                let new_readers = new.iter().map(|segment| Arc::clone(segment.reader()));
+                view.segments.replace(index..index + old.len(), new_readers);
+            }
+        });
+    }
+}

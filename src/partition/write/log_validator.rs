@@ -1,0 +1,107 @@
+//! Validates an encoded batch from an untrusted client, like Kafka's `LogValidator`.
+//!
+//! This runs the checks of a local append, and also checks the properties that a `BatchBuilder` guarantees by
+//! construction. The batch's base offset and leader epoch are ignored, because the append overwrites them.
+
+use bytes::Bytes;
+
+use super::decompression_slots::DecompressionSlots;
+use crate::clock::Clock;
+use crate::error::{Error, Result};
+use crate::partition::settings::AtomicSettings;
+use crate::record::batches::Batches;
+use crate::record::header::{self, BatchHeader};
+use crate::types::{Compression, Timestamp};
+
+/// Checks client batches against the record format and a partition's settings.
+pub(crate) struct LogValidator<'a> {
+    pub(crate) settings: &'a AtomicSettings,
+    pub(crate) clock: &'a dyn Clock,
+    pub(crate) slots: &'a DecompressionSlots,
+}
+
+/// A copy of a client's batch that is ready to be appended.
+pub(crate) struct ValidatedBatch {
+    pub(crate) header: BatchHeader,
+    pub(crate) bytes: Vec<u8>,
+    /// The timestamp of all records, if the partition uses `LogAppendTime`.
+    pub(crate) append_time: Option<Timestamp>,
+}
+
+/// The smallest and the largest timestamp of a batch's records.
+#[derive(Clone, Copy)]
+struct TimestampRange {
+    min: Timestamp,
+    max: Timestamp,
+}
+
+impl LogValidator<'_> {
+    pub(crate) fn validate(&self, bytes: &[u8]) -> Result<ValidatedBatch> {
+        let mut header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        self.settings.check_batch_size(&header)?;
+        check_header(&header, bytes.len())?;
+        let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
+        let copy = Bytes::copy_from_slice(bytes);
+        let decode = |max_bytes| self.check_records(&Batches::parse(copy.clone(), max_bytes)?);
+        let max_bytes = self.settings.max_decompressed_bytes();
+        let timestamps = match header.compression() {
+            Compression::None => decode(max_bytes)?,
+            _ => self.slots.run(bytes.len(), max_bytes, decode)?,
+        };
+        // All clones of `copy` have been dropped, so the conversion reuses the buffer.
+        let mut bytes = Vec::from(copy);
+        if let Some(time) = append_time {
+            header::set_log_append_time(&mut bytes, &mut header, time);
+        } else {
+            if let Some(range) = timestamps {
+                self.settings.check_timestamps(range.min, range.max, self.clock)?;
+            }
+            // Retention and the time index rely on this field. Some clients leave it for the server to fill in.
+            let max_timestamp = timestamps.map(|range| range.max);
+            if header.max_timestamp() != max_timestamp {
+                header::set_max_timestamp(&mut bytes, &mut header, max_timestamp);
+            }
+        }
+        Ok(ValidatedBatch { header, bytes, append_time })
+    }
+
+    /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.
+    fn check_records(&self, batches: &Batches) -> Result<Option<TimestampRange>> {
+        let requires_keys = self.settings.is_compacted();
+        let mut range: Option<TimestampRange> = None;
+        let records = batches.iter().flat_map(|batch| batch.records());
+        for (index, record) in (0..).zip(records) {
+            if requires_keys && record.key().is_none() {
+                return Err(Error::NullKey { index });
+            }
+            if let Some(time) = record.timestamp() {
+                range = match range {
+                    Some(range) => Some(TimestampRange { min: range.min.min(time), max: range.max.max(time) }),
+                    None => Some(TimestampRange { min: time, max: time }),
+                };
+            }
+        }
+        Ok(range)
+    }
+}
+
+fn check_header(header: &BatchHeader, len: usize) -> Result<()> {
+    let offset_count = header.next_offset().0 - header.base_offset().0;
+    if header.size() < len as u64 {
+        return Err(Error::InvalidRecord("expected exactly one batch"));
+    }
+    if header.is_control() {
+        return Err(Error::InvalidRecord("clients cannot append control batches"));
+    }
+    if header.has_log_attributes() {
+        return Err(Error::InvalidRecord("clients cannot set the log append time or the delete horizon"));
+    }
+    // Decoding checks that the offset deltas increase, so a matching count means that they are consecutive.
+    if u64::from(header.record_count()) != offset_count {
+        return Err(Error::InvalidRecord("the batch must have one record for each offset"));
+    }
+    if header.producer_id().is_some() && header.base_sequence().is_none() {
+        return Err(Error::InvalidRecord("a batch with a producer id requires a sequence number"));
+    }
+    Ok(())
+}

@@ -1,0 +1,179 @@
+//! Loads, rebuilds and replaces the offset index and the time index of a segment.
+//!
+//! Indexes are loaded on first use and checked against the batch headers (see `index_check.rs`). Missing or invalid
+//! ones are rebuilt from the log. An index that cannot be written stays in memory.
+//!
+//! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a
+//! pointer swap.
+
+use std::io;
+use std::sync::Arc;
+
+use super::check::{offset_index_matches_log, time_index_matches_log};
+use super::indexer::{build_from_headers, build_skipping_corruption};
+use super::offset_index::OffsetIndex;
+use super::sparse_index::SparseIndex;
+use super::time_index::TimeIndex;
+use crate::error::Result;
+use crate::segment::log_file::LogFile;
+use crate::segment::validator::BatchValidator;
+use crate::util::sync::atomic::{AtomicBool, Ordering};
+use crate::util::sync::{self, ArcCell, Mutex};
+
+/// The offset index and the time index, shared by the writer and the readers of a segment.
+#[derive(Debug)]
+pub(crate) struct IndexCache {
+    indexes: ArcCell<LoadedIndexes>,
+    /// Serializes loading, rebuilding and replacing the indexes. The lock is held during I/O, but not needed to use or
+    /// append to indexes that are already loaded.
+    load_lock: Mutex<()>,
+    /// Set while the writer appends to the indexes. Readers must not rebuild them during that time.
+    is_active: AtomicBool,
+}
+
+/// The current indexes of a segment. Each is `None` until it is loaded.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoadedIndexes {
+    pub(crate) offset_index: Option<Arc<OffsetIndex>>,
+    pub(crate) time_index: Option<Arc<TimeIndex>>,
+    /// Whether the indexes were rebuilt from the log. If so, an entry that does not match the log means that the log is
+    /// corrupt, and another rebuild would not help.
+    pub(crate) rebuilt: bool,
+}
+
+impl IndexCache {
+    pub(crate) fn new(indexes: LoadedIndexes) -> Self {
+        Self {
+            indexes: ArcCell::new(sync::Arc::new(indexes)),
+            load_lock: Mutex::new(()),
+            is_active: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the offset index, loading or rebuilding it on first use.
+    pub(crate) fn offset_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
+        if let Some(offset_index) = &self.indexes.load().offset_index {
+            return Ok(Arc::clone(offset_index));
+        }
+        let loaded = self.load_or_build(log, validator, |indexes| {
+            if indexes.offset_index.is_none() {
+                indexes.offset_index = load_offset_index(log)?;
+            }
+            Ok(indexes.offset_index.is_some())
+        })?;
+        match &loaded.offset_index {
+            Some(offset_index) => Ok(Arc::clone(offset_index)),
+            None => Ok(Arc::new(OffsetIndex::new(log.base_offset))),
+        }
+    }
+
+    /// Returns the time index, loading or rebuilding it on first use.
+    pub(crate) fn time_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
+        if let Some(time_index) = &self.indexes.load().time_index {
+            return Ok(Arc::clone(time_index));
+        }
+        let offset_index = self.offset_index(log, validator)?;
+        let loaded = self.load_or_build(log, validator, |indexes| {
+            if indexes.time_index.is_none() {
+                indexes.time_index = load_time_index(log, &offset_index)?;
+            }
+            Ok(indexes.time_index.is_some())
+        })?;
+        match &loaded.time_index {
+            Some(time_index) => Ok(Arc::clone(time_index)),
+            None => Ok(Arc::new(TimeIndex::new(log.base_offset))),
+        }
+    }
+
+    /// Lets `load` add an index to the loaded ones, and publishes the result. If `load` fails, or returns `false` for a
+    /// missing or invalid index file, rebuilds both indexes instead.
+    fn load_or_build(
+        &self,
+        log: &LogFile,
+        validator: &BatchValidator<'_>,
+        load: impl Fn(&mut LoadedIndexes) -> io::Result<bool>,
+    ) -> Result<sync::Arc<LoadedIndexes>> {
+        let _guard = self.load_lock.lock();
+        let mut indexes = LoadedIndexes::clone(&self.indexes.load());
+        match load(&mut indexes) {
+            Ok(true) => {}
+            Ok(false) | Err(_) => indexes = build_indexes(log, validator)?,
+        }
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(self.indexes.load())
+    }
+
+    /// Rebuilds the indexes after an entry turned out to be wrong. Does nothing and returns `false` if they have
+    /// already been rebuilt or the writer is appending to them.
+    pub(crate) fn try_rebuild(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<bool> {
+        let _guard = self.load_lock.lock();
+        if self.indexes.load().rebuilt || self.is_active.load(Ordering::Acquire) {
+            return Ok(false);
+        }
+        let indexes = build_indexes(log, validator)?;
+        self.indexes.store(sync::Arc::new(indexes));
+        Ok(true)
+    }
+
+    /// Publishes the writer's indexes. `is_active` must be set if the writer will append to them.
+    pub(crate) fn replace(&self, indexes: LoadedIndexes, is_active: bool) {
+        let _guard = self.load_lock.lock();
+        self.is_active.store(is_active, Ordering::Release);
+        self.indexes.store(sync::Arc::new(indexes));
+    }
+}
+
+/// Loads the offset index, or returns `None` if its file is missing, malformed or does not match the log.
+fn load_offset_index(log: &LogFile) -> io::Result<Option<Arc<OffsetIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+    let index = OffsetIndex(entries);
+    if !offset_index_matches_log(log, &index)? {
+        return Ok(None);
+    }
+    Ok(Some(Arc::new(index)))
+}
+
+/// Loads the time index, or returns `None` if its file is missing, malformed or does not match the log.
+fn load_time_index(log: &LogFile, offset_index: &OffsetIndex) -> io::Result<Option<Arc<TimeIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+    let index = TimeIndex(entries);
+    if !time_index_matches_log(log, &index, offset_index)? {
+        return Ok(None);
+    }
+    Ok(Some(Arc::new(index)))
+}
+
+/// Builds both indexes from the log, and writes them to disk if possible.
+fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<LoadedIndexes> {
+    let file = log.file();
+    let end = log.size();
+    let interval = log.config.index_interval_bytes;
+    let read_error = |e| log.read_error(e);
+
+    let mut offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+    let mut time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+    let is_complete =
+        build_from_headers(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
+    if !is_complete {
+        // A header is invalid, so start again with empty indexes and verify every batch.
+        offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+        time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
+        build_skipping_corruption(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
+    }
+    Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true))
+}
+
+/// Writes the indexes to disk and releases their memory. An index that cannot be written stays in memory.
+pub(crate) fn spill_indexes(
+    mut offset_index: Arc<OffsetIndex>,
+    mut time_index: Arc<TimeIndex>,
+    rebuilt: bool,
+) -> LoadedIndexes {
+    if let Some(spilled) = offset_index.0.spill() {
+        offset_index = Arc::new(OffsetIndex(spilled));
+    }
+    if let Some(spilled) = time_index.0.spill() {
+        time_index = Arc::new(TimeIndex(spilled));
+    }
+    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
+}

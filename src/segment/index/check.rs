@@ -1,0 +1,129 @@
+//! Checks that an index file matches its `.log` file.
+//!
+//! Loading has already verified that the entries are complete and increasing. This module compares the first and last
+//! entries with the batch headers. An offset index entry must point to the start of a batch whose last offset is the
+//! entry's offset. A run of batches with that last offset is also accepted, because Kafka can write one entry for a
+//! multi-batch append. The index must also be complete: no batch after its last entry may be one that should have been
+//! indexed.
+//!
+//! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
+//! used.
+
+use std::io;
+
+use super::offset_index::{IndexEntry, OffsetIndex};
+use super::time_index::{TimeIndex, TimeIndexEntry};
+use crate::segment::log_file::LogFile;
+use crate::segment::validator::BatchValidator;
+use crate::types::{Offset, Timestamp};
+
+pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
+    let last_indexed = match (index.first(), index.last()) {
+        (Some(first), Some(last)) if !index.is_empty() => {
+            if !offset_entry_matches_log(log, first)? || !offset_entry_matches_log(log, last)? {
+                return Ok(false);
+            }
+            last.position
+        }
+        (None, None) if index.is_empty() => 0,
+        // The index has entries, but the first or last one cannot be read.
+        _ => return Ok(false),
+    };
+    let is_entry_missing = is_entry_missing_after(log, last_indexed)?;
+    Ok(!is_entry_missing)
+}
+
+/// Returns `true` if the headers starting at the entry's position lead to a batch that ends at the entry's offset.
+fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool> {
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
+    let mut cursor = log.header_cursor(size);
+    let mut position = entry.position;
+    let mut expected = validator.expected_anywhere();
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
+        if header.last_offset() >= entry.offset {
+            return Ok(header.last_offset() == entry.offset);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(false)
+}
+
+/// Returns `true` if a batch starts more than one index interval after byte `last_indexed`. Stops and returns `false`
+/// at an invalid header.
+fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> {
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
+    let mut cursor = log.header_cursor(size);
+    let mut position = last_indexed;
+    let mut expected = validator.expected_anywhere();
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
+        if position - last_indexed > log.config.index_interval_bytes.into() {
+            return Ok(true);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(false)
+}
+
+/// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
+pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
+    match (index.first(), index.last()) {
+        (Some(first), Some(last)) if !index.is_empty() => {
+            if !time_entry_matches_log(log, first, offset_index, /* is_last */ false)? {
+                return Ok(false);
+            }
+            time_entry_matches_log(log, last, offset_index, /* is_last */ true)
+        }
+        (None, None) if index.is_empty() => {
+            // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
+            let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
+            time_entry_matches_log(log, sentinel, offset_index, /* is_last */ true)
+        }
+        // The index has entries, but the first or last one cannot be read.
+        _ => Ok(false),
+    }
+}
+
+/// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
+/// that no later batch has a larger one.
+///
+/// Also returns `true` on reaching an invalid header, because corruption in the log does not invalidate the index.
+fn time_entry_matches_log(
+    log: &LogFile,
+    entry: TimeIndexEntry,
+    offset_index: &OffsetIndex,
+    is_last: bool,
+) -> io::Result<bool> {
+    let size = log.size();
+    let validator = BatchValidator::new(log.base_offset);
+    let mut cursor = log.header_cursor(size);
+    // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
+    let mut matched = entry.timestamp.0 < 0;
+    let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
+    let mut position = start;
+    let mut expected = validator.expected_anywhere();
+    while position < size {
+        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(true) };
+        let last_offset: Offset = header.last_offset();
+        if !matched && last_offset >= entry.offset {
+            if last_offset != entry.offset || header.max_timestamp() != Some(entry.timestamp) {
+                return Ok(false);
+            }
+            if !is_last {
+                return Ok(true);
+            }
+            matched = true;
+        }
+        if matched && header.max_timestamp().is_some_and(|timestamp| timestamp > entry.timestamp) {
+            return Ok(false);
+        }
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    Ok(matched)
+}

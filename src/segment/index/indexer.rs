@@ -1,0 +1,122 @@
+//! Decides which batches get index entries, and builds indexes from a log file.
+//!
+//! As in Kafka's `LogSegment`, a batch gets an offset index entry if it starts more than `index.interval.bytes` after
+//! the previous entry, or after the start of the file. Whenever such an entry is added, the largest timestamp so far is
+//! added to the time index. The time index of a sealed segment ends with its largest timestamp.
+//!
+//! Appending, rebuilding and recovery all use [`Indexer`], so they produce identical files.
+
+use std::io;
+
+use super::offset_index::{IndexEntry, OffsetIndex};
+use super::time_index::{TimeIndex, TimeIndexEntry};
+use crate::record::header::BatchHeader;
+use crate::segment::scan::{BatchCursor, HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use crate::segment::validator::BatchValidator;
+use crate::storage::StorageFile;
+
+/// Tracks the state needed to add index entries for a segment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Indexer {
+    pub(crate) interval_bytes: u64,
+    /// Byte position of the last batch in the offset index.
+    pub(crate) last_position: u64,
+    /// The largest timestamp so far, with the last offset of the first batch that has it.
+    pub(crate) max_time_entry: Option<TimeIndexEntry>,
+}
+
+impl Indexer {
+    pub(crate) fn new(interval: u32) -> Self {
+        Self { interval_bytes: interval.into(), last_position: 0, max_time_entry: None }
+    }
+
+    /// Processes the batch at `position`, and returns `true` if it was indexed.
+    pub(crate) fn add_batch(
+        &mut self,
+        position: u64,
+        header: &BatchHeader,
+        offset_index: &OffsetIndex,
+        time_index: &TimeIndex,
+    ) -> bool {
+        self.update_max_timestamp(header);
+        let needs_entry = position.saturating_sub(self.last_position) > self.interval_bytes;
+        if needs_entry {
+            offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
+            self.append_time_entry(time_index);
+            self.last_position = position;
+        }
+        needs_entry
+    }
+
+    pub(crate) fn update_max_timestamp(&mut self, header: &BatchHeader) {
+        let Some(timestamp) = header.max_timestamp() else { return };
+        let is_new_max = match self.max_time_entry {
+            Some(max) => timestamp > max.timestamp,
+            None => true,
+        };
+        if is_new_max {
+            self.max_time_entry = Some(TimeIndexEntry { timestamp, offset: header.last_offset() });
+        }
+    }
+
+    /// Appends the largest timestamp so far to the time index, unless it is already there.
+    pub(crate) fn append_time_entry(&self, time_index: &TimeIndex) {
+        if let Some(max) = self.max_time_entry {
+            time_index.0.push(max);
+        }
+    }
+}
+
+/// Builds both indexes from the batch headers up to byte `end`. Returns `false` at the first invalid header, leaving
+/// the indexes incomplete.
+pub(crate) fn build_from_headers(
+    file: &dyn StorageFile,
+    end: u64,
+    interval: u32,
+    validator: &BatchValidator<'_>,
+    offset_index: &OffsetIndex,
+    time_index: &TimeIndex,
+) -> io::Result<bool> {
+    let mut indexer = Indexer::new(interval);
+    let mut cursor = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
+    let mut position = 0;
+    let mut expected = validator.expected_at_start();
+    while position < end {
+        let Ok(header) = cursor.read_header(position, validator, expected)? else { return Ok(false) };
+        indexer.add_batch(position, &header, offset_index, time_index);
+        position += header.size();
+        expected = validator.expected_after(&header);
+    }
+    indexer.append_time_entry(time_index);
+    Ok(true)
+}
+
+/// Builds both indexes like [`build_from_headers`], but verifies every batch and skips the corrupt ones.
+pub(crate) fn build_skipping_corruption(
+    file: &dyn StorageFile,
+    end: u64,
+    interval: u32,
+    validator: &BatchValidator<'_>,
+    offset_index: &OffsetIndex,
+    time_index: &TimeIndex,
+) -> io::Result<()> {
+    let mut indexer = Indexer::new(interval);
+    let mut cursor = BatchCursor::new(file, end, VERIFY_CHUNK_BYTES);
+    let mut position = 0;
+    let mut expected = validator.expected_at_start();
+    while position < end {
+        if let Ok(header) = cursor.verify_with_lookahead(position, validator, expected)? {
+            indexer.add_batch(position, &header, offset_index, time_index);
+            position += header.size();
+            expected = validator.expected_after(&header);
+        } else {
+            expected.exact = false;
+            match find_next_valid_batch(file, end, position, validator, expected, |_| None)? {
+                Some(next) => position = next,
+                None => break,
+            }
+        }
+    }
+    indexer.append_time_entry(time_index);
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! Logic shared by the offset index and the time index.
+//!
+//! Entries are kept in an [`IndexTable`] with offsets relative to the segment's base offset. Callers see absolute
+//! offsets. Entries must be strictly increasing to allow binary search, so out-of-order entries are rejected both on
+//! append and on load.
+
+use std::io;
+use std::sync::Arc;
+
+use super::table::{IndexTable, TableEntry};
+use crate::error::Corruption;
+use crate::segment::files::{FileKind, SegmentFiles};
+use crate::types::Offset;
+use crate::util::trace;
+
+/// The stored form of an index entry, whose offset is relative to the segment's base offset.
+pub(crate) trait RelativeEntry: TableEntry {
+    /// The same entry with an absolute offset.
+    type Absolute;
+    /// The file that stores these entries.
+    const KIND: FileKind;
+    /// The name of the index in error messages.
+    const NAME: &'static str;
+    /// Stands in for the previous entry when `can_follow` checks the first entry of an index.
+    const LOWER_BOUND: Self;
+    /// Returns `true` if this entry is correctly ordered after `previous`.
+    fn can_follow(&self, previous: &Self) -> bool;
+    /// Converts to the stored form, or returns `None` if a field is out of range.
+    fn from_absolute(absolute: Self::Absolute, base_offset: Offset) -> Option<Self>;
+    fn to_absolute(self, base_offset: Offset) -> Self::Absolute;
+}
+
+/// A sorted index over one segment. Each entry takes `WORDS` 64-bit words in memory.
+#[derive(Debug)]
+pub(crate) struct SparseIndex<E, const WORDS: usize> {
+    base_offset: Offset,
+    table: IndexTable<E, WORDS>,
+}
+
+impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
+    /// Creates an empty in-memory index.
+    pub(crate) fn new(base_offset: Offset) -> Self {
+        Self { base_offset, table: IndexTable::new(None) }
+    }
+
+    /// Creates an empty index that writes its entries to the segment's index file.
+    pub(crate) fn file_backed(base_offset: Offset, files: &Arc<SegmentFiles>) -> Self {
+        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))) }
+    }
+
+    /// Loads the index file, or returns `None` if it is missing or malformed.
+    pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>) -> io::Result<Option<Self>> {
+        let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
+        let len = file.len()?;
+        // The file may be corrupt, so check its length before allocating.
+        if len > files.max_index_entries()? * E::BYTES as u64 {
+            return Ok(None);
+        }
+        let bytes = file.read(0..len)?;
+        let Ok(entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
+        Ok(Some(Self { base_offset, table: IndexTable::from_file(files, E::KIND, entries.len()) }))
+    }
+
+    /// Parses the contents of an index file into an in-memory index.
+    pub(crate) fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
+        let index = Self::new(base_offset);
+        for entry in parse_entries(bytes)? {
+            index.table.push(entry);
+        }
+        Ok(index)
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.table.len() * E::BYTES);
+        for entry in self.table.entries() {
+            entry.write(&mut bytes);
+        }
+        bytes
+    }
+
+    pub(crate) fn base_offset(&self) -> Offset {
+        self.base_offset
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Returns the last entry that satisfies `predicate`, or `None` if there is none or the file cannot be read.
+    pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> Option<E::Absolute> {
+        let Ok(Some(entry)) = self.table.find_last(predicate) else { return None };
+        Some(entry.to_absolute(self.base_offset))
+    }
+
+    pub(crate) fn first(&self) -> Option<E::Absolute> {
+        self.table.get(0).map(|entry| entry.to_absolute(self.base_offset))
+    }
+
+    pub(crate) fn last(&self) -> Option<E::Absolute> {
+        self.table.last().map(|entry| entry.to_absolute(self.base_offset))
+    }
+
+    pub(crate) fn entries(&self) -> Vec<E::Absolute> {
+        self.table.entries().into_iter().map(|entry| entry.to_absolute(self.base_offset)).collect()
+    }
+
+    /// Appends an entry, or returns `false` if it is out of order or out of range. Must not be called concurrently.
+    pub(crate) fn push(&self, absolute: E::Absolute) -> bool {
+        let last = self.table.last().unwrap_or(E::LOWER_BOUND);
+        let Some(entry) = E::from_absolute(absolute, self.base_offset) else { return false };
+        if !entry.can_follow(&last) {
+            return false;
+        }
+        self.table.push(entry);
+        true
+    }
+
+    /// Returns an index with the leading entries that satisfy `keep`, and truncates the file to match.
+    pub(crate) fn truncated(&self, keep: impl Fn(&E::Absolute) -> bool) -> Self {
+        let count = self.entries().partition_point(keep);
+        Self { base_offset: self.base_offset, table: self.table.truncated(count) }
+    }
+
+    /// Writes the unwritten entries that fill whole blocks. A failure is only logged.
+    pub(crate) fn write_full_blocks(&self) {
+        if let Err(error) = self.table.write_full_blocks() {
+            self.warn_write_failed(&error);
+        }
+    }
+
+    /// Writes all entries to the file and returns an equivalent index that holds none in memory, or `None` on failure.
+    pub(crate) fn spill(&self) -> Option<Self> {
+        if let Err(error) = self.table.write_all() {
+            self.warn_write_failed(&error);
+            return None;
+        }
+        let table = self.table.to_file_only()?;
+        Some(Self { base_offset: self.base_offset, table })
+    }
+
+    /// Logs a failed write. This is not an error: the entries stay in memory, and the file is rebuilt later.
+    fn warn_write_failed(&self, error: &io::Error) {
+        if let Some(path) = self.table.path() {
+            trace::warn(&path, || format!("cannot write index, will rebuild it on the next open: {error}"));
+        }
+    }
+}
+
+pub(crate) fn relative_offset(offset: Offset, base_offset: Offset) -> Option<i32> {
+    let distance = offset.0.checked_sub(base_offset.0)?;
+    i32::try_from(distance).ok()
+}
+
+pub(crate) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {
+    base_offset.plus(u64::from(relative.cast_unsigned()))
+}
+
+/// Parses an index file, checking that its entries are complete and in order.
+fn parse_entries<E: RelativeEntry>(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = E>, Corruption> {
+    let entries = || bytes.chunks_exact(E::BYTES).map(E::parse);
+    if !bytes.len().is_multiple_of(E::BYTES) {
+        return Err(Corruption::Malformed(format!(
+            "file size {} is not a multiple of the {} entry size",
+            bytes.len(),
+            E::NAME
+        )));
+    }
+    let mut last = E::LOWER_BOUND;
+    for (i, entry) in entries().enumerate() {
+        if !entry.can_follow(&last) {
+            return Err(Corruption::Malformed(format!("entry {i} of the {} is out of order", E::NAME)));
+        }
+        last = entry;
+    }
+    Ok(entries())
+}

@@ -1,0 +1,241 @@
+//! Storage for sorted, fixed-size index entries. Older entries are in a file and newer ones in memory.
+//!
+//! ```text
+//!  entries   0 ........ on_disk ........ written ........ len
+//!            file only  |  file and memory  |  memory only
+//! ```
+//!
+//! A single writer appends entries and writes them in 4 KiB blocks, without syncing. Readers search without locking.
+//! Once all entries are written, [`IndexTable::to_file_only`] gives a replacement that holds none in memory.
+
+use std::io::{self, IoSlice};
+use std::marker::PhantomData;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::append_only_vec::AppendOnlyVec;
+use crate::segment::files::{FileKind, SegmentFiles};
+use crate::util::sync::atomic::{AtomicUsize, Ordering};
+
+/// A fixed-size entry, stored as bytes on disk and as 64-bit words in memory.
+pub(crate) trait TableEntry: Copy + PartialEq + std::fmt::Debug {
+    /// The size of an entry on disk.
+    const BYTES: usize;
+    /// Appends the encoded entry to `out`.
+    fn write(&self, out: &mut Vec<u8>);
+    /// Decodes an entry from exactly [`Self::BYTES`] bytes.
+    fn parse(bytes: &[u8]) -> Self;
+    fn to_words(self) -> [u64; 2];
+    fn from_words(words: [u64; 2]) -> Self;
+}
+
+/// Entries are written in blocks of up to this size.
+const BLOCK_BYTES: usize = 4096;
+
+/// The entries of one index. Only the first `WORDS` words of [`TableEntry::to_words`] are stored.
+#[derive(Debug)]
+pub(crate) struct IndexTable<E, const WORDS: usize> {
+    file: Option<(Arc<SegmentFiles>, FileKind)>,
+    /// The number of leading entries that are only in the file.
+    on_disk: usize,
+    memory: AppendOnlyVec<WORDS>,
+    /// The number of entries written to the file, including those that are also in memory.
+    written: AtomicUsize,
+    entry: PhantomData<E>,
+}
+
+impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
+    /// Creates an empty table, which is memory-only if `file` is `None`.
+    pub(crate) fn new(file: Option<(Arc<SegmentFiles>, FileKind)>) -> Self {
+        Self { file, on_disk: 0, memory: AppendOnlyVec::new(), written: AtomicUsize::new(0), entry: PhantomData }
+    }
+
+    /// Creates a table over the first `count` entries of an existing file.
+    pub(crate) fn from_file(files: &Arc<SegmentFiles>, kind: FileKind, count: usize) -> Self {
+        Self { on_disk: count, written: AtomicUsize::new(count), ..Self::new(Some((Arc::clone(files), kind))) }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.on_disk + self.memory.len()
+    }
+
+    /// Returns the entry at `index`, or `None` if it is out of bounds or cannot be read.
+    pub(crate) fn get(&self, index: usize) -> Option<E> {
+        if index < self.on_disk {
+            let entries = self.read(index, 1).ok()?;
+            entries.first().copied()
+        } else {
+            self.get_in_memory(index - self.on_disk)
+        }
+    }
+
+    /// Returns the entry at `index`, counting from the first entry in memory.
+    fn get_in_memory(&self, index: usize) -> Option<E> {
+        self.memory.get(index).map(Self::decode_words)
+    }
+
+    pub(crate) fn last(&self) -> Option<E> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    /// Appends an entry. Must not be called concurrently.
+    pub(crate) fn push(&self, entry: E) {
+        let words = entry.to_words();
+        self.memory.push(std::array::from_fn(|i| words[i]));
+    }
+
+    /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
+    pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+        match search(self.memory.len(), |i| self.get_in_memory(i), &predicate) {
+            Some(entry) => Ok(Some(entry)),
+            None => self.find_last_on_disk(predicate),
+        }
+    }
+
+    fn find_last_on_disk(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
+        let entries_per_block = BLOCK_BYTES / E::BYTES;
+        let mut low = 0;
+        let mut high = self.on_disk;
+        while high - low > entries_per_block {
+            let middle = usize::midpoint(low, high);
+            let entry = E::parse(&self.read_bytes(middle, 1)?);
+            if predicate(&entry) {
+                low = middle;
+            } else {
+                high = middle;
+            }
+        }
+        // Parsing the whole block would take longer than reading the batch that the caller is looking for.
+        let block = self.read_bytes(low, high - low)?;
+        let entry_at = |i| block.chunks_exact(E::BYTES).nth(i).map(E::parse);
+        Ok(search(high - low, entry_at, predicate))
+    }
+
+    /// Returns all entries. The file-only entries are omitted if they cannot be read.
+    pub(crate) fn entries(&self) -> Vec<E> {
+        let mut entries = self.read(0, self.on_disk).unwrap_or_default();
+        entries.extend((0..self.memory.len()).filter_map(|i| self.get_in_memory(i)));
+        entries
+    }
+
+    /// Reads `count` entries from the file, starting at index `first`.
+    fn read(&self, first: usize, count: usize) -> io::Result<Vec<E>> {
+        Ok(self.read_bytes(first, count)?.chunks_exact(E::BYTES).map(E::parse).collect())
+    }
+
+    /// Like [`Self::read`], without parsing the entries.
+    fn read_bytes(&self, first: usize, count: usize) -> io::Result<Bytes> {
+        if count == 0 {
+            return Ok(Bytes::new());
+        }
+        let Some((files, kind)) = &self.file else { return Ok(Bytes::new()) };
+        let Some(file) = files.open_index(*kind)? else { return Err(io::ErrorKind::NotFound.into()) };
+        let start = (first * E::BYTES) as u64;
+        let end = ((first + count) * E::BYTES) as u64;
+        let bytes = file.read(start..end)?;
+        if bytes.len() < count * E::BYTES {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok(bytes)
+    }
+
+    fn decode_words(words: [u64; WORDS]) -> E {
+        let mut padded = [0; 2];
+        padded[..WORDS].copy_from_slice(&words);
+        E::from_words(padded)
+    }
+
+    /// Writes the pending entries in whole blocks. Any remainder stays unwritten.
+    pub(crate) fn write_full_blocks(&self) -> io::Result<()> {
+        let entries_per_block = BLOCK_BYTES / E::BYTES;
+        let unwritten = self.len() - self.written.load(Ordering::Relaxed);
+        if unwritten < entries_per_block {
+            Ok(())
+        } else {
+            self.write_entries(unwritten - unwritten % entries_per_block)
+        }
+    }
+
+    /// Writes all unwritten entries and truncates the file after the last one.
+    pub(crate) fn write_all(&self) -> io::Result<()> {
+        let Some((files, kind)) = &self.file else { return Ok(()) };
+        self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
+        let file = files.open_or_create_index(*kind)?;
+        file.truncate((self.len() * E::BYTES) as u64)
+    }
+
+    /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
+    fn write_entries(&self, count: usize) -> io::Result<()> {
+        let Some((files, kind)) = &self.file else { return Ok(()) };
+        let from = self.written.load(Ordering::Relaxed);
+        let file = files.open_or_create_index(*kind)?;
+        if count > 0 {
+            let mut bytes = Vec::with_capacity(count * E::BYTES);
+            let first = from.saturating_sub(self.on_disk);
+            for index in first..first + count {
+                if let Some(entry) = self.get_in_memory(index) {
+                    entry.write(&mut bytes);
+                }
+            }
+            file.write((from * E::BYTES) as u64, &[IoSlice::new(&bytes)])?;
+        }
+        self.written.store(from + count, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the path of the backing file, if any.
+    pub(crate) fn path(&self) -> Option<PathBuf> {
+        self.file.as_ref().map(|(files, kind)| files.path(*kind))
+    }
+
+    /// Returns an equivalent table that holds no entries in memory, or `None` if some are not yet written.
+    pub(crate) fn to_file_only(&self) -> Option<Self> {
+        let (files, kind) = self.file.as_ref()?;
+        if self.written.load(Ordering::Relaxed) != self.len() {
+            return None;
+        }
+        Some(Self::from_file(files, *kind, self.len()))
+    }
+
+    /// Returns a table with the first `count` entries, and truncates the file to match. A failure to truncate is
+    /// ignored, since later writes overwrite any stale entries.
+    pub(crate) fn truncated(&self, count: usize) -> Self {
+        let count = count.min(self.len());
+        let on_disk = self.on_disk.min(count);
+        let written = self.written.load(Ordering::Relaxed).min(count);
+        let table = Self { on_disk, written: AtomicUsize::new(written), ..Self::new(self.file.clone()) };
+        for index in 0..count - on_disk {
+            if let Some(words) = self.memory.get(index) {
+                table.memory.push(words);
+            }
+        }
+        if let Some((files, kind)) = &self.file
+            && let Ok(Some(file)) = files.open_index(*kind)
+        {
+            let _ = file.truncate((written * E::BYTES) as u64);
+        }
+        table
+    }
+}
+
+/// Returns the `N` bytes of an encoded entry that start at byte `start`. Missing bytes read as zero.
+#[inline]
+pub(crate) fn read_field<const N: usize>(entry: &[u8], start: usize) -> [u8; N] {
+    std::array::from_fn(|i| entry.get(start + i).copied().unwrap_or(0))
+}
+
+/// Returns the last of `len` sorted entries that satisfies `predicate`.
+fn search<E>(len: usize, entry_at: impl Fn(usize) -> Option<E>, predicate: impl Fn(&E) -> bool) -> Option<E> {
+    let mut low = 0;
+    let mut high = len;
+    while low < high {
+        let middle = usize::midpoint(low, high);
+        match entry_at(middle) {
+            Some(entry) if predicate(&entry) => low = middle + 1,
+            _ => high = middle,
+        }
+    }
+    entry_at(low.checked_sub(1)?)
+}

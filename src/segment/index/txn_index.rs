@@ -1,0 +1,254 @@
+//! The transaction index (`<base>.txnindex`), which lists the transactions whose abort marker is in the segment.
+//!
+//! ```text
+//!  entry, 34 bytes, big-endian   0         2             10             18            26                34
+//!                                | version | producer id | first offset | last offset | last stable offset |
+//!  version             i16   0
+//!  first offset        i64   of the transaction's first record in this partition
+//!  last offset         i64   of its abort marker
+//!  last stable offset  i64   after this abort
+//! ```
+//!
+//! Last offsets are strictly increasing. The file is created by the first abort. Unlike the other indexes, it cannot be
+//! rebuilt from the segment alone, because that requires the producer state. It is therefore synced with the `.log`,
+//! and corruption in it is an error.
+//!
+//! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
+//! sealed or closed.
+
+use super::append_only_vec::AppendOnlyVec;
+use super::table::read_field;
+use crate::error::Corruption;
+use crate::types::{Offset, ProducerId};
+
+/// The size of an entry in the file.
+pub(crate) const ENTRY_BYTES: usize = 34;
+
+/// An aborted transaction that wrote records to the partition (Kafka: `AbortedTxn`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct AbortedTransaction {
+    /// The producer that owned the transaction.
+    pub producer_id: ProducerId,
+    /// The offset of the transaction's first record in this partition.
+    pub first_offset: Offset,
+    /// The offset of the abort marker.
+    ///
+    /// If the marker was lost to corruption, this is the offset of the next marker, or of the producer's next records
+    /// that are not part of the transaction.
+    pub last_offset: Offset,
+    /// The last stable offset after the abort: the first offset of the earliest transaction that was still open, or
+    /// otherwise the offset after the marker.
+    pub last_stable_offset: Offset,
+}
+
+impl AbortedTransaction {
+    fn as_words(&self) -> [u64; 4] {
+        [self.producer_id.0.cast_unsigned(), self.first_offset.0, self.last_offset.0, self.last_stable_offset.0]
+    }
+
+    fn from_words([producer_id, first, last, stable]: [u64; 4]) -> Self {
+        Self {
+            producer_id: ProducerId(producer_id.cast_signed()),
+            first_offset: Offset(first),
+            last_offset: Offset(last),
+            last_stable_offset: Offset(stable),
+        }
+    }
+
+    /// Computes the CRC-32 (IEEE) of `entries` in their on-disk encoding.
+    pub(crate) fn checksum(entries: &[Self]) -> u32 {
+        let mut hasher = crc32fast::Hasher::new();
+        for entry in entries {
+            hasher.update(&entry.to_bytes());
+        }
+        hasher.finalize()
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; ENTRY_BYTES] {
+        let mut bytes = [0; ENTRY_BYTES];
+        for (field, word) in bytes[2..].chunks_exact_mut(8).zip(self.as_words()) {
+            field.copy_from_slice(&word.to_be_bytes());
+        }
+        bytes
+    }
+}
+
+/// The aborted transactions of a segment, ordered by marker offset (Kafka: `TransactionIndex`).
+///
+/// ```
+/// use taffrail::segment::{AbortedTransaction, TxnIndex};
+/// use taffrail::types::ProducerId;
+/// use taffrail::Offset;
+/// let mut index = TxnIndex::new(Offset(1000));
+/// let aborted = AbortedTransaction {
+///     producer_id: ProducerId(1000),
+///     first_offset: Offset(1001),
+///     last_offset: Offset(1012),
+///     last_stable_offset: Offset(1013),
+/// };
+/// assert!(index.append(aborted));
+/// assert_eq!(index.overlapping(Offset(1005), Offset(1020)), [aborted]);
+/// assert_eq!(index.overlapping(Offset(1013), Offset(1020)), []);
+/// ```
+#[derive(Debug)]
+pub struct TxnIndex {
+    base_offset: Offset,
+    entries: AppendOnlyVec<4>,
+}
+
+impl TxnIndex {
+    /// Creates an empty index for the segment with the given base offset.
+    #[must_use]
+    pub fn new(base_offset: Offset) -> Self {
+        Self { base_offset, entries: AppendOnlyVec::new() }
+    }
+
+    /// Parses the contents of a `.txnindex` file.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Corruption::Malformed`] if an entry is incomplete, has a version other than 0, or has offsets that
+    /// [`TxnIndex::append`] would reject.
+    pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
+        let malformed = |reason: String| Err(Corruption::Malformed(reason));
+        if !bytes.len().is_multiple_of(ENTRY_BYTES) {
+            return malformed(format!(
+                "file size {} is not a multiple of the transaction index entry size",
+                bytes.len()
+            ));
+        }
+        let index = Self::new(base_offset);
+        for (entry_index, entry) in bytes.chunks_exact(ENTRY_BYTES).enumerate() {
+            let version = i16::from_be_bytes(read_field(entry, 0));
+            if version != 0 {
+                return malformed(format!(
+                    "entry {entry_index} of the transaction index has version {version}, expected 0"
+                ));
+            }
+            let transaction = AbortedTransaction {
+                producer_id: ProducerId(i64::from_be_bytes(read_field(entry, 2))),
+                first_offset: Offset(u64::from_be_bytes(read_field(entry, 10))),
+                last_offset: Offset(u64::from_be_bytes(read_field(entry, 18))),
+                last_stable_offset: Offset(u64::from_be_bytes(read_field(entry, 26))),
+            };
+            let is_accepted = index.push(transaction);
+            if !is_accepted {
+                return malformed(format!("entry {entry_index} of the transaction index is out of order"));
+            }
+        }
+        Ok(index)
+    }
+
+    /// Encodes the index in the `.txnindex` file format.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.entries().iter().flat_map(|entry| entry.to_bytes()).collect()
+    }
+
+    /// Returns all entries, ordered by marker offset.
+    #[must_use]
+    pub fn entries(&self) -> Vec<AbortedTransaction> {
+        (0..self.len()).filter_map(|i| self.get(i)).collect()
+    }
+
+    /// Returns the entries whose marker is at or after `offset`.
+    pub(crate) fn entries_from(&self, offset: Offset) -> impl Iterator<Item = AbortedTransaction> {
+        (self.count_before(offset)..self.len()).filter_map(|i| self.get(i))
+    }
+
+    /// Returns the last entry, if any.
+    #[must_use]
+    pub fn last(&self) -> Option<AbortedTransaction> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    /// Returns the number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns `true` if the index has no entries.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the aborted transactions that overlap `from..up_to`. A `read_committed` consumer must skip their
+    /// records.
+    #[must_use]
+    pub fn overlapping(&self, from: Offset, up_to: Offset) -> Vec<AbortedTransaction> {
+        let mut overlapping = Vec::new();
+        for entry in self.entries_from(from) {
+            if entry.first_offset < up_to {
+                overlapping.push(entry);
+            }
+            // Every transaction that started before `up_to` had ended by this abort, so no later entry overlaps.
+            if entry.last_stable_offset >= up_to {
+                break;
+            }
+        }
+        overlapping
+    }
+
+    /// Appends an entry and returns whether it was accepted.
+    ///
+    /// The entry's last offset must be greater than that of the previous entry. It must not be less than the entry's
+    /// first offset or the segment's base offset.
+    pub fn append(&mut self, entry: AbortedTransaction) -> bool {
+        self.push(entry)
+    }
+
+    /// Appends like [`TxnIndex::append`] while readers share the index. There must be only one writer.
+    pub(crate) fn push(&self, entry: AbortedTransaction) -> bool {
+        let accepted = self.accepts(&entry);
+        if accepted {
+            self.entries.push(entry.as_words());
+        }
+        accepted
+    }
+
+    /// Returns `true` if `entry` is valid as the next entry.
+    pub(crate) fn accepts(&self, entry: &AbortedTransaction) -> bool {
+        let offsets = [entry.first_offset, entry.last_offset, entry.last_stable_offset];
+        let in_order = match self.last() {
+            Some(previous) => previous.last_offset < entry.last_offset,
+            None => true,
+        };
+        let in_range = entry.last_offset >= self.base_offset && entry.first_offset <= entry.last_offset;
+        in_order && in_range && offsets.iter().all(|offset| *offset <= Offset::MAX)
+    }
+
+    /// Removes the transactions whose marker is at or after `offset`.
+    pub fn truncate(&mut self, offset: Offset) {
+        *self = self.truncated(offset);
+    }
+
+    pub(crate) fn truncated(&self, offset: Offset) -> Self {
+        let index = Self::new(self.base_offset);
+        for i in 0..self.count_before(offset) {
+            if let Some(words) = self.entries.get(i) {
+                index.entries.push(words);
+            }
+        }
+        index
+    }
+
+    /// Returns the number of entries whose marker is before `offset`.
+    fn count_before(&self, offset: Offset) -> usize {
+        let mut low = 0;
+        let mut high = self.len();
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            match self.get(middle) {
+                Some(entry) if entry.last_offset < offset => low = middle + 1,
+                _ => high = middle,
+            }
+        }
+        low
+    }
+
+    fn get(&self, index: usize) -> Option<AbortedTransaction> {
+        self.entries.get(index).map(AbortedTransaction::from_words)
+    }
+}

@@ -1,0 +1,130 @@
+//! Updates a segment's transaction index. Unlike the other indexes, it is written to disk as each entry is added.
+
+use std::io::{self, IoSlice};
+use std::sync::Arc;
+
+use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
+use super::txn_index_cache::TxnIndexCache;
+use crate::error::{Error, Result};
+use crate::segment::files::{FileKind, SegmentFiles};
+use crate::segment::log_file::LogFile;
+use crate::segment::validator::BatchValidator;
+
+/// Keeps the `.txnindex` file consistent with the index in memory.
+#[derive(Debug, Default)]
+pub(crate) struct TxnIndexWriter {
+    /// Set if the file may have stale bytes after its last entry.
+    is_torn: bool,
+}
+
+impl TxnIndexWriter {
+    /// Writes an entry to the file, and then adds it to the index in memory.
+    pub(crate) fn append(&mut self, log: &LogFile, cache: &TxnIndexCache, aborted: AbortedTransaction) -> Result<()> {
+        let index = cache.get(log)?;
+        let position = (index.len() * ENTRY_BYTES) as u64;
+        if !index.accepts(&aborted) {
+            return Err(Error::InvalidRecord(
+                "aborted transaction is out of order or out of range for the transaction index",
+            ));
+        }
+        self.write_entry(log, position, &aborted).map_err(|e| log.files.io_error("write", FileKind::TxnIndex, e))?;
+        log.files.mark_txn_index_dirty();
+        index.push(aborted);
+        Ok(())
+    }
+
+    fn write_entry(&mut self, log: &LogFile, position: u64, aborted: &AbortedTransaction) -> io::Result<()> {
+        let file = log.files.open_or_create_index(FileKind::TxnIndex)?;
+        if self.is_torn {
+            file.truncate(position)?;
+        }
+        self.is_torn = true;
+        file.write(position, &[IoSlice::new(&aborted.to_bytes())])?;
+        self.is_torn = false;
+        Ok(())
+    }
+
+    /// Keeps the entries for batches before byte `position`, and replaces the rest with `aborted`.
+    ///
+    /// The changes are synced immediately, because entries lost in a crash might never be recreated: recovery skips
+    /// batches that are known to be durable.
+    pub(crate) fn rebuild(
+        &mut self,
+        log: &LogFile,
+        cache: &TxnIndexCache,
+        position: u64,
+        aborted: &[AbortedTransaction],
+    ) -> Result<()> {
+        let mut index = TxnIndex::new(log.base_offset);
+        if position > 0 {
+            let validator = BatchValidator::new(log.base_offset);
+            let end = log.end_offset_at(0, position, &validator)?;
+            index = cache.get(log)?.truncated(end);
+        }
+        let length = (index.len() * ENTRY_BYTES) as u64;
+        let mut bytes = Vec::new();
+        for entry in aborted {
+            let is_accepted = index.push(*entry);
+            if is_accepted {
+                bytes.extend_from_slice(&entry.to_bytes());
+            }
+        }
+        let files = &log.files;
+        replace_entries(files, length, &bytes).map_err(|error| files.io_error("write", FileKind::TxnIndex, error))?;
+        cache.replace(Some(Arc::new(index)));
+        self.is_torn = false;
+        Ok(())
+    }
+
+    /// Removes the last entry, if any, from memory and from the file.
+    pub(crate) fn remove_last(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
+        let index = cache.get(log)?;
+        let Some(last) = index.last() else { return Ok(()) };
+        cache.replace(Some(Arc::new(index.truncated(last.last_offset))));
+        self.trim_file(log, cache)
+    }
+
+    /// Truncates the file to the entries in memory, after a failed write or after removing entries.
+    pub(crate) fn trim_file(&mut self, log: &LogFile, cache: &TxnIndexCache) -> Result<()> {
+        self.is_torn = true;
+        let length = (cache.get(log)?.len() * ENTRY_BYTES) as u64;
+        let files = &log.files;
+        truncate_if_longer(files, length).map_err(|error| files.io_error("truncate", FileKind::TxnIndex, error))?;
+        self.is_torn = false;
+        Ok(())
+    }
+
+    /// Drops the index from memory, provided that it can be reloaded from the file.
+    pub(crate) fn release_memory(&self, cache: &TxnIndexCache) {
+        if !self.is_torn {
+            cache.replace(None);
+        }
+    }
+}
+
+/// Truncates the transaction index to `length` bytes, if the file exists and is longer.
+fn truncate_if_longer(files: &SegmentFiles, length: u64) -> io::Result<()> {
+    let Some(file) = files.open_index(FileKind::TxnIndex)? else { return Ok(()) };
+    if file.len()? > length {
+        file.truncate(length)?;
+    }
+    Ok(())
+}
+
+/// Truncates the transaction index to `length` bytes, appends `bytes` and syncs it. The bytes are written even if the
+/// file already contains them, because an earlier sync may have failed.
+fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> io::Result<()> {
+    let file = match files.open_index(FileKind::TxnIndex)? {
+        None if bytes.is_empty() => return Ok(()),
+        None => files.open_or_create_index(FileKind::TxnIndex)?,
+        Some(file) if bytes.is_empty() && file.len()? == length => return Ok(()),
+        Some(file) => file,
+    };
+    file.truncate(length)?;
+    if !bytes.is_empty() {
+        file.write(length, &[IoSlice::new(bytes)])?;
+    }
+    files.mark_txn_index_dirty();
+    files.sync_txn_index()?;
+    files.sync_directory()
+}

@@ -1,0 +1,224 @@
+//! Chooses the *cut* of a backup: an end for each partition, such that no batch is included without those that it
+//! depends on.
+//!
+//! A backup ends with three passes over all partitions, each of which copies the batches that were appended since the
+//! previous one. The cut lies between the first and the second pass. There are two kinds of dependency:
+//!
+//! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each batch depends on
+//!   all of that producer's batches in earlier stages.
+//! - An offset commit depends on the records below the committed offset. For a `read_committed` consumer, it also
+//!   depends on the markers of those records' transactions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::config::PartitionConfig;
+use crate::error::Result;
+use crate::log::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard, OFFSETS_TOPIC};
+use crate::log::metadata::state_machine::is_internal;
+use crate::log::state_machine::CoordinatorShard;
+use crate::log::transaction::state_machine::{
+    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
+};
+use crate::record::batches::Batches;
+use crate::record::control::TransactionResult;
+use crate::record::header::BatchHeader;
+use crate::tools::backup_dir::FileCopy;
+use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
+
+/// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
+/// the first three phases end one transaction, and the last phase belongs to the next transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// The coordinator records that the transaction will commit.
+    Decision,
+    /// The transaction markers are appended to the partitions.
+    Markers,
+    /// The coordinator records that the transaction has ended.
+    Completion,
+    /// The producer adds partitions to a transaction and writes to them.
+    Records,
+}
+
+/// A producer epoch and a phase. Stages are ordered by epoch first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Stage {
+    epoch: i16,
+    phase: Phase,
+}
+
+/// The facts about a batch that order it relative to the batches of other partitions.
+#[derive(Debug, Default)]
+pub(super) struct Dependencies {
+    /// The transactional producers that the batch concerns, each with the stage that the batch belongs to.
+    stages: Vec<(ProducerId, Stage)>,
+    /// The consumer offsets that the batch commits.
+    commits: Vec<(TopicPartition, Offset)>,
+}
+
+impl Dependencies {
+    pub(super) fn of_batch(topic: &str, header: &BatchHeader, bytes: &[u8]) -> Result<Self> {
+        let mut found = Self::default();
+        if header.is_transactional()
+            && let Some(id) = header.producer_id()
+            && let Some(epoch) = header.producer_epoch()
+        {
+            let phase = if header.is_control() { Phase::Markers } else { Phase::Records };
+            found.stages.push((id, Stage { epoch: epoch.0, phase }));
+        }
+        if header.is_control() || !is_internal(topic) {
+            return Ok(found);
+        }
+        let batches = Batches::parse(Bytes::copy_from_slice(bytes), PartitionConfig::new().max_decompressed_bytes)?;
+        for record in batches.iter().flat_map(|batch| batch.records()) {
+            let key = record.key().unwrap_or_default();
+            let value = record.value();
+            if topic == OFFSETS_TOPIC {
+                let event = GroupCoordinatorShard::decode(key, value);
+                if let Ok(Some(GroupEvent::OffsetCommit { partition, committed: Some(commit), .. })) = event {
+                    found.commits.push((partition, commit.value.offset));
+                }
+            } else {
+                let event = TransactionCoordinatorShard::decode(key, value);
+                if let Ok(Some(TransactionEvent::Updated { metadata, .. })) = event {
+                    found.add_transaction_state(&metadata);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    pub(super) const fn count(&self) -> usize {
+        self.stages.len() + self.commits.len()
+    }
+
+    fn add_transaction_state(&mut self, metadata: &TransactionMetadata) {
+        let id = metadata.producer_id;
+        let epoch = metadata.producer_epoch.0;
+        let stage = match metadata.state {
+            TransactionState::Ongoing => Stage { epoch, phase: Phase::Records },
+            TransactionState::Prepared(TransactionResult::Committed) => Stage { epoch, phase: Phase::Decision },
+            // The decision to abort does not depend on the transaction's records, which may even be written later. The
+            // decision therefore gets the same stage as those records. They have the previous epoch, because the
+            // decision bumped it.
+            TransactionState::Prepared(TransactionResult::Aborted) => {
+                Stage { epoch: epoch.saturating_sub(1), phase: Phase::Records }
+            }
+            TransactionState::Empty | TransactionState::Complete(_) => Stage { epoch, phase: Phase::Completion },
+        };
+        self.stages.push((id, stage));
+        // A producer that has used up its epochs completes its last transaction under a new id.
+        if let Some(previous_id) = metadata.previous_producer_id
+            && previous_id != id
+        {
+            self.stages.push((previous_id, Stage { epoch: i16::MAX, phase: Phase::Completion }));
+        }
+    }
+}
+
+/// A point between two batches, at which the copy of a partition can end.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Boundary {
+    pub(super) offset: Offset,
+    pub(super) last_stable: Offset,
+    /// The base offset of the last segment.
+    pub(super) segment_base: Offset,
+    /// The state of the last segment's copy at this point.
+    pub(super) segment_copy: FileCopy,
+}
+
+/// The batches that a backup copied from one partition in its three final passes.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// The batches with dependencies, each with the boundary before it.
+    pub(super) batches: Vec<(Boundary, Dependencies)>,
+    /// The end of the partition in each pass.
+    pub(super) ends: [Boundary; 3],
+}
+
+impl Window {
+    const fn first_pass_end(&self) -> Boundary {
+        self.ends[0]
+    }
+
+    const fn second_pass_end(&self) -> Boundary {
+        self.ends[1]
+    }
+
+    const fn third_pass_end(&self) -> Boundary {
+        self.ends[2]
+    }
+}
+
+/// The point at which each partition ends in the backup.
+pub(super) type Cut = BTreeMap<TopicPartition, Boundary>;
+
+/// Returns the latest cut between the first and the second pass that includes every dependency of its batches, or
+/// `None` if there is no such cut.
+pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut> {
+    // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
+    // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
+    search(windows, IsolationLevel::ReadCommitted).or_else(|| search(windows, IsolationLevel::ReadUncommitted))
+}
+
+/// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
+/// Returns `None` if that would exclude a batch of the first pass.
+fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
+    let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.second_pass_end())).collect();
+    loop {
+        let first_excluded = first_excluded_stages(windows, &cut);
+        let depends_on_excluded = |batch: &Dependencies| {
+            let skips_stage =
+                batch.stages.iter().any(|(id, stage)| first_excluded.get(id).is_some_and(|first| first < stage));
+            skips_stage
+                || batch
+                    .commits
+                    .iter()
+                    .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level))
+        };
+        let mut lowered = Vec::new();
+        for ((name, window), end) in windows.iter().zip(cut.values()) {
+            let mut included = window.batches.iter().take_while(|(start, _)| start.offset < end.offset);
+            let Some((start, _)) = included.find(|(_, batch)| depends_on_excluded(batch)) else { continue };
+            if start.offset < window.first_pass_end().offset {
+                return None;
+            }
+            lowered.push((name.clone(), *start));
+        }
+        if lowered.is_empty() {
+            return Some(cut);
+        }
+        cut.extend(lowered);
+    }
+}
+
+/// Returns, for each producer, the earliest stage that has a batch after the cut.
+fn first_excluded_stages(windows: &BTreeMap<TopicPartition, Window>, cut: &Cut) -> BTreeMap<ProducerId, Stage> {
+    let mut first_excluded = BTreeMap::new();
+    for (window, end) in windows.values().zip(cut.values()) {
+        let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
+        for &(producer, stage) in excluded.flat_map(|(_, batch)| &batch.stages) {
+            let first = first_excluded.entry(producer).or_insert(stage);
+            *first = stage.min(*first);
+        }
+    }
+    first_excluded
+}
+
+/// Returns whether a committed `offset` depends on batches after the cut. An offset that is also beyond the end of the
+/// source partition does not count, because no cut could reach it.
+fn is_ahead_of_cut(
+    partition: &TopicPartition,
+    offset: Offset,
+    windows: &BTreeMap<TopicPartition, Window>,
+    cut: &Cut,
+    isolation_level: IsolationLevel,
+) -> bool {
+    let Some(end) = cut.get(partition) else { return false };
+    let Some(window) = windows.get(partition) else { return false };
+    let source_end = window.third_pass_end();
+    let needs_records = end.offset < offset && offset <= source_end.offset;
+    let needs_markers = end.last_stable < offset && offset <= source_end.last_stable;
+    needs_records || (needs_markers && isolation_level == IsolationLevel::ReadCommitted)
+}

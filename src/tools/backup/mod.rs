@@ -1,0 +1,248 @@
+//! Copies a log without pausing its writer, which may be another process.
+//!
+//! The partitions are copied one after another, so their ends belong to different times. A backup therefore first
+//! *synchronizes* each copy with its source, which makes the two equal up to the high watermark. It then makes three
+//! passes that copy only new batches, and chooses a *cut*: an end offset for each partition, such that no included
+//! batch depends on an excluded one. For example, an offset commit depends on the records that were consumed.
+//!
+//! ```text
+//!  ───────────────┼──────────────┼───────╥──────┼──────────────┤
+//!            synchronized      pass 1   cut   pass 2         pass 3
+//! ```
+//!
+//! A batch depends only on batches that were written before it, so each pass contains all dependencies of the previous
+//! one. A cut between passes 1 and 2 can therefore be checked using only the batches of the three passes. A consistent
+//! cut exists, because the log itself was in such a state between those passes.
+//!
+//! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
+//! tries again. Otherwise, compaction could remove a record in favor of a newer record that lies after the cut, and the
+//! backup would contain neither.
+//!
+//! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
+//! each replica simply ends at its high watermark.
+
+mod cut;
+mod options;
+mod partition_copy;
+mod staging;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::backup_dir::{BackupDir, BackupFile, FileList};
+use super::read_only::stored_log::StoredLog;
+use crate::error::{Error, Result};
+use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
+use crate::log::metadata::metadata_log::files_for_image;
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
+use crate::log::node::Node;
+use crate::partition::{CheckpointKind, PartitionSource, Visibility};
+use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
+use crate::storage::directory::parent_of;
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+use crate::util::{sync, trace};
+use cut::{Cut, Window, find_cut};
+use partition_copy::PartitionCopy;
+use staging::Staging;
+
+pub use options::{BackupOptions, BackupProgress, BackupReport};
+
+/// The number of times that a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
+const MAX_ATTEMPTS: usize = 100;
+/// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
+const MAX_DEPENDENCIES: usize = 1 << 20;
+
+/// Backs up `log` to `target`. `node` is the writer, if it is in this process.
+pub(crate) fn backup(
+    log: &StoredLog,
+    node: Option<&Node>,
+    target: &Path,
+    options: &BackupOptions,
+    now: Timestamp,
+) -> Result<BackupReport> {
+    let storage = &log.source.storage;
+    let is_log = |path: &Path| {
+        storage.list(&path.join(METADATA_DIR)).is_ok() || storage.modified(&path.join(NODE_STATE_FILE)).is_ok()
+    };
+    // Stop at a `..` component: in `data/../backup`, `data` does not contain the target.
+    let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
+    if target == log.source.directory || ancestors.any(is_log) {
+        return Err(Error::PolicyViolation("a backup cannot be stored inside a log directory; choose another path"));
+    }
+    let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned);
+    let Some(cluster_id) = cluster_id else {
+        return Err(Error::PolicyViolation(
+            "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
+        ));
+    };
+    let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
+    dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
+    dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
+    let mut previous: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for file in previous_files {
+        previous.entry(file.directory.clone()).or_default().push(file);
+    }
+    let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: BTreeMap::new() };
+    let result = backup.run().and_then(|(files, report)| {
+        dir.commit(&FileList { cluster_id, created: now, files })?;
+        Ok(report)
+    });
+    match &result {
+        Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
+        Err(error) => {
+            trace::warn(target, || format!("the backup failed: {error}"));
+            // Free the space of the staged files. If that fails too, the next backup or open does it.
+            let _ = dir.recover();
+        }
+    }
+    result
+}
+
+fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<MetadataImage>> {
+    match node {
+        Some(node) if log.is_cluster_node => Ok(node.metadata().image()),
+        _ => log.image(),
+    }
+}
+
+/// Returns whether two images have the same topics, with the same partition counts.
+fn has_same_partitions(a: &MetadataImage, b: &MetadataImage) -> bool {
+    let layout = |topic: &TopicImage| (topic.id, topic.config.partitions);
+    a.topics().map(layout).eq(b.topics().map(layout))
+}
+
+fn all_partitions(image: &MetadataImage) -> impl Iterator<Item = (&TopicImage, TopicPartition)> {
+    image.topics().flat_map(|topic| {
+        (0..topic.config.partitions)
+            .map(move |partition| (topic, TopicPartition { topic: topic.name.clone(), partition }))
+    })
+}
+
+/// A backup in progress.
+struct Backup<'a> {
+    log: &'a StoredLog,
+    node: Option<&'a Node>,
+    /// The files of the previous backup, by directory.
+    previous: BTreeMap<String, Vec<BackupFile>>,
+    staging: Staging<'a>,
+    copies: BTreeMap<TopicPartition, PartitionCopy>,
+}
+
+impl Backup<'_> {
+    /// Repeats the copy until an attempt is consistent. Returns the files to commit, and the report.
+    fn run(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
+        let mut image = current_image(self.log, self.node)?;
+        // The offset from the latest `LogChanged` error, which is reported if every attempt fails.
+        let mut last_offset = Offset::ZERO;
+        for _ in 0..MAX_ATTEMPTS {
+            let result = self.copy_partitions(&image);
+            // The metadata is read last, so that it covers every producer id in the copies.
+            let earlier = image;
+            image = current_image(self.log, self.node)?;
+            if !has_same_partitions(&earlier, &image) {
+                // Topics or partitions were added or removed during the attempt, so try again.
+                continue;
+            }
+            match result {
+                Ok(Some(cut)) => return self.list_files(&image, &cut),
+                Ok(None) => {}
+                Err(Error::LogChanged { offset }) => last_offset = offset,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::LogChanged { offset: last_offset })
+    }
+
+    /// Makes one attempt. Returns `None` if it found no consistent cut.
+    fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
+        self.select_partitions(image)?;
+        let count = self.copies.len();
+        let mut budget = MAX_DEPENDENCIES;
+        // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
+        // which keeps the three passes short.
+        for _ in 0..2 {
+            for (done, copy) in (1..).zip(self.copies.values_mut()) {
+                copy.synchronize(&mut self.staging)?;
+                self.staging.report(done, count);
+            }
+        }
+        if self.log.is_cluster_node {
+            return Ok(Some(self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect()));
+        }
+        let mut windows: BTreeMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
+        for pass in 0..3 {
+            for (copy, window) in self.copies.values_mut().zip(windows.values_mut()) {
+                copy.extend(window, &mut budget, &mut self.staging)?;
+                window.ends[pass] = copy.end();
+            }
+        }
+        Ok(find_cut(&windows))
+    }
+
+    /// Keeps or creates a copy for each partition of `image` that belongs in the backup.
+    fn select_partitions(&mut self, image: &MetadataImage) -> Result<()> {
+        let mut earlier_copies = std::mem::take(&mut self.copies);
+        for (topic, name) in all_partitions(image) {
+            let topic_id = self.log.source.topic_id(&name)?;
+            let visibility = if !self.log.is_cluster_node {
+                Visibility::Written
+            } else if topic_id == Some(topic.id) {
+                Visibility::Replicated(self.high_watermark(topic.id, name.partition).unwrap_or_default())
+            } else {
+                continue;
+            };
+            let topic_id = if topic_id.is_some() { Some(topic.id) } else { None };
+            let source =
+                PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
+            self.staging.dir.restrict_access(&source.directory())?;
+            let copy = match earlier_copies.remove(&name) {
+                Some(copy) if copy.topic_id == topic.id => copy,
+                _ => {
+                    let previous = self.previous.remove(&name.to_string()).unwrap_or_default();
+                    PartitionCopy::new(source, topic, &previous, &mut self.staging)
+                }
+            };
+            self.copies.insert(name, copy);
+        }
+        Ok(())
+    }
+
+    /// Returns the high watermark of a partition, if the node is running and has opened that partition.
+    fn high_watermark(&self, topic_id: TopicId, partition: u32) -> Option<Offset> {
+        let topic = self.node?.local_topics().get_by_id(topic_id).ok()?;
+        let partition = topic.partition(partition).ok()?;
+        Some(partition.high_watermark())
+    }
+
+    /// Stages the metadata, and returns all files of the backup.
+    fn list_files(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
+        let mut files = Vec::new();
+        let mut start_offsets = BTreeMap::new();
+        let mut end_offsets = BTreeMap::new();
+        for (copy, (name, end)) in self.copies.values().zip(cut) {
+            files.extend(copy.files(*end, &mut self.staging)?);
+            start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
+            end_offsets.insert(name.clone(), end.offset);
+        }
+        for (name, bytes) in files_for_image(&image.to_standalone())? {
+            files.push(self.staging.add_file(METADATA_DIR, name, &bytes)?);
+        }
+        let checkpoints = [(CheckpointKind::LogStart, &start_offsets), (CheckpointKind::RecoveryPoint, &end_offsets)];
+        for (kind, offsets) in checkpoints {
+            let bytes = line_checksum::add(&OffsetCheckpoint::render(offsets));
+            files.push(self.staging.add_file("", kind.file_name(), &bytes)?);
+        }
+        self.staging.flush()?;
+        let report = BackupReport {
+            end_offsets,
+            missing_partitions: all_partitions(image)
+                .map(|(_, name)| name)
+                .filter(|name| !cut.contains_key(name))
+                .collect(),
+            size_bytes: files.iter().map(|file| file.copy.len).sum(),
+            copied_bytes: self.staging.copied_bytes(),
+        };
+        Ok((files, report))
+    }
+}

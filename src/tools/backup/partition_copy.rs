@@ -1,0 +1,246 @@
+//! Keeps a backup's copy of one partition up to date with the source partition in the log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use super::cut::{Boundary, Dependencies, Window};
+use super::staging::Staging;
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::TopicImage;
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
+use crate::segment::IndexEntry;
+use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
+use crate::types::{LeaderEpoch, Offset, TopicId};
+
+/// The segments of a partition in the new backup. Each one is a prefix of the source's segment with the same name.
+pub(super) struct PartitionCopy {
+    pub(super) source: PartitionSource,
+    pub(super) topic_id: TopicId,
+    pub(super) log_start: Offset,
+    /// Keyed by base offset.
+    segments: BTreeMap<Offset, FileCopy>,
+    /// Whether to compare whole segments with the previous backup, instead of only their last batches. A compacted
+    /// topic needs this, because compaction can change a segment without moving its last batch.
+    needs_full_comparison: bool,
+    /// The offsets and open transactions of the source, as of the last scan.
+    tail: Tail,
+    /// The source's latest leader epoch at the last `synchronize`. If it changes, the source may have been truncated.
+    epoch: Option<LeaderEpoch>,
+    /// The names and contents of the files other than segments.
+    metadata_files: Vec<(&'static str, Vec<u8>)>,
+}
+
+impl PartitionCopy {
+    /// `previous` lists the partition's files in the previous backup.
+    pub(super) fn new(
+        source: PartitionSource,
+        topic: &TopicImage,
+        previous: &[BackupFile],
+        staging: &mut Staging<'_>,
+    ) -> Self {
+        let mut segments = BTreeMap::new();
+        for file in previous {
+            if let Some(base) = parse_segment_name(&file.name) {
+                segments.insert(base, staging.continue_file(file.copy));
+            }
+        }
+        Self {
+            source,
+            topic_id: topic.id,
+            log_start: Offset::ZERO,
+            segments,
+            needs_full_comparison: topic.config.partition.cleanup_policy.compacts(),
+            tail: Tail::default(),
+            epoch: None,
+            metadata_files: Vec::new(),
+        }
+    }
+
+    /// Makes the copy equal to the source up to its high watermark, even after compaction, truncation or retention.
+    pub(super) fn synchronize(&mut self, staging: &mut Staging<'_>) -> Result<()> {
+        self.tail = self.source.clone().with_files(|files| {
+            files.check_no_loss()?;
+            files.check_first_segment(files.log_start)?;
+            let tail = self.tail.advanced(files)?;
+            let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
+            let wanted = &files.segments[..count];
+            self.segments.retain(|base, _| wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok());
+            for index in 0..count {
+                self.copy_segment(files, index, tail.high_watermark, staging)?;
+            }
+            if self.segments.is_empty() {
+                self.segments.insert(files.log_start, empty_segment(files.log_start, staging));
+            }
+            self.log_start = files.log_start;
+            self.epoch = files.latest_epoch();
+            self.metadata_files = files.metadata_files(self.topic_id, self.end().offset).into();
+            Ok(tail)
+        })?;
+        self.needs_full_comparison = false;
+        Ok(())
+    }
+
+    /// Copies the batches that were appended since the last call, and adds them to `window`. `budget` is the number of
+    /// [`Dependencies`] entries that the backup may still record, and is reduced by those of the new batches.
+    ///
+    /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
+    pub(super) fn extend(&mut self, window: &mut Window, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
+        let changed = Error::LogChanged { offset: self.end().offset };
+        self.source.clone().with_files(|files| {
+            let from = self.end().offset;
+            let mut hint = self.tail.last_batch;
+            if files.latest_epoch() != self.epoch || files.log_start > from {
+                return Err(changed.clone());
+            }
+            let log_end = files.scan(from, &mut hint, &mut |batch, bytes| {
+                let start = self.end();
+                let header = &batch.header;
+                let mut copy = if start.segment_base == batch.segment {
+                    start.segment_copy
+                } else {
+                    empty_segment(batch.segment, staging)
+                };
+                // A batch that compaction has not changed has a record for every offset.
+                let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
+                let continues_copy = header.base_offset() == copy.end_offset && batch.position == copy.len;
+                if !is_complete || !continues_copy {
+                    return Err(changed.clone());
+                }
+                let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
+                *budget = budget.checked_sub(dependencies.count()).ok_or_else(|| changed.clone())?;
+                staging.append(&mut copy, bytes)?;
+                self.segments.insert(batch.segment, ending_with(copy, batch));
+                self.tail.push(header, bytes);
+                self.tail.last_batch = Some(*batch);
+                if dependencies.count() > 0 {
+                    window.batches.push((start, dependencies));
+                }
+                Ok(true)
+            })?;
+            self.metadata_files = files.metadata_files(self.topic_id, from).into();
+            if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
+        })
+    }
+
+    pub(super) fn end(&self) -> Boundary {
+        let (segment_base, segment_copy) = match self.segments.last_key_value() {
+            Some((base, copy)) => (*base, *copy),
+            None => (Offset::default(), FileCopy::default()),
+        };
+        Boundary { offset: segment_copy.end_offset, last_stable: self.tail.last_stable, segment_base, segment_copy }
+    }
+
+    /// Returns the files of the partition up to `end`.
+    pub(super) fn files(&self, end: Boundary, staging: &mut Staging<'_>) -> Result<Vec<BackupFile>> {
+        let directory = self.source.name.to_string();
+        let mut files = Vec::new();
+        let mut sizes = Vec::new();
+        let sealed = self.segments.range(..end.segment_base).map(|(base, copy)| (*base, *copy));
+        for (base, copy) in sealed.chain([(end.segment_base, end.segment_copy)]) {
+            files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
+            sizes.push((base, copy.len));
+        }
+        // The recovery point checkpoint has the exact end. This offset changes less often, which saves copying the
+        // file.
+        let synced_offset = end.segment_base;
+        let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
+        for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {
+            files.push(staging.add_file(&directory, name, bytes)?);
+        }
+        Ok(files)
+    }
+
+    /// Verifies and copies the batches of one segment that are below `limit` and not in the copy yet.
+    fn copy_segment(
+        &mut self,
+        files: &PartitionFiles,
+        index: usize,
+        limit: Offset,
+        staging: &mut Staging<'_>,
+    ) -> Result<()> {
+        let base = files.segments[index].base_offset;
+        let path = &files.segments[index].path;
+        let dir = staging.dir;
+        staging.flush()?;
+        // Keep the existing copy only if it is a prefix of the source. If that comparison fails with a read error, copy
+        // the segment again. If the source is unreadable, the scan below reports that.
+        let previous = self.segments.remove(&base);
+        let existing = previous.filter(|copy| self.is_prefix(base, copy, path, dir).unwrap_or(false));
+        let initial = match existing {
+            Some(copy) => copy,
+            None => empty_segment(base, staging),
+        };
+        let copy = self.segments.entry(base).or_insert(initial);
+        let is_sealed = index + 1 < files.segments.len();
+        let mut is_linked = false;
+        if staging.options.hard_links && existing.is_none() && is_sealed {
+            // If the link cannot be created, the segment is copied instead.
+            is_linked = dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
+        }
+        let last_batch =
+            IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
+        files.scan_segment(index, copy.end_offset, Some(last_batch), &mut |batch, bytes| {
+            if batch.header.next_offset() > limit {
+                return Ok(false);
+            }
+            if batch.header.next_offset() > copy.end_offset {
+                if batch.position != copy.len {
+                    return Err(Error::LogChanged { offset: limit });
+                }
+                if !is_linked {
+                    staging.append(copy, bytes)?;
+                }
+                *copy = ending_with(*copy, batch);
+            }
+            Ok(true)
+        })?;
+        Ok(())
+    }
+
+    /// Returns whether the segment at `source` starts with the bytes of `copy`.
+    fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
+        let (path, file_start) = if copy.is_staged() {
+            (dir.staged_path(copy.staged), copy.reused)
+        } else {
+            (dir.path(&self.source.name.to_string(), &segment_name(base)), 0)
+        };
+        let source = dir.storage.open_read_only(source)?;
+        let target = dir.storage.open_read_only(&path)?;
+        let mut position = if self.needs_full_comparison { file_start } else { copy.last_batch_position };
+        while position < copy.len {
+            let end = copy.len.min(position + COPY_BYTES);
+            let bytes = source.read(position..end)?;
+            if bytes.len() as u64 != end - position {
+                return Ok(false);
+            }
+            let copied = target.read(position - file_start..end - file_start)?;
+            if bytes != copied {
+                return Ok(false);
+            }
+            position = end;
+        }
+        Ok(true)
+    }
+}
+
+fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
+    staging.continue_file(FileCopy { end_offset: base, ..FileCopy::default() })
+}
+
+/// Returns `copy`, updated so that `batch` is its last batch.
+const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
+    let len = batch.position + batch.header.size();
+    let end_offset = batch.header.next_offset();
+    FileCopy { len, last_batch_position: batch.position, end_offset, ..copy }
+}
+
+fn segment_name(base: Offset) -> String {
+    format!("{:020}.log", base.0)
+}
+
+/// Returns the base offset in the name of a segment file, or `None` for any other file.
+fn parse_segment_name(name: &str) -> Option<Offset> {
+    let digits = name.strip_suffix(".log")?;
+    digits.parse().ok().map(Offset)
+}

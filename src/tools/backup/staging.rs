@@ -1,0 +1,108 @@
+//! Writes the staged files of a backup, and reports progress. A staged file holds new data until the backup commits.
+
+use std::io::IoSlice;
+
+use super::options::{BackupOptions, BackupProgress};
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::read_all;
+use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
+
+/// Combines consecutive appends to a staged file into large writes.
+pub(super) struct Staging<'a> {
+    pub(super) dir: &'a BackupDir,
+    pub(super) options: &'a BackupOptions,
+    progress: BackupProgress,
+    file_count: u64,
+    buffer: Vec<u8>,
+    /// The number of the staged file that `buffer` belongs to, and its byte position there.
+    destination: Destination,
+    /// The error of the first failed write. The buffered bytes were discarded, so every later flush fails too.
+    failure: Option<Error>,
+}
+
+/// A position in a staged file.
+#[derive(Clone, Copy, Default)]
+struct Destination {
+    file_number: u64,
+    position: u64,
+}
+
+impl<'a> Staging<'a> {
+    pub(super) fn new(dir: &'a BackupDir, options: &'a BackupOptions) -> Self {
+        let progress = BackupProgress::default();
+        Self {
+            dir,
+            options,
+            progress,
+            file_count: 0,
+            buffer: Vec::new(),
+            destination: Destination::default(),
+            failure: None,
+        }
+    }
+
+    pub(super) const fn copied_bytes(&self) -> u64 {
+        self.progress.copied_bytes
+    }
+
+    /// Returns a copy that reuses the bytes of `existing`, and has a new staged file for the bytes that are appended.
+    pub(super) const fn continue_file(&mut self, existing: FileCopy) -> FileCopy {
+        self.file_count += 1;
+        FileCopy { reused: existing.len, staged: self.file_count, ..existing }
+    }
+
+    pub(super) fn append(&mut self, copy: &mut FileCopy, bytes: &[u8]) -> Result<()> {
+        let destination = Destination { file_number: copy.staged, position: copy.len - copy.reused };
+        let buffered = self.buffer.len() as u64;
+        let continues_buffer = destination.file_number == self.destination.file_number
+            && destination.position == self.destination.position + buffered;
+        if buffered >= COPY_BYTES || !continues_buffer {
+            self.flush()?;
+            self.destination = destination;
+        }
+        self.buffer.extend_from_slice(bytes);
+        copy.len += bytes.len() as u64;
+        Ok(())
+    }
+
+    /// Adds a small file to the backup. Its bytes are staged, unless the previous backup has the same content.
+    pub(super) fn add_file(&mut self, directory: &str, name: &str, bytes: &[u8]) -> Result<BackupFile> {
+        let mut copy = self.continue_file(FileCopy::default());
+        let len = bytes.len() as u64;
+        match read_all(&*self.dir.storage, &self.dir.path(directory, name), len) {
+            Ok(Some(existing)) if existing == bytes => {
+                copy.reused = len;
+                copy.len = len;
+            }
+            _ => self.append(&mut copy, bytes)?,
+        }
+        Ok(BackupFile { directory: directory.to_owned(), name: name.to_owned(), copy })
+    }
+
+    pub(super) fn flush(&mut self) -> Result<()> {
+        if self.failure.is_none() && !self.buffer.is_empty() {
+            let Destination { file_number, position } = self.destination;
+            let written = self.dir.modify(&self.dir.staged_path(file_number), &|file| {
+                file.unshare()?;
+                file.write(position, &[IoSlice::new(&self.buffer)])
+            });
+            self.failure = written.err();
+            self.progress.copied_bytes += self.buffer.len() as u64;
+            self.buffer.clear();
+            self.report(self.progress.partitions_done, self.progress.partitions);
+        }
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Calls the progress callback. Repeated passes over the partitions do not reset the reported `partitions_done`.
+    pub(super) fn report(&mut self, partitions_done: usize, partitions: usize) {
+        let partitions_done = partitions_done.max(self.progress.partitions_done).min(partitions);
+        self.progress = BackupProgress { partitions_done, partitions, ..self.progress };
+        if let Some(callback) = &self.options.on_progress {
+            callback(self.progress);
+        }
+    }
+}

@@ -1,0 +1,430 @@
+//! Updates the directory of a backup atomically.
+//!
+//! ```text
+//!   backup.taffrail             lists the files of the last complete backup
+//!   backup-unfinished.taffrail  present from the start of an update until its end
+//!   backup-<n>.staged           a new file, or bytes to append to a segment
+//!   backup-pending.taffrail     lists the files of the new backup while they are moved into place
+//! ```
+//!
+//! Creating `backup-pending.taffrail` is the commit point. Until then, the previous backup stays valid: its segments
+//! are only extended with zeros, which reserves the space for their new bytes. If an update is interrupted after the
+//! commit point, the next backup or restore completes it.
+
+use std::collections::BTreeSet;
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::partition::is_own_file;
+use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::directory::{
+    LOCK_FILE_NAME, acquire_lock, list, list_or_create, remove_if_unused, restrict_access, sync_ancestors,
+    sync_directory,
+};
+use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::types::{Offset, Timestamp};
+use crate::util::field_reader::{FieldReader, put_string};
+
+const COMPLETE_FILE: &str = "backup.taffrail";
+const PENDING_FILE: &str = "backup-pending.taffrail";
+const UNFINISHED_FILE: &str = "backup-unfinished.taffrail";
+/// The format version of a file that holds a `FileList`.
+const VERSION: u16 = 0;
+/// The size limit for a file that holds a `FileList`.
+const MAX_LIST_BYTES: u64 = 1 << 30;
+/// The size of the chunks in which files are copied and compared.
+pub(crate) const COPY_BYTES: u64 = 1 << 20;
+
+/// Describes a backup. Returned by [`ReadOnlyLog::backup_info`](crate::admin::ReadOnlyLog::backup_info).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupInfo {
+    /// The time at which the backup was started, in milliseconds since the Unix epoch.
+    pub created: Timestamp,
+    /// Whether a later backup to the same directory was interrupted or is still running.
+    pub was_interrupted: bool,
+}
+
+/// Describes how a file of the new backup is assembled from the previous backup and a staged file.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FileCopy {
+    /// The number of leading bytes that the previous backup already has.
+    pub(crate) reused: u64,
+    /// The `<n>` of the file `backup-<n>.staged` that holds the remaining bytes.
+    pub(crate) staged: u64,
+    /// The size of the assembled file in bytes.
+    pub(crate) len: u64,
+    /// For a segment, the byte position of its last batch.
+    pub(crate) last_batch_position: u64,
+    /// For a segment, the offset after its last batch. The next backup continues from there.
+    pub(crate) end_offset: Offset,
+}
+
+impl FileCopy {
+    /// Returns whether this copy needs a staged file, which is the case if it has new bytes. An empty file needs one
+    /// too, because it may not exist in the previous backup.
+    pub(crate) const fn is_staged(&self) -> bool {
+        self.len > self.reused || self.len == 0
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct BackupFile {
+    /// The name of a partition directory, or empty for a file in the log directory.
+    pub(crate) directory: String,
+    pub(crate) name: String,
+    pub(crate) copy: FileCopy,
+}
+
+impl BackupFile {
+    fn decode(reader: &mut FieldReader<'_>) -> std::result::Result<Self, String> {
+        let directory = reader.string("a directory")?.to_owned();
+        let name = reader.string("a file name")?.to_owned();
+        if !is_plain_name(&directory) || !is_plain_name(&name) {
+            return Err(format!("invalid path {directory}/{name}"));
+        }
+        let reused = read_size(reader)?;
+        let staged = read_size(reader)?;
+        let len = read_size(reader)?;
+        let last_batch_position = read_size(reader)?;
+        let end_offset = Offset(read_size(reader)?);
+        let copy = FileCopy { reused, staged, len, last_batch_position, end_offset };
+        Ok(Self { directory, name, copy })
+    }
+
+    fn encode(&self, bytes: &mut Vec<u8>) {
+        put_string(&self.directory, bytes);
+        put_string(&self.name, bytes);
+        bytes.extend(self.copy.reused.to_be_bytes());
+        bytes.extend(self.copy.staged.to_be_bytes());
+        bytes.extend(self.copy.len.to_be_bytes());
+        bytes.extend(self.copy.last_batch_position.to_be_bytes());
+        bytes.extend(self.copy.end_offset.0.to_be_bytes());
+    }
+}
+
+/// The content of `backup.taffrail` and `backup-pending.taffrail`.
+#[derive(Debug)]
+pub(crate) struct FileList {
+    pub(crate) cluster_id: String,
+    pub(crate) created: Timestamp,
+    pub(crate) files: Vec<BackupFile>,
+}
+
+impl FileList {
+    fn read(storage: &dyn Storage, path: PathBuf) -> Result<Option<Self>> {
+        let Some(bytes) = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)? else { return Ok(None) };
+        match Self::decode(&bytes) {
+            Ok(file_list) => Ok(Some(file_list)),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+        let mut reader = FieldReader::new(bytes);
+        let cluster_id = reader.string("the cluster id")?.to_owned();
+        let created = Timestamp(reader.i64("the time")?);
+        let file_count = reader.u64("the file count")?;
+        let mut files = Vec::new();
+        for _ in 0..file_count {
+            files.push(BackupFile::decode(&mut reader)?);
+        }
+        reader.finish()?;
+        Ok(Self { cluster_id, created, files })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        put_string(&self.cluster_id, &mut bytes);
+        bytes.extend(self.created.0.to_be_bytes());
+        bytes.extend((self.files.len() as u64).to_be_bytes());
+        for file in &self.files {
+            file.encode(&mut bytes);
+        }
+        bytes
+    }
+
+    fn staged_files(&self) -> impl Iterator<Item = &BackupFile> {
+        self.files.iter().filter(|file| file.copy.is_staged())
+    }
+
+    fn partition_directories(&self) -> BTreeSet<&str> {
+        self.files.iter().map(|file| file.directory.as_str()).filter(|name| !name.is_empty()).collect()
+    }
+}
+
+/// The locked directory of a backup.
+pub(crate) struct BackupDir {
+    pub(crate) storage: Arc<dyn Storage>,
+    root: PathBuf,
+    _lock: Box<dyn StorageLock>,
+}
+
+impl BackupDir {
+    /// Starts an update, and returns the files of the previous backup. Creates the directory if necessary.
+    pub(crate) fn begin(storage: &Arc<dyn Storage>, root: &Path, cluster_id: &str) -> Result<(Self, Vec<BackupFile>)> {
+        // The first check avoids creating a lock file in an unrelated directory.
+        check_empty_or_backup(&**storage, root)?;
+        let dir = Self::lock(storage, root)?;
+        check_empty_or_backup(&**storage, root)?;
+        let previous = dir.recover()?;
+        if let Some(previous) = &previous
+            && previous.cluster_id != cluster_id
+        {
+            let found = format!("cluster {}", previous.cluster_id);
+            let expected = format!("cluster {cluster_id}");
+            return Err(Error::InconsistentClusterId { path: root.to_owned(), found, expected });
+        }
+        sync_ancestors(&**storage, root)?;
+        dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;
+        dir.sync()?;
+        let previous_files = previous.map(|previous| previous.files).unwrap_or_default();
+        Ok((dir, previous_files))
+    }
+
+    /// Makes the whole backup no more readable than `source`, whose files are about to be copied.
+    pub(crate) fn restrict_access(&self, source: &Path) -> Result<()> {
+        restrict_access(&*self.storage, &self.root, source)
+    }
+
+    pub(crate) fn path(&self, directory: &str, name: &str) -> PathBuf {
+        self.root.join(directory).join(name)
+    }
+
+    pub(crate) fn staged_path(&self, number: u64) -> PathBuf {
+        self.root.join(format!("backup-{number}.staged"))
+    }
+
+    /// Opens or creates a file, and calls `change` on it.
+    pub(crate) fn modify(&self, path: &Path, change: &dyn Fn(&dyn StorageFile) -> io::Result<()>) -> Result<()> {
+        let file = match self.storage.open(path, 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.storage.create(path, 0),
+            other => other,
+        };
+        file.and_then(|file| change(&*file)).map_err(|error| Error::io("write", path, error))
+    }
+
+    /// Replaces the previous backup with the files in `new`.
+    pub(crate) fn commit(&self, new: &FileList) -> Result<()> {
+        for BackupFile { directory, name, copy } in new.staged_files() {
+            let staged = self.staged_path(copy.staged);
+            self.modify(&staged, &|file| {
+                file.truncate(copy.len - copy.reused)?;
+                file.sync()
+            })?;
+            if copy.reused > 0 {
+                // Reserve the space for the new bytes before the commit point.
+                self.modify(&self.path(directory, name), &|file| {
+                    file.unshare()?;
+                    file.extend(copy.len)
+                })?;
+            }
+        }
+        self.sync()?;
+        write_framed(&*self.storage, &self.root.join(PENDING_FILE), VERSION, &new.encode())?;
+        self.recover()?;
+        self.remove_marker(UNFINISHED_FILE)
+    }
+
+    /// Completes an update that was committed, or undoes one that was not. Returns the resulting backup.
+    pub(crate) fn recover(&self) -> Result<Option<FileList>> {
+        let mut current = FileList::read(&*self.storage, self.root.join(COMPLETE_FILE))?;
+        if let Some(pending) = FileList::read(&*self.storage, self.root.join(PENDING_FILE))? {
+            // The process that committed the update may have been killed before syncing the directory.
+            self.sync()?;
+            self.install(&pending, current.as_ref())?;
+            current = Some(pending);
+        } else if contains(&list(&*self.storage, &self.root)?, UNFINISHED_FILE) {
+            self.sync()?;
+            if let Some(current) = &current {
+                for file in &current.files {
+                    self.trim(file)?;
+                }
+            }
+        }
+        for DirEntry { name, .. } in list(&*self.storage, &self.root)? {
+            let is_temporary = name.ends_with(".staged") || name.ends_with(".tmp");
+            if name.starts_with("backup-") && is_temporary {
+                self.remove(&self.root.join(name))?;
+            }
+        }
+        Ok(current)
+    }
+
+    fn lock(storage: &Arc<dyn Storage>, root: &Path) -> Result<Self> {
+        let lock = acquire_lock(&**storage, &root.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        Ok(Self { storage: Arc::clone(storage), root: root.to_owned(), _lock: lock })
+    }
+
+    /// Removes any zeros that an interrupted update has added to a file.
+    fn trim(&self, file: &BackupFile) -> Result<()> {
+        let path = self.path(&file.directory, &file.name);
+        let trimmed = truncate_if_longer(&*self.storage, &path, file.copy.len);
+        ignore_not_found(trimmed).map_err(|error| Error::io("truncate", path, error))
+    }
+
+    /// Moves the staged files into place and removes the obsolete ones. It can be repeated after an interruption.
+    fn install(&self, new: &FileList, old: Option<&FileList>) -> Result<()> {
+        let storage = &*self.storage;
+        let directories = new.partition_directories();
+        for name in &directories {
+            let path = self.root.join(name);
+            storage.create_directory(&path).map_err(|error| Error::io("create", path, error))?;
+        }
+        self.sync()?;
+
+        let mut changed_directories = BTreeSet::new();
+        for BackupFile { directory, name, copy } in new.staged_files() {
+            let staged = self.staged_path(copy.staged);
+            let path = self.path(directory, name);
+            if copy.reused == 0 {
+                ignore_not_found(storage.rename(&staged, &path)).map_err(|error| Error::io("rename", staged, error))?;
+                changed_directories.insert(directory.as_str());
+            } else {
+                self.modify(&path, &|target| {
+                    let staged_file = storage.open_read_only(&staged)?;
+                    append(&*staged_file, target, copy)
+                })?;
+            }
+        }
+
+        let wanted: BTreeSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
+        if let Some(old) = old {
+            for file in &old.files {
+                if !wanted.contains(&self.path(&file.directory, &file.name)) {
+                    changed_directories.insert(file.directory.as_str());
+                }
+            }
+        }
+        for name in changed_directories.into_iter().filter(|name| !name.is_empty()) {
+            let directory = self.root.join(name);
+            self.remove_obsolete_files(&directory, &wanted)?;
+            if !directories.contains(name) {
+                remove_if_unused(storage, &directory)?;
+            }
+        }
+        self.sync()?;
+        let pending = self.root.join(PENDING_FILE);
+        storage
+            .rename(&pending, &self.root.join(COMPLETE_FILE))
+            .map_err(|error| Error::io("rename", pending, error))?;
+        self.sync()
+    }
+
+    /// Durably removes the partition files in `directory` that are not in `wanted`.
+    fn remove_obsolete_files(&self, directory: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
+        let entries = list_or_create(&*self.storage, directory)?;
+        for entry in entries.into_iter().filter(is_own_file) {
+            let path = directory.join(entry.name);
+            if !wanted.contains(&path) {
+                self.remove(&path)?;
+            }
+        }
+        sync_directory(&*self.storage, directory)
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        ignore_not_found(self.storage.remove(path)).map_err(|error| Error::io("remove", path, error))
+    }
+
+    fn remove_marker(&self, name: &str) -> Result<()> {
+        self.remove(&self.root.join(name))?;
+        self.sync()
+    }
+
+    fn sync(&self) -> Result<()> {
+        sync_directory(&*self.storage, &self.root)
+    }
+}
+
+/// Returns `true` if a directory with these `entries` holds a backup, complete or not.
+pub(crate) fn is_backup(entries: &[DirEntry]) -> bool {
+    [COMPLETE_FILE, PENDING_FILE, UNFINISHED_FILE].iter().any(|name| contains(entries, name))
+}
+
+/// Turns a backup into an ordinary log, which no later backup overwrites.
+pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
+    let dir = BackupDir::lock(storage, root)?;
+    let complete = dir.recover()?;
+    if complete.is_none() {
+        return Err(invalid(root, LogDirProblem::UnfinishedBackup));
+    }
+    dir.remove_marker(UNFINISHED_FILE)?;
+    dir.remove_marker(COMPLETE_FILE)
+}
+
+/// Rejects a backup whose files are not all in place.
+pub(crate) fn check_readable(root: &Path, entries: &[DirEntry]) -> Result<()> {
+    if contains(entries, PENDING_FILE) {
+        Err(invalid(root, LogDirProblem::PendingBackup))
+    } else if contains(entries, UNFINISHED_FILE) && !contains(entries, COMPLETE_FILE) {
+        Err(invalid(root, LogDirProblem::UnfinishedBackup))
+    } else {
+        Ok(())
+    }
+}
+
+/// Describes the backup in `root`, if there is one.
+pub(crate) fn backup_info(storage: &dyn Storage, root: &Path) -> Result<Option<BackupInfo>> {
+    let was_interrupted = contains(&list(storage, root)?, UNFINISHED_FILE);
+    let complete = FileList::read(storage, root.join(COMPLETE_FILE))?;
+    Ok(complete.map(|complete| BackupInfo { created: complete.created, was_interrupted }))
+}
+
+/// Durably writes the bytes of `staged` after the reused bytes of `target`.
+fn append(staged: &dyn StorageFile, target: &dyn StorageFile, copy: &FileCopy) -> io::Result<()> {
+    let mut position = 0;
+    while copy.reused + position < copy.len {
+        let bytes = staged.read(position..position + COPY_BYTES)?;
+        if bytes.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        target.write(copy.reused + position, &[IoSlice::new(&bytes)])?;
+        position += bytes.len() as u64;
+    }
+    target.sync()
+}
+
+/// Durably truncates a file to `len` bytes if it is longer than that.
+fn truncate_if_longer(storage: &dyn Storage, path: &Path, len: u64) -> io::Result<()> {
+    let file = storage.open(path, 0)?;
+    if file.len()? > len {
+        file.truncate(len)?;
+        file.sync()?;
+    }
+    Ok(())
+}
+
+/// Fails unless `root` is empty or holds a backup. Creates the directory if necessary.
+fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
+    let entries = list_or_create(storage, root)?;
+    let is_empty = entries.iter().all(|entry| entry.name == LOCK_FILE_NAME || entry.name == "lost+found");
+    if is_empty || is_backup(&entries) { Ok(()) } else { Err(invalid(root, LogDirProblem::NotABackup)) }
+}
+
+/// Returns `false` for a name that could refer to something other than an entry of its directory.
+fn is_plain_name(name: &str) -> bool {
+    !name.contains('/') && name != "." && name != ".."
+}
+
+fn read_size(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {
+    let size = reader.i64("a size")?;
+    u64::try_from(size).map_err(|_| "a size is negative".to_owned())
+}
+
+fn contains(entries: &[DirEntry], name: &str) -> bool {
+    entries.iter().any(|entry| entry.name == name)
+}
+
+fn invalid(root: &Path, reason: LogDirProblem) -> Error {
+    Error::InvalidLogDir { path: root.to_owned(), reason }
+}
+
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

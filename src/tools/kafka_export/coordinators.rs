@@ -1,0 +1,155 @@
+//! Replays the coordinators' topics, and produces the records that Kafka's coordinators start from.
+//!
+//! Kafka gets the current committed offsets and transactional ids, without their history. Group members are omitted,
+//! because they would delay the first rebalance until their sessions expire.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::partition::{Maxima, OpenTransactions};
+use crate::clock::ClockReading;
+use crate::error::Result;
+use crate::log::coordinator::shard_loader::LoadedShard;
+use crate::log::group::state_machine::{
+    Command as GroupCommand, Event as GroupEvent, GroupCoordinatorShard, OFFSETS_TOPIC, OffsetCommit,
+};
+use crate::log::metadata::state_machine::TopicImage;
+use crate::log::state_machine::partition_for::partition_for;
+use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity, StateMachine};
+use crate::log::transaction::state_machine::{
+    Event as TransactionEvent, STATE_TOPIC, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
+};
+use crate::partition::PartitionSource;
+use crate::record::{Batches, TransactionResult};
+use crate::types::{Offset, ProducerId, TopicPartition};
+
+/// The state of all groups and transactional ids.
+#[derive(Default)]
+pub(super) struct Coordinators {
+    /// The partitions of the offsets topic.
+    groups: Vec<OffsetsPartition>,
+    transactions: BTreeMap<String, TransactionMetadata>,
+    /// The transactional id of each current or just replaced producer id.
+    ids: BTreeMap<ProducerId, String>,
+}
+
+/// A replayed partition of the offsets topic.
+struct OffsetsPartition {
+    name: TopicPartition,
+    loaded: LoadedShard<GroupCoordinatorShard>,
+    open_transactions: OpenTransactions,
+}
+
+impl Coordinators {
+    /// Replays an internal topic.
+    pub(super) fn load(&mut self, topic: &TopicImage, partitions: &[PartitionSource]) -> Result<()> {
+        for source in partitions {
+            if topic.name == OFFSETS_TOPIC {
+                let (loaded, open_transactions) = replay(topic, source)?;
+                self.groups.push(OffsetsPartition { name: source.name.clone(), loaded, open_transactions });
+                continue;
+            }
+            let (loaded, _) = replay::<TransactionCoordinatorShard>(topic, source)?;
+            for (id, entry) in loaded.shard.transactions() {
+                if let Some(previous_id) = entry.metadata.previous_producer_id {
+                    self.ids.insert(previous_id, id.clone());
+                }
+                self.ids.insert(entry.metadata.producer_id, id.clone());
+                self.transactions.insert(id.clone(), entry.metadata.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns how to end the transaction that `producer` has open in `partition`. It commits only if its coordinator
+    /// had decided so.
+    pub(super) fn result(&self, producer: ProducerIdentity, partition: &TopicPartition) -> TransactionResult {
+        let metadata = self.ids.get(&producer.id).and_then(|id| self.transactions.get(id));
+        let Some(metadata) = metadata else { return TransactionResult::Aborted };
+        if let Some(result) = metadata.resolve_hanging_txn(producer, partition) {
+            return result;
+        }
+        match metadata.state {
+            TransactionState::Prepared(result) => result,
+            _ => TransactionResult::Aborted,
+        }
+    }
+
+    /// Returns the records for each partition of an internal topic. Both topics must have been loaded.
+    ///
+    /// `exported` looks up the topics whose offsets are wanted. The groups that have any are added to `groups`.
+    pub(super) fn records<'a>(
+        &mut self,
+        topic: &TopicImage,
+        exported: &dyn Fn(&str) -> Option<&'a TopicImage>,
+        now: ClockReading,
+        maxima: &mut Maxima,
+        groups: &mut Vec<String>,
+    ) -> Result<Vec<Vec<CoordinatorRecord>>> {
+        let count = topic.config.partitions;
+        let mut partitions = vec![Vec::new(); count as usize];
+        let mut push = |key: &str, record| partitions[partition_for(key, count) as usize].push(record);
+        if topic.name == STATE_TOPIC {
+            for (id, metadata) in &self.transactions {
+                let metadata = metadata.ended(now.wall);
+                maxima.include(Some(metadata.producer_id), None);
+                let event = TransactionEvent::Updated { id: id.clone(), metadata, bump_reason: None };
+                push(id, TransactionCoordinatorShard::encode(&event));
+            }
+            return Ok(partitions);
+        }
+        for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.groups) {
+            let LoadedShard { mut shard, end_offset, .. } = loaded;
+            for producer in open_transactions.iter() {
+                shard.end_transaction(end_offset, producer, self.result(producer, &name));
+            }
+            let summaries = shard.decide(now, GroupCommand::List).reply?.into_groups()?;
+            for summary in summaries {
+                let group = summary.group;
+                let fetch =
+                    GroupCommand::FetchOffsets { group: group.clone(), partitions: None, require_stable: false };
+                let mut offsets = shard.decide(now, fetch).reply?.into_offsets()?;
+                offsets.retain(|(name, commit)| exported(&name.topic).is_some_and(|topic| commit.applies_to(topic.id)));
+                if !offsets.is_empty() {
+                    groups.push(group.clone());
+                }
+                for (partition, OffsetCommit { value, .. }) in offsets {
+                    maxima.include(None, value.leader_epoch);
+                    // Kafka expires the offsets of a group without members by their commit time. Start that period now.
+                    let commit =
+                        OffsetCommit { value, commit_timestamp: now.wall, expire_timestamp: None, topic_id: None };
+                    let event = GroupEvent::OffsetCommit { group: group.clone(), partition, committed: Some(commit) };
+                    push(&group, GroupCoordinatorShard::encode(&event));
+                }
+            }
+        }
+        Ok(partitions)
+    }
+}
+
+/// Replays a partition. Unlike a running coordinator, this fails on a corrupt record instead of skipping it.
+fn replay<M: CoordinatorShard + Default>(
+    topic: &TopicImage,
+    source: &PartitionSource,
+) -> Result<(LoadedShard<M>, OpenTransactions)> {
+    let directory = source.directory();
+    source.with_files(|files| {
+        files.check_no_loss()?;
+        let mut loaded = LoadedShard::<M>::new(Offset::ZERO);
+        let mut open = OpenTransactions::default();
+        files.scan(files.log_start, &mut None, &mut |_, bytes| {
+            let batches = Batches::parse(Bytes::copy_from_slice(bytes), topic.config.partition.max_decompressed_bytes)?;
+            for batch in &batches {
+                loaded.replay_batch(&directory, &batch)?;
+                loaded.end_offset = batch.header().next_offset();
+                open.push(batch.header(), batch.control());
+            }
+            match loaded.load_errors.pop() {
+                Some(error) => Err(error),
+                None => Ok(true),
+            }
+        })?;
+        Ok((loaded, open))
+    })
+}

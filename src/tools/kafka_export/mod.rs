@@ -1,0 +1,274 @@
+//! Copies a closed log into the directory of a new Kafka broker.
+//!
+//! Much of a partition's state is outside its directory: its settings, its leader epoch, the allocated producer ids and
+//! the coordinators' records. An export therefore also writes the metadata with which the Kafka cluster starts. The
+//! batches can then be copied unchanged, because Kafka continues above their producer ids and leader epochs.
+//!
+//! 1. The log is locked and read completely. Everything that can reject the export happens in this step.
+//! 2. The target's `meta.properties` is renamed, so that Kafka cannot start on a partial copy.
+//! 3. The segments are copied, and open transactions get their markers. Kafka builds the indexes and the producer state
+//!    when it starts.
+//! 4. The coordinators' topics, the checkpoints and the metadata are written.
+//! 5. Once everything is durable, `meta.properties` gets its name back.
+
+mod bootstrap;
+mod coordinators;
+mod options;
+mod partition;
+mod settings;
+mod target;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use self::bootstrap::KafkaTopic;
+use self::coordinators::Coordinators;
+pub use self::options::{ExportOptions, ExportProgress, ExportReport};
+use self::partition::{Maxima, ScannedPartition};
+use self::target::{Target, encode_batches};
+use super::read_only::stored_log::StoredLog;
+use crate::clock::ClockReading;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MARKER_FILE};
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
+use crate::log::startup::NodeOptions;
+use crate::log::state_machine::{CoordinatorRecord, ProducerIdentity};
+use crate::partition::{CheckpointKind, PartitionSource, Visibility};
+use crate::record::{EndTxnMarker, Record, TransactionResult};
+use crate::storage::LockMode;
+use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
+use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
+use crate::util::{sync, trace};
+
+/// The highest producer id that an exported log may have used. Leaves Kafka 2^40 ids to assign.
+const MAX_PRODUCER_ID: i64 = i64::MAX - (1 << 40);
+/// The highest leader epoch that an exported log may have used. Leaves Kafka 2^20 elections.
+const MAX_LEADER_EPOCH: i32 = i32::MAX - (1 << 20);
+
+/// Implements [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka).
+pub(crate) fn export_to_kafka(
+    node: &NodeOptions,
+    target: &Path,
+    options: &ExportOptions,
+    on_progress: &mut dyn FnMut(ExportProgress),
+) -> Result<ExportReport> {
+    let storage = &*node.storage;
+    let log = StoredLog::open(Arc::clone(&node.storage), &node.directory)?;
+    // Check before locking too, to avoid writing a lock file in a directory that is rejected.
+    read_image(&log, options)?;
+    let _lock = acquire_lock(storage, &node.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+    let image = read_image(&log, options)?;
+    let source = Source::new(&log, &image)?;
+    let target = Target::read(storage, target)?;
+    let replicas = options.replicas(target.node_id)?;
+    let export = Export::plan(&source, options, replicas, node.clock.now())?;
+    let report = export.write(&node.directory, &target, on_progress)?;
+    trace::info(&node.directory, || {
+        format!("exported {} topics to {}", report.topics.len(), target.directory.display())
+    });
+    Ok(report)
+}
+
+/// Returns the log's metadata, after checking that it has the selected topics.
+fn read_image(log: &StoredLog, options: &ExportOptions) -> Result<sync::Arc<MetadataImage>> {
+    let image = log.image()?;
+    if image.cluster_id().is_none() {
+        let reason = if log.is_cluster_node { LogDirProblem::NodeNotExportable } else { LogDirProblem::NotALog };
+        return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason });
+    }
+    match options.topics.iter().find(|name| image.topic(name).is_none() || is_internal(name)) {
+        Some(name) => Err(Error::UnknownTopic { name: name.clone() }),
+        None => Ok(image),
+    }
+}
+
+/// A locked log, or a locked node of a cluster.
+struct Source<'a> {
+    log: &'a StoredLog,
+    image: &'a MetadataImage,
+    /// `None` for a standalone log.
+    node_id: Option<NodeId>,
+}
+
+impl<'a> Source<'a> {
+    fn new(log: &'a StoredLog, image: &'a MetadataImage) -> Result<Self> {
+        let storage = &*log.source.storage;
+        let directory = &log.source.directory;
+        let invalid = |reason| Error::InvalidLogDir { path: directory.clone(), reason };
+        if file_exists(storage, &directory.join(REPAIR_MARKER_FILE))? {
+            return Err(invalid(LogDirProblem::UnfinishedRepair));
+        }
+        // Other readers ignore a corrupt checkpoint. Here, that would let Kafka serve deleted records.
+        OffsetCheckpoint::read(storage, &directory.join(CheckpointKind::LogStart.file_name()))?;
+        if !log.is_cluster_node {
+            return Ok(Self { log, image, node_id: None });
+        }
+        // A node that crashed may have lost records, and does not know whether it has left the ISR since.
+        let was_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
+        match properties::read(storage, &directory.join(META_PROPERTIES_FILE))? {
+            Some(meta) if was_clean && image.is_cluster() => Ok(Self { log, image, node_id: Some(meta.node_id) }),
+            _ => Err(invalid(LogDirProblem::NodeNotExportable)),
+        }
+    }
+
+    /// Returns the partitions of `topic`, after checking that each of them has all committed records.
+    ///
+    /// A replica is read up to its log end offset, as it would be if it were elected leader.
+    fn partitions(&self, topic: &TopicImage) -> Result<Vec<PartitionSource>> {
+        (0..topic.config.partitions).map(|partition| self.partition(topic, partition)).collect()
+    }
+
+    fn partition(&self, topic: &TopicImage, partition: u32) -> Result<PartitionSource> {
+        let name = TopicPartition { topic: topic.name.clone(), partition };
+        let log = Arc::clone(&self.log.source);
+        let topic_id = log.topic_id(&name)?;
+        let source = PartitionSource { log, name, topic_id, visibility: Visibility::Written };
+        let is_in_sync = self.is_in_sync(topic, partition);
+        let is_present = match topic_id {
+            Some(id) if id != topic.id => false,
+            _ => source.with_files(|files| Ok(!files.segments.is_empty()))?,
+        };
+        if is_in_sync && is_present {
+            Ok(source)
+        } else {
+            Err(Error::InvalidLogDir { path: source.directory(), reason: LogDirProblem::IncompletePartition })
+        }
+    }
+
+    /// Returns whether this node is in the ISR of a partition or is an eligible leader. A standalone log always is.
+    fn is_in_sync(&self, topic: &TopicImage, partition: u32) -> bool {
+        let Some(id) = self.node_id else { return true };
+        let Some(partition) = self.image.partition(topic.id, partition) else { return false };
+        partition.state.isr.contains(&id) || partition.state.eligible_leaders.contains(&id)
+    }
+}
+
+/// Everything that an export will write. Only I/O errors can stop it from here on.
+struct Export<'a> {
+    /// All topics that Kafka gets, including internal ones.
+    topics: Vec<KafkaTopic>,
+    copies: Vec<(&'a TopicImage, ScannedPartition)>,
+    /// The records of each partition of the coordinators' topics.
+    state_topics: Vec<(&'a TopicImage, Vec<Vec<CoordinatorRecord>>)>,
+    coordinators: Coordinators,
+    /// The brokers that store every partition. The first is the target.
+    replicas: Vec<NodeId>,
+    maxima: Maxima,
+    now: Timestamp,
+    report: ExportReport,
+}
+
+impl<'a> Export<'a> {
+    fn plan(source: &Source<'a>, options: &ExportOptions, replicas: Vec<NodeId>, now: ClockReading) -> Result<Self> {
+        let mut report = ExportReport::default();
+        let mut topics = Vec::new();
+        let mut copies = Vec::new();
+        let is_selected = |name: &String| options.topics.is_empty() || options.topics.contains(name);
+        let (internal, mut selected): (Vec<_>, Vec<_>) =
+            source.image.topics().partition(|topic| is_internal(&topic.name));
+        selected.retain(|topic| is_selected(&topic.name));
+        // Reading the records can take long, so check the settings first.
+        for topic in &selected {
+            settings::check(topic, replicas.len())?;
+        }
+
+        let mut maxima = Maxima { producer_id: source.image.next_producer_id(), leader_epoch: LeaderEpoch(0) };
+        for &topic in &selected {
+            let mut partitions = Vec::new();
+            for partition in source.partitions(topic)? {
+                partitions.push(ScannedPartition::scan(&partition, &topic.config, &mut maxima)?);
+            }
+            let index_entries = partitions.iter().map(|partition| partition.max_index_entries).max().unwrap_or(0);
+            let settings = settings::convert(topic, replicas.len(), index_entries, &mut report.skipped_settings);
+            topics.push(KafkaTopic::new(topic, settings));
+            copies.extend(partitions.into_iter().map(|partition| (topic, partition)));
+            report.topics.push(topic.name.clone());
+        }
+
+        let mut coordinators = Coordinators::default();
+        for &topic in &internal {
+            coordinators.load(topic, &source.partitions(topic)?)?;
+            topics.push(KafkaTopic::new(topic, settings::for_internal_topic(replicas.len())));
+        }
+        let exported = |name: &str| source.image.topic(name).filter(|topic| is_selected(&topic.name));
+        let mut state_topics = Vec::new();
+        for topic in internal {
+            let records = coordinators.records(topic, &exported, now, &mut maxima, &mut report.groups)?;
+            state_topics.push((topic, records));
+        }
+        report.groups.sort();
+
+        if maxima.producer_id.0 > MAX_PRODUCER_ID || maxima.leader_epoch.0 > MAX_LEADER_EPOCH {
+            return Err(Error::PolicyViolation(
+                "cannot export the log: Kafka cannot continue above its highest producer id or leader epoch",
+            ));
+        }
+        Ok(Self { topics, copies, state_topics, coordinators, replicas, maxima, now: now.wall, report })
+    }
+
+    fn write(
+        mut self,
+        source: &Path,
+        target: &Target<'_>,
+        on_progress: &mut dyn FnMut(ExportProgress),
+    ) -> Result<ExportReport> {
+        let _lock = target.begin()?;
+        restrict_access(target.storage, target.directory, &source.join(META_PROPERTIES_FILE))?;
+        restrict_access(target.storage, target.directory, &source.join(METADATA_DIR))?;
+        let epoch = self.maxima.leader_epoch;
+        let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
+        let mut progress = ExportProgress { copied_bytes: 0, total_bytes };
+        on_progress(progress);
+        let mut start_offsets = BTreeMap::new();
+        let mut end_offsets = BTreeMap::new();
+        for (topic, partition) in &self.copies {
+            let name = &partition.source.name;
+            let to_marker = |producer: ProducerIdentity| EndTxnMarker {
+                result: self.coordinators.result(producer, name),
+                producer_id: producer.id,
+                producer_epoch: producer.epoch,
+                coordinator_epoch: epoch.0,
+                timestamp: self.now,
+            };
+            let markers: Vec<_> = partition.open_transactions.iter().map(to_marker).collect();
+            if markers.iter().any(|marker| marker.result == TransactionResult::Aborted) {
+                self.report.aborted_partitions.push(name.clone());
+            }
+            partition.copy(target, topic.id, &markers, epoch, &mut |bytes| {
+                progress.copied_bytes += bytes;
+                on_progress(progress);
+            })?;
+            start_offsets.insert(name.clone(), partition.log_start);
+            end_offsets.insert(name.clone(), partition.log_end.plus(markers.len() as u64));
+        }
+        self.report.end_offsets = end_offsets.clone();
+        for (topic, partitions) in &self.state_topics {
+            for (partition, records) in (0..).zip(partitions) {
+                let name = TopicPartition { topic: topic.name.clone(), partition };
+                let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
+                target.create_partition(&name, topic.id, &source.join(name.to_string()))?;
+                target.write_segment(&name, Offset::ZERO, &bytes)?;
+                end_offsets.insert(name, end);
+            }
+        }
+        target.write_checkpoint(CheckpointKind::LogStart, &start_offsets)?;
+        target.write_checkpoint(CheckpointKind::RecoveryPoint, &end_offsets)?;
+        // Without this, nothing would be readable until the ISR has reached its minimum size.
+        target.write_checkpoint(CheckpointKind::HighWatermark, &end_offsets)?;
+        // Kafka uses the leader epochs of the internal topics as coordinator epochs, so those increase as well.
+        let next_epoch = LeaderEpoch(epoch.0 + 1);
+        let next_id = ProducerId(self.maxima.producer_id.0 + 1);
+        let metadata = bootstrap::records(&self.topics, &self.replicas, next_epoch, next_id);
+        target.finish(&metadata, self.now)?;
+        Ok(ExportReport { copied_bytes: total_bytes, ..self.report })
+    }
+}
+
+fn to_record(record: &CoordinatorRecord) -> Record<'_> {
+    match &record.value {
+        Some(value) => Record::new(value).key(&record.key),
+        None => Record::null().key(&record.key),
+    }
+}

@@ -1,0 +1,247 @@
+//! Verifies and copies the batches of one partition.
+
+use std::collections::BTreeMap;
+use std::io::IoSlice;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::target::Target;
+use crate::config::TopicConfig;
+use crate::error::{Error, Result};
+use crate::log::state_machine::ProducerIdentity;
+use crate::partition::{PartitionFiles, PartitionSource};
+use crate::record::{
+    BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
+};
+use crate::storage::checkpoint::write_atomically;
+use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId};
+
+const COPY_CHUNK_BYTES: usize = 1 << 20;
+const MAX_CONTROL_BATCH_BYTES: usize = 1 << 20;
+
+/// The highest ids that the exported data mentions. Kafka must continue above them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Maxima {
+    pub(super) producer_id: ProducerId,
+    /// Includes the coordinator epochs in transaction markers.
+    pub(super) leader_epoch: LeaderEpoch,
+}
+
+impl Maxima {
+    pub(super) fn include(&mut self, producer_id: Option<ProducerId>, leader_epoch: Option<LeaderEpoch>) {
+        if let Some(producer_id) = producer_id {
+            self.producer_id = self.producer_id.max(producer_id);
+        }
+        if let Some(leader_epoch) = leader_epoch {
+            self.leader_epoch = self.leader_epoch.max(leader_epoch);
+        }
+    }
+}
+
+/// The transactions that have records in a partition, but no marker.
+#[derive(Debug, Default)]
+pub(super) struct OpenTransactions {
+    /// The epoch and the first offset of each producer's current transaction.
+    current: BTreeMap<ProducerId, (ProducerEpoch, Offset)>,
+    /// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as
+    /// aborted, but Kafka would give them the result of the producer's next marker.
+    abandoned: Vec<(ProducerId, Range<Offset>)>,
+}
+
+impl OpenTransactions {
+    /// Applies the next batch of the partition. `control` is its control record, if it has one.
+    pub(super) fn push(&mut self, header: &BatchHeader, control: Option<ControlRecord>) {
+        let Some(id) = header.producer_id() else { return };
+        let Some(epoch) = header.producer_epoch() else { return };
+        let is_marker = control.and_then(ControlRecord::transaction_result).is_some();
+        if header.is_control() && !is_marker {
+            return;
+        }
+        if let Some(&(open_epoch, first_offset)) = self.current.get(&id) {
+            // A transaction's own marker can have the epoch of its records plus one.
+            let max_own_epoch = if is_marker { i32::from(open_epoch.0) + 1 } else { i32::from(open_epoch.0) };
+            let is_later = i32::from(epoch.0) > max_own_epoch;
+            if is_later {
+                self.abandoned.push((id, first_offset..header.base_offset()));
+            }
+            if is_later || is_marker {
+                self.current.remove(&id);
+            }
+        }
+        if header.is_transactional() && !is_marker {
+            self.current.entry(id).or_insert((epoch, header.base_offset()));
+        }
+    }
+
+    /// Returns the producers whose transaction is open at the end of the partition.
+    pub(super) fn iter(&self) -> impl Iterator<Item = ProducerIdentity> {
+        self.current.iter().map(|(&id, &(epoch, _))| ProducerIdentity { id, epoch })
+    }
+
+    /// Returns whether a batch belongs to a transaction whose marker was lost.
+    fn is_abandoned(&self, header: &BatchHeader) -> bool {
+        self.abandoned
+            .iter()
+            .any(|(id, offsets)| header.producer_id() == Some(*id) && offsets.contains(&header.base_offset()))
+    }
+}
+
+/// The number of batches and bytes in a segment.
+#[derive(Default)]
+struct SegmentSize {
+    batches: u64,
+    bytes: u64,
+}
+
+/// A partition whose batches have all been verified.
+pub(super) struct ScannedPartition {
+    pub(super) source: PartitionSource,
+    pub(super) log_start: Offset,
+    pub(super) log_end: Offset,
+    /// The total size of the batches.
+    pub(super) bytes: u64,
+    /// An upper bound on the number of index entries of any one segment.
+    pub(super) max_index_entries: u64,
+    pub(super) open_transactions: OpenTransactions,
+}
+
+impl ScannedPartition {
+    pub(super) fn scan(source: &PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
+        source.with_files(|files| {
+            files.check_no_loss()?;
+            let mut open_transactions = OpenTransactions::default();
+            let mut segments = BTreeMap::<Offset, SegmentSize>::new();
+            maxima.include(None, files.latest_epoch());
+            let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
+                let header = &batch.header;
+                let control = if header.is_control() { control_record(bytes)? } else { None };
+                if let Some(ControlRecord::Abort { coordinator_epoch } | ControlRecord::Commit { coordinator_epoch }) =
+                    control
+                {
+                    maxima.include(None, LeaderEpoch::from_i32(coordinator_epoch));
+                }
+                maxima.include(header.producer_id(), header.leader_epoch());
+                open_transactions.push(header, control);
+                let size = segments.entry(batch.segment).or_default();
+                size.batches += 1;
+                size.bytes += header.size();
+                Ok(true)
+            })?;
+            let interval = u64::from(config.partition.index_interval_bytes).max(1);
+            let index_entries = segments.values().map(|size| size.batches.min(size.bytes / interval));
+            Ok(Self {
+                source: source.clone(),
+                log_start: files.log_start,
+                log_end: log_end.unwrap_or(files.log_start),
+                bytes: segments.values().map(|size| size.bytes).sum(),
+                max_index_entries: index_entries.max().unwrap_or(0),
+                open_transactions,
+            })
+        })
+    }
+
+    /// Copies the partition, and adds a segment that has only `markers`, in `epoch`. Reports the size of each write to
+    /// `on_copied`.
+    pub(super) fn copy(
+        &self,
+        target: &Target<'_>,
+        topic_id: TopicId,
+        markers: &[EndTxnMarker],
+        epoch: LeaderEpoch,
+        on_copied: &mut dyn FnMut(u64),
+    ) -> Result<()> {
+        let name = &self.source.name;
+        let directory = target.create_partition(name, topic_id, &self.source.directory())?;
+        self.source.with_files(|files| {
+            let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
+            for index in 0..count {
+                self.copy_segment(files, index, target, on_copied)?;
+            }
+            let (file, bytes) = files.epoch_checkpoint(self.log_end);
+            write_atomically(target.storage, &directory.join(file), &bytes)
+        })?;
+        let mut bytes = Vec::new();
+        for (count, marker) in (0..).zip(markers) {
+            let mut batch = marker_batch(marker);
+            set_base_offset(&mut batch, self.log_end.plus(count));
+            set_leader_epoch(&mut batch, epoch);
+            bytes.append(&mut batch);
+        }
+        target.write_segment(name, self.log_end, &bytes)
+    }
+
+    /// Copies the batches of a segment, except those below the log start offset and those of abandoned transactions.
+    fn copy_segment(
+        &self,
+        files: &PartitionFiles,
+        index: usize,
+        target: &Target<'_>,
+        on_copied: &mut dyn FnMut(u64),
+    ) -> Result<()> {
+        let segment = &files.segments[index];
+        let storage = target.storage;
+        let path = target.segment_path(&self.source.name, segment.base_offset);
+        let write_error = |error| Error::io("write", &path, error);
+        let file = storage.create(&path, 0).map_err(write_error)?;
+        let mut buffer = Vec::new();
+        let mut position = 0;
+        let mut omitted_bytes = 0;
+        let mut flush = |buffer: &mut Vec<u8>| {
+            file.write(position, &[IoSlice::new(buffer)]).map_err(write_error)?;
+            position += buffer.len() as u64;
+            on_copied(buffer.len() as u64);
+            buffer.clear();
+            Ok::<_, Error>(())
+        };
+        files.scan_segment(index, self.log_start, None, &mut |batch, bytes| {
+            if self.open_transactions.is_abandoned(&batch.header) {
+                omitted_bytes += batch.header.size();
+            } else if batch.header.next_offset() > self.log_start {
+                buffer.extend_from_slice(bytes);
+            }
+            if buffer.len() >= COPY_CHUNK_BYTES {
+                flush(&mut buffer)?;
+            }
+            Ok(true)
+        })?;
+        flush(&mut buffer)?;
+        if omitted_bytes > 0 {
+            on_copied(omitted_bytes);
+        }
+        // Retention uses the modification time for a segment whose records have no timestamps.
+        let modified = storage.modified(&segment.path).map_err(|error| Error::io("read", &segment.path, error))?;
+        storage.set_modified(&path, modified).map_err(write_error)?;
+        file.sync().map_err(write_error)
+    }
+}
+
+fn control_record(batch: &[u8]) -> Result<Option<ControlRecord>> {
+    let batches = Batches::parse(Bytes::copy_from_slice(batch), MAX_CONTROL_BATCH_BYTES)?;
+    Ok(batches.get(0).and_then(|batch| batch.control()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{BatchBuilder, Record};
+    use crate::types::Sequence;
+
+    #[test]
+    fn records_in_a_newer_epoch_abandon_the_open_transaction() {
+        let mut transactions = OpenTransactions::default();
+        let headers = [(0, 1, 5), (1, 2, 5), (2, 1, 5), (3, 1, 6)].map(|(offset, id, epoch)| {
+            let mut builder = BatchBuilder::new();
+            builder.producer(ProducerId(id), ProducerEpoch(epoch), Sequence(0));
+            builder.transactional(true);
+            builder.push(&Record::new("value")).unwrap();
+            let mut bytes = builder.encode().unwrap().to_vec();
+            set_base_offset(&mut bytes, Offset(offset));
+            let header = BatchHeader::parse(&bytes).unwrap();
+            transactions.push(&header, None);
+            header
+        });
+        assert_eq!(headers.map(|header| transactions.is_abandoned(&header)), [true, false, true, false]);
+        assert_eq!(transactions.iter().map(|producer| producer.epoch.0).collect::<Vec<_>>(), [6, 5]);
+    }
+}

@@ -1,0 +1,114 @@
+//! Converts a topic's configuration to Kafka's settings.
+//!
+//! Default values are included, because the broker's `server.properties` may have other defaults.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use crate::config::{Durability, HighWatermarkMode};
+use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::TopicImage;
+use crate::tools::kafka_import::SkippedSetting;
+
+/// Maps the names of Kafka's topic settings to their values.
+pub(super) type Settings = BTreeMap<&'static str, String>;
+
+const MAX_INT: u64 = i32::MAX as u64;
+const MAX_LONG: u64 = i64::MAX as u64;
+const TIME_INDEX_ENTRY_BYTES: u64 = 12;
+
+/// Rejects a topic that would lose a guarantee on `replicas` brokers.
+pub(super) fn check(topic: &TopicImage, replicas: usize) -> Result<()> {
+    let name = &topic.name;
+    let config = &topic.config;
+    if !config.partition.retention.held_groups.is_empty() {
+        let reason = format!("Kafka would delete unread records of {name}; remove the hold first");
+        return Err(Error::InvalidConfig { setting: "taffrail.hold.groups", reason });
+    }
+    if config.partition.high_watermark_mode != HighWatermarkMode::Automatic {
+        let reason = format!("Kafka would expose the uncommitted records of {name}; remove the setting first");
+        return Err(Error::InvalidConfig { setting: "taffrail.commits", reason });
+    }
+    if let Some(min) = config.min_insync_replicas
+        && min as usize > replicas
+    {
+        let reason = format!("{name} needs {min} replicas, but would have {replicas}; add followers");
+        return Err(Error::InvalidConfig { setting: "min.insync.replicas", reason });
+    }
+    Ok(())
+}
+
+/// Returns the settings of `topic` on `replicas` brokers, and adds those that differ from the log's to `skipped`.
+///
+/// `index_entries` is the most entries that Kafka may need to index one of the topic's segments.
+pub(super) fn convert(
+    topic: &TopicImage,
+    replicas: usize,
+    index_entries: u64,
+    skipped: &mut Vec<SkippedSetting>,
+) -> Settings {
+    let changed = topic.config.settings();
+    let mut settings = Settings::new();
+    set_default_min_isr(&mut settings, replicas);
+    for (name, value) in topic.config.all_settings() {
+        let Some(value) = value else { continue };
+        let mut skip = |reason: String| {
+            skipped.push(SkippedSetting {
+                topic: topic.name.clone(),
+                name: name.to_owned(),
+                value: Some(value.clone()),
+                reason,
+            });
+        };
+        if name.starts_with("taffrail.") || name == "producer.id.expiration.ms" {
+            if name != "taffrail.durability" && changed.iter().any(|(changed, _)| *changed == name) {
+                skip("Kafka has no such topic setting".to_owned());
+            }
+        } else if let Some(range) = allowed_range(name, index_entries)
+            && let Ok(number) = value.parse::<u64>()
+            && !range.contains(&number)
+        {
+            let closest = number.min(*range.end()).max(*range.start());
+            skip(format!("using {closest}, the closest value that works in Kafka"));
+            settings.insert(name, closest.to_string());
+        } else {
+            settings.insert(name, value);
+        }
+    }
+    if topic.config.partition.durability == Durability::Sync {
+        settings.insert("flush.messages", "1".to_owned());
+    }
+    settings
+}
+
+/// Returns the settings that Kafka gives to `__consumer_offsets` and `__transaction_state`.
+pub(super) fn for_internal_topic(replicas: usize) -> Settings {
+    let fixed = [
+        ("cleanup.policy", "compact"),
+        ("compression.type", "producer"),
+        ("segment.bytes", "104857600"),
+        ("unclean.leader.election.enable", "false"),
+    ];
+    let mut settings: Settings = fixed.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+    set_default_min_isr(&mut settings, replicas);
+    settings
+}
+
+fn set_default_min_isr(settings: &mut Settings, replicas: usize) {
+    if replicas >= 3 {
+        settings.insert("min.insync.replicas", "2".to_owned());
+    }
+}
+
+/// Returns the values that Kafka allows, if it is stricter than a log. A broker does not start with any other value.
+fn allowed_range(name: &str, index_entries: u64) -> Option<RangeInclusive<u64>> {
+    match name {
+        "segment.bytes" => Some(1 << 20..=MAX_INT),
+        // Kafka fails if an index overflows while it is rebuilt. The time index reserves its last entry.
+        "segment.index.bytes" => Some((index_entries + 2) * TIME_INDEX_ENTRY_BYTES..=MAX_INT),
+        "index.interval.bytes" | "max.message.bytes" => Some(0..=MAX_INT),
+        "segment.ms" | "max.compaction.lag.ms" | "flush.messages" => Some(1..=MAX_LONG),
+        "file.delete.delay.ms" => Some(0..=MAX_LONG),
+        _ => None,
+    }
+}

@@ -1,0 +1,217 @@
+//! The directory of a Kafka broker that was formatted but has never started.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::bootstrap::is_first_record;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::batch_file::for_each_batch;
+use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
+use crate::partition::CheckpointKind;
+use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
+use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
+use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
+use crate::storage::{LockMode, Storage, StorageLock};
+use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
+
+/// The name of `meta.properties` during an export.
+const MARKER_FILE: &str = "meta.properties.taffrail";
+/// The bootstrap snapshot, in the metadata directory (KIP-1170).
+const SNAPSHOT_FILE: &str = "00000000000000000000-0000000000.checkpoint";
+/// The bootstrap snapshot of older Kafka versions, in the log directory.
+const LEGACY_SNAPSHOT_FILE: &str = "bootstrap.checkpoint";
+/// The entries that a directory can have before its first export.
+const FORMATTED_ENTRIES: [&str; 5] =
+    [META_PROPERTIES_FILE, KAFKA_METADATA_DIR, LEGACY_SNAPSHOT_FILE, LOCK_FILE_NAME, "lost+found"];
+/// The size at which a new batch is started.
+const BATCH_BYTES: usize = 256 << 10;
+
+pub(super) struct Target<'a> {
+    pub(super) storage: &'a dyn Storage,
+    pub(super) directory: &'a Path,
+    pub(super) node_id: NodeId,
+    snapshot: Snapshot,
+}
+
+impl<'a> Target<'a> {
+    /// Checks and reads the directory, without changing it.
+    pub(super) fn read(storage: &'a dyn Storage, directory: &'a Path) -> Result<Self> {
+        let properties_path = directory.join(check_unused(storage, directory)?);
+        let meta = properties::read(storage, &properties_path)?.ok_or_else(|| invalid(directory))?;
+        let mut snapshot = None;
+        // An older Kafka version can have both files. The first then has only the voters.
+        for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
+            if !file_exists(storage, &path)? {
+                continue;
+            }
+            if let Some(found) = Snapshot::read(storage, &path)? {
+                snapshot = Some(found);
+            }
+        }
+        let snapshot = snapshot.ok_or_else(|| invalid(directory))?;
+        Ok(Self { storage, directory, node_id: meta.node_id, snapshot })
+    }
+
+    /// Locks the directory, marks it as unfinished, and removes the partitions of an earlier attempt.
+    pub(super) fn begin(&self) -> Result<Box<dyn StorageLock>> {
+        let storage = self.storage;
+        let lock = acquire_lock(storage, &self.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+        if check_unused(storage, self.directory)? == META_PROPERTIES_FILE {
+            self.rename(META_PROPERTIES_FILE, MARKER_FILE)?;
+        }
+        for entry in list(storage, self.directory)? {
+            if entry.is_directory && !FORMATTED_ENTRIES.contains(&entry.name.as_str()) {
+                let path = self.directory.join(entry.name);
+                let files = list(storage, &path)?;
+                let remove_error = |error| Error::io("remove", &path, error);
+                for file in &files {
+                    storage.remove(&path.join(&file.name)).map_err(remove_error)?;
+                }
+                storage.sync_directory(&path).map_err(remove_error)?;
+                storage.remove_directory(&path).map_err(remove_error)?;
+            }
+        }
+        sync_directory(storage, self.directory)?;
+        Ok(lock)
+    }
+
+    /// Creates a partition's directory, no more readable than its `source`, and returns its path.
+    pub(super) fn create_partition(&self, name: &TopicPartition, topic_id: TopicId, source: &Path) -> Result<PathBuf> {
+        let path = self.directory.join(name.to_string());
+        self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
+        restrict_access(self.storage, &path, source)?;
+        let text = partition_metadata::render(&topic_id.0);
+        write_atomically(self.storage, &path.join(partition_metadata::NAME), text.as_bytes())?;
+        Ok(path)
+    }
+
+    pub(super) fn segment_path(&self, name: &TopicPartition, base_offset: Offset) -> PathBuf {
+        self.directory.join(name.to_string()).join(format!("{:020}.log", base_offset.0))
+    }
+
+    /// Writes a whole segment, and syncs the partition's directory.
+    pub(super) fn write_segment(&self, name: &TopicPartition, base_offset: Offset, bytes: &[u8]) -> Result<()> {
+        write_atomically(self.storage, &self.segment_path(name, base_offset), bytes)
+    }
+
+    pub(super) fn write_checkpoint(
+        &self,
+        kind: CheckpointKind,
+        offsets: &BTreeMap<TopicPartition, Offset>,
+    ) -> Result<()> {
+        let text = OffsetCheckpoint::render(offsets);
+        write_atomically(self.storage, &self.directory.join(kind.file_name()), text.as_bytes())
+    }
+
+    /// Adds `metadata` to the bootstrap snapshot, and lets Kafka start. Everything else must be durable.
+    pub(super) fn finish(&self, metadata: &[Vec<u8>], now: Timestamp) -> Result<()> {
+        let Snapshot { path, batches, next_offset, footer } = &self.snapshot;
+        let (added, end) = encode_batches(metadata.iter().map(Record::new), *next_offset, LeaderEpoch(0), now)?;
+        let mut footer = footer.clone();
+        set_base_offset(&mut footer, end);
+        write_atomically(self.storage, path, &[&batches[..], &added, &footer].concat())?;
+        self.rename(MARKER_FILE, META_PROPERTIES_FILE)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> Result<()> {
+        let from = self.directory.join(from);
+        self.storage.rename(&from, &self.directory.join(to)).map_err(|error| Error::io("rename", from, error))?;
+        sync_directory(self.storage, self.directory)
+    }
+}
+
+/// The bootstrap snapshot as `kafka-storage format` wrote it.
+struct Snapshot {
+    path: PathBuf,
+    /// The batches before the footer.
+    batches: Vec<u8>,
+    next_offset: Offset,
+    footer: Vec<u8>,
+}
+
+impl Snapshot {
+    /// Reads the snapshot, without the records of an earlier export. Returns `None` if it has no metadata records.
+    fn read(storage: &dyn Storage, path: &Path) -> Result<Option<Self>> {
+        let mut snapshot =
+            Self { path: path.to_owned(), batches: Vec::new(), next_offset: Offset::ZERO, footer: Vec::new() };
+        let mut has_metadata = false;
+        let mut is_exported = false;
+        for_each_batch(storage, path, Offset::ZERO, &mut |batch| {
+            let is_control = batch.header().is_control();
+            for record in batch.records() {
+                let value = record.value().unwrap_or_default();
+                // A `VotersRecord` has a 2-byte version, and then the number of voters plus one.
+                if is_control
+                    && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters)
+                    && value.get(2) != Some(&2)
+                {
+                    // Another voter could become the first controller, and would not know the topics.
+                    return Err(invalid(&snapshot.path));
+                }
+                if !is_control && is_first_record(value) {
+                    is_exported = true;
+                }
+            }
+            if batch.control() == Some(ControlRecord::SnapshotFooter) {
+                snapshot.footer = batch.bytes().to_vec();
+            } else if !is_exported {
+                if !is_control {
+                    has_metadata = true;
+                }
+                snapshot.batches.extend_from_slice(batch.bytes());
+                snapshot.next_offset = batch.header().next_offset();
+            }
+            Ok(())
+        })?;
+        if has_metadata && !snapshot.footer.is_empty() { Ok(Some(snapshot)) } else { Ok(None) }
+    }
+}
+
+/// Checks that Kafka has never used `directory`, and that it has no finished export. Returns the current name of its
+/// `meta.properties`.
+fn check_unused(storage: &dyn Storage, directory: &Path) -> Result<&'static str> {
+    let list_if_exists = |path: &Path| match storage.list(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries.map_err(|error| Error::io("list", path, error)),
+    };
+    let entries = list_if_exists(directory)?;
+    let contains = |name| entries.iter().any(|entry| entry.name == name);
+    let metadata_files = list_if_exists(&directory.join(KAFKA_METADATA_DIR))?;
+    if !metadata_files.iter().all(|file| file.name.starts_with(SNAPSHOT_FILE)) {
+        Err(invalid(directory))
+    } else if contains(MARKER_FILE) && !contains(META_PROPERTIES_FILE) {
+        Ok(MARKER_FILE)
+    } else if entries.iter().all(|entry| FORMATTED_ENTRIES.contains(&entry.name.as_str())) {
+        Ok(META_PROPERTIES_FILE)
+    } else {
+        Err(invalid(directory))
+    }
+}
+
+fn invalid(path: &Path) -> Error {
+    Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::InvalidExportTarget }
+}
+
+/// Encodes `records` as consecutive batches from `offset` on. Also returns the offset after the last record.
+pub(super) fn encode_batches<'a>(
+    records: impl Iterator<Item = Record<'a>>,
+    mut offset: Offset,
+    epoch: LeaderEpoch,
+    now: Timestamp,
+) -> Result<(Vec<u8>, Offset)> {
+    let mut records = records.peekable();
+    let mut bytes = Vec::new();
+    while records.peek().is_some() {
+        let mut batch = BatchBuilder::new();
+        batch.base_offset(offset);
+        batch.leader_epoch(epoch);
+        while batch.size_bytes() < BATCH_BYTES {
+            let Some(record) = records.next() else { break };
+            batch.push(&record.timestamp(now))?;
+        }
+        offset = offset.plus(batch.len() as u64);
+        bytes.extend_from_slice(batch.encode()?);
+    }
+    Ok((bytes, offset))
+}

@@ -1,0 +1,251 @@
+//! Copies a Kafka broker's log directory into a new standalone log.
+//!
+//! 1. The broker's metadata log is read, before anything is written.
+//! 2. The target is locked and gets the file `import.taffrail`, which prevents it from being opened as a log.
+//! 3. The checkpoints and the metadata log are written.
+//! 4. Each partition is copied, recovered and verified.
+//! 5. Once everything is durable, `import.taffrail` is removed.
+//!
+//! A repeated import starts over, because the broker may have run in the meantime.
+
+mod metadata;
+mod report;
+mod settings;
+mod source;
+
+use std::io::IoSlice;
+use std::path::Path;
+use std::sync::Arc;
+
+pub use self::report::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
+use self::source::Source;
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR, LogDir};
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum_controller::QuorumController;
+use crate::log::metadata::state_machine::Command;
+use crate::log::startup::NodeOptions;
+use crate::partition::{LogContext, OffsetCheckpoints, Partition, RecoveryReport};
+use crate::storage::Storage;
+use crate::storage::checkpoint::{partition_metadata, write_atomically};
+use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
+use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::random::Random;
+use crate::util::trace;
+
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
+
+/// Implements [`LogBuilder::import_from_kafka`](crate::LogBuilder::import_from_kafka).
+pub(crate) fn import_from_kafka(
+    options: &NodeOptions,
+    source: &Path,
+    on_progress: &mut dyn FnMut(ImportProgress),
+) -> Result<ImportReport> {
+    if options.member.is_some() {
+        let reason = "an import creates a standalone log; call `Log::convert_to_cluster` afterwards".to_owned();
+        return Err(Error::InvalidConfig { setting: "cluster", reason });
+    }
+    let storage = &*options.storage;
+    let (source, mut report) = Source::read(storage, source)?;
+    let target = prepare_target(options)?;
+    restrict_access(storage, &target.directory, &source.directory.join(KAFKA_METADATA_DIR))?;
+    OffsetCheckpoints::copy(storage, source.directory, &target.directory, &|name| {
+        source.partitions.contains_key(name)
+    })?;
+    let checkpoints = OffsetCheckpoints::open(Arc::clone(&options.storage), &target.directory, source.was_clean)?;
+    let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
+    let progress = ImportProgress { copied_bytes: 0, total_bytes };
+    on_progress(progress);
+
+    let checkpoints = Arc::new(checkpoints);
+    let mut import = Import { options, source: &source, target, checkpoints, progress, on_progress };
+    import.write_metadata(&report.topics)?;
+    for topic in &report.topics {
+        for partition in 0..topic.config.partitions {
+            let name = TopicPartition { topic: topic.name.clone(), partition };
+            if source.partitions.contains_key(&name) {
+                let copied = import.copy_partition(&name, topic.id);
+                if let Err(error) = copied {
+                    // If the copy fails, first check whether the source has changed, and report that instead. A running
+                    // broker is the most likely reason for a file to disappear.
+                    source.check_unchanged()?;
+                    return Err(error);
+                }
+            }
+            let recovery = import.recover_partition(&name, topic)?;
+            if !recovery.is_intact() {
+                report.recovery_problems.push((name, recovery));
+            }
+        }
+    }
+    source.check_unchanged()?;
+    import.finish()?;
+    report.copied_bytes = total_bytes;
+    trace::info(&options.directory, || {
+        let topics = report.topics.len();
+        let absent = report.absent_partitions.len();
+        format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
+    });
+    Ok(report)
+}
+
+/// An import whose target is locked and marked as unfinished.
+struct Import<'a> {
+    options: &'a NodeOptions,
+    source: &'a Source<'a>,
+    target: LogDir,
+    checkpoints: Arc<OffsetCheckpoints>,
+    progress: ImportProgress,
+    on_progress: &'a mut dyn FnMut(ImportProgress),
+}
+
+impl Import<'_> {
+    fn write_metadata(&self, topics: &[ImportedTopic]) -> Result<()> {
+        let clock = &self.options.clock;
+        let node_id = NodeId::default();
+        let cluster_id = self.options.cluster_id.as_ref().unwrap_or(&self.source.cluster_id);
+        let metadata_log = MetadataLog::open(&self.target, &self.checkpoints, clock)?;
+        let mut controller = QuorumController::open(metadata_log, node_id)?;
+        let now = clock.now();
+        controller.process(now, []);
+        controller.call(now, Command::Format { cluster_id: cluster_id.clone() })?;
+        controller.call(now, Command::AllocateProducerIds { min_id: self.source.next_producer_id })?;
+        for ImportedTopic { name, id, config } in topics.iter().cloned() {
+            controller.call(now, Command::ImportTopic { name: name.clone(), id, partitions: config.partitions })?;
+            controller.call(now, Command::SetTopicConfig { name, config })?;
+        }
+        close(controller.partition())?;
+        let directory_id = TopicId(Random::seeded(self.options.seed).uuid());
+        self.target.write_meta_properties(cluster_id, node_id, &directory_id.to_string())
+    }
+
+    fn copy_partition(&mut self, name: &TopicPartition, id: TopicId) -> Result<()> {
+        let storage = &*self.options.storage;
+        let source = self.source;
+        let from = source.directory.join(name.to_string());
+        let to = self.target.path(&name.to_string());
+        storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
+        restrict_access(storage, &to, &from)?;
+        for file in source.files(name) {
+            self.copy_file(&from.join(&file.name), &to.join(&file.name), file.len)?;
+        }
+        // This also syncs the directory.
+        write_atomically(storage, &to.join(partition_metadata::NAME), partition_metadata::render(&id.0).as_bytes())
+    }
+
+    fn copy_file(&mut self, from: &Path, to: &Path, len: u64) -> Result<()> {
+        let storage = &*self.options.storage;
+        let read_error = |error| Error::io("read", from, error);
+        let write_error = |error| Error::io("write", to, error);
+        let original = storage.open_read_only(from).map_err(read_error)?;
+        let copy = storage.create(to, 0).map_err(write_error)?;
+        for start in (0..len.div_ceil(COPY_CHUNK_BYTES)).map(|chunk| chunk * COPY_CHUNK_BYTES) {
+            let bytes = original.read(start..len.min(start + COPY_CHUNK_BYTES)).map_err(read_error)?;
+            copy.write(start, &[IoSlice::new(&bytes)]).map_err(write_error)?;
+            self.progress.copied_bytes += bytes.len() as u64;
+            (self.on_progress)(self.progress);
+        }
+        // Preserve the modification time, because retention uses it for a segment whose records have no timestamps.
+        let modified = storage.modified(from).map_err(read_error)?;
+        storage.set_modified(to, modified).map_err(write_error)?;
+        copy.sync().map_err(write_error)
+    }
+
+    /// Recovers and verifies a copied partition. A partition that the source does not have is created empty.
+    fn recover_partition(&self, name: &TopicPartition, topic: &ImportedTopic) -> Result<Arc<RecoveryReport>> {
+        let context = LogContext {
+            checkpoints: Arc::clone(&self.checkpoints),
+            topic_id: topic.id,
+            flush_listener: None,
+            fail_on_corruption: false,
+            replicated: false,
+        };
+        let partition = Partition::builder(self.target.path(&name.to_string()))
+            .config(topic.config.partition_config())
+            .storage(Arc::clone(&self.options.storage))
+            .clock(Arc::clone(&self.options.clock))
+            .in_log(context)
+            .open()?;
+        partition.verify()?;
+        let recovery = partition.recovery();
+        close(&partition)?;
+        Ok(recovery)
+    }
+
+    fn finish(self) -> Result<()> {
+        self.checkpoints.save()?;
+        self.target.write_clean_shutdown_file()?;
+        remove(&*self.options.storage, &self.target.path(IMPORT_MARKER_FILE))?;
+        self.target.sync()
+    }
+}
+
+/// Locks the target, marks it as unfinished, and removes the partitions of an earlier attempt. The other files of that
+/// attempt are overwritten later.
+fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
+    let storage = &*options.storage;
+    let directory = &options.directory;
+    check_outside_broker(storage, directory)?;
+    // Check before locking too, to avoid creating a lock file in a directory that is rejected.
+    leftover_partitions(storage, directory)?;
+    let target = LogDir::lock_for_import(Arc::clone(&options.storage), directory)?;
+    let leftovers = leftover_partitions(storage, directory)?;
+    let marker = target.path(IMPORT_MARKER_FILE);
+    let created = storage.open(&marker, 0).or_else(|_| storage.create(&marker, 0));
+    created.and_then(|file| file.sync()).map_err(|error| Error::io("create", marker, error))?;
+    target.sync()?;
+    for path in leftovers.iter().map(|name| target.path(name)) {
+        for file in list(storage, &path)? {
+            remove(storage, &path.join(&file.name))?;
+        }
+        sync_directory(storage, &path)?;
+        storage.remove_directory(&path).map_err(|error| Error::io("remove", &path, error))?;
+    }
+    target.sync()?;
+    Ok(target)
+}
+
+/// Rejects a target inside a broker's directory, because a broker does not start if it finds unknown subdirectories.
+fn check_outside_broker(storage: &dyn Storage, target: &Path) -> Result<()> {
+    for path in target.ancestors() {
+        if storage.list(&path.join(KAFKA_METADATA_DIR)).is_ok() {
+            return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget });
+        }
+        // The directories that precede a `..` in the path do not contain the target.
+        if path.file_name().is_none() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the partition directories that an unfinished import left in `target`. Fails if `target` has other data.
+fn leftover_partitions(storage: &dyn Storage, target: &Path) -> Result<Vec<String>> {
+    let mut entries = list_or_create(storage, target)?;
+    entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
+    let invalid = || Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget };
+    let has_marker = entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
+    if !entries.is_empty() && !has_marker {
+        return Err(invalid());
+    }
+    let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();
+    for name in &names {
+        if TopicPartition::from_directory_name(name).is_err() {
+            return Err(invalid());
+        }
+        let files = list(storage, &target.join(name))?;
+        if files.iter().any(|entry| entry.is_directory) {
+            return Err(invalid());
+        }
+    }
+    Ok(names)
+}
+
+fn close(partition: &Partition) -> Result<()> {
+    partition.stage_checkpoints()?;
+    partition.close_with_reason(CloseReason::LogClosed)
+}
+
+fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    storage.remove(path).map_err(|error| Error::io("remove", path, error))
+}

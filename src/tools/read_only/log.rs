@@ -1,0 +1,247 @@
+//! [`ReadOnlyLog`], which reads a log directory that another process may have open.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::clock::Clock;
+use crate::consumer::CommittedOffset;
+use crate::error::{Error, Result};
+use crate::lag::{GroupLag, StoredLag, StoredProgress};
+use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
+use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
+use crate::log::manager::local_topics::TopicNames;
+use crate::log::state_machine::partition_for::partition_for;
+use crate::partition::ReadOnlyPartition;
+use crate::tools::backup::{BackupOptions, BackupReport, backup};
+use crate::tools::backup_dir::{BackupInfo, backup_info};
+use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
+use crate::types::{Offset, TopicPartition};
+use crate::util::sync::Mutex;
+
+/// A log that was opened with [`Log::open_read_only`](crate::Log::open_read_only).
+///
+/// It writes nothing, takes no lock, starts no threads and maps no files. Every call reads the current state of the
+/// directory, so a writer in another process can start, stop or crash at any time. Readers do not delay retention.
+///
+/// # Visible records
+///
+/// | Log | A record becomes visible when |
+/// |---|---|
+/// | Standalone | it is synced, as for the writer's own consumers |
+/// | Standalone, with [`Durability::Os`](crate::config::Durability::Os) | it is written |
+/// | A node of a cluster | it is below the checkpointed high watermark, which lags by up to about 10 seconds |
+///
+/// The writer records in a file how far each partition is synced. As an exception to the table, all written records are
+/// visible if that offset is unknown or was recorded before a reboot. If the writer truncates records that were already
+/// returned, the next read fails with [`Error::LogTruncation`].
+///
+/// # Clusters
+///
+/// The directory of a node has only that node's replicas, and the groups in its replicas of `__consumer_offsets`. Only
+/// a voter stores topic configs, and these can include a change that is not committed yet. On other nodes, the topics
+/// are inferred from the partition directories, and are therefore marked as [imported](StoredTopic::imported).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use taffrail::{Log, ReadOptions, Record, TopicConfig};
+/// # let directory = tempfile::tempdir()?;
+/// let writer = Log::open(&directory)?;
+/// writer.create_topic("orders", TopicConfig::new())?;
+/// let mut orders = Log::open_read_only(&directory)?.partition("orders", 0)?;
+///
+/// writer.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
+/// for record in &orders.read(ReadOptions::new().max_wait(Duration::from_secs(1)))? {
+///     println!("{} {:?}", record.offset(), record.value_str());
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+pub struct ReadOnlyLog {
+    log: StoredLog,
+    clock: Arc<dyn Clock>,
+    lag: Mutex<StoredLag>,
+}
+
+impl ReadOnlyLog {
+    pub(crate) fn new(log: StoredLog, clock: Arc<dyn Clock>) -> Self {
+        Self { log, clock, lag: Mutex::new(StoredLag::new()) }
+    }
+
+    /// Returns `true` if the directory belongs to a node of a cluster.
+    #[must_use]
+    pub const fn is_cluster_node(&self) -> bool {
+        self.log.is_cluster_node
+    }
+
+    /// Returns all topics, including internal ones, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`], or an error of kind [`Corruption`](crate::ErrorKind::Corruption), if the metadata log
+    /// cannot be read.
+    pub fn topics(&self) -> Result<Vec<StoredTopic>> {
+        Ok(self.log.topics(None)?.into_values().collect())
+    }
+
+    /// Returns one topic.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownTopic`] if it does not exist, or any error from [`topics`](Self::topics).
+    pub fn topic(&self, name: &str) -> Result<StoredTopic> {
+        let mut topics = self.log.topics(Some(name))?;
+        topics.remove(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
+    }
+
+    /// Returns a reader for one partition, positioned at its log start offset.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnknownPartition`] if the partition does not exist.
+    /// - [`Error::PolicyViolation`] if this node of a cluster has no replica of it.
+    /// - Any error from [`topic`](Self::topic).
+    pub fn partition(&self, topic: &str, partition: u32) -> Result<ReadOnlyPartition> {
+        self.log.partition(&self.topic(topic)?, partition)
+    }
+
+    /// Returns the consumer groups, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
+    /// - Any error from [`topics`](Self::topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
+    pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
+        let mut groups = Vec::new();
+        for topic in self.log.topics(Some(OFFSETS_TOPIC))?.values() {
+            for &index in &topic.partitions {
+                let found = self.log.query_groups(topic, index, self.clock.now(), Command::List)?.into_groups()?;
+                groups.extend(found.into_iter().map(|found| GroupListing { name: found.group, state: found.state }));
+            }
+        }
+        groups.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(groups)
+    }
+
+    /// Returns the members and committed offsets of a group. Members do not expire while no writer is running.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::UnknownGroup`] if it does not exist, or any error from [`list_groups`](Self::list_groups).
+    pub fn describe_group(&self, name: &str) -> Result<GroupDescription> {
+        let topics = self.log.topics(None)?;
+        let description = self.find_group(&topics, name)?;
+        description.ok_or_else(|| Error::UnknownGroup { group: name.to_owned() })
+    }
+
+    /// Returns the lag of a group, like [`Log::lag`](crate::Log::lag).
+    ///
+    /// Rates are averaged over the calls of the last minute. The first call therefore has no rates, and no estimates
+    /// that depend on them.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`describe_group`](Self::describe_group), or from reading the next unread records.
+    pub fn lag(&self, group: &str) -> Result<GroupLag> {
+        let description = self.describe_group(group)?;
+        let topics = self.log.topics(None)?;
+        let assigned = description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.target));
+        let partitions: BTreeSet<_> =
+            description.offsets.iter().map(|offset| &offset.partition).chain(assigned).collect();
+        // The groups for which retention keeps a partition's unread records (`Retention::hold_for_groups`).
+        let holders = |name: &TopicPartition| {
+            topics.get(&name.topic).into_iter().flat_map(|topic| &topic.config.partition.retention.held_groups)
+        };
+        let mut holder_offsets = BTreeMap::new();
+        let all_holders: BTreeSet<_> = partitions.iter().copied().flat_map(holders).collect();
+        for holder in all_holders {
+            let offsets = match self.find_group(&topics, holder)? {
+                Some(found) => found.offsets,
+                None => Vec::new(),
+            };
+            holder_offsets.insert(holder, offsets);
+        }
+        let progress = partitions.into_iter().map(|name| {
+            let commit = find_commit(&description.offsets, name);
+            // A group that has not committed an offset holds the whole partition.
+            let held_offsets = holders(name).map(|holder| {
+                let commit = holder_offsets.get(holder).and_then(|offsets| find_commit(offsets, name));
+                commit.map_or(Offset::ZERO, |commit| commit.offset)
+            });
+            StoredProgress {
+                partition: name.clone(),
+                committed: commit.map(|commit| commit.offset),
+                leader_epoch: commit.and_then(|commit| commit.leader_epoch),
+                held_from: held_offsets.min(),
+            }
+        });
+        self.lag.lock().group_lag(&self.log, &topics, group, progress.collect(), self.clock.now())
+    }
+
+    /// Backs up the log like [`Log::backup`](crate::Log::backup), even while another process writes it.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Log::backup`](crate::Log::backup). Also returns [`Error::PolicyViolation`] for a node of a cluster
+    /// that is not a voter, because its directory has no topic configs.
+    pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.backup_with(directory, &BackupOptions::new())
+    }
+
+    /// Like [`backup`](Self::backup), with options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`backup`](Self::backup).
+    pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+        backup(&self.log, None, directory.as_ref(), options, self.clock.wall())
+    }
+
+    /// Describes the backup in this directory, or returns `None` if it is not a backup.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] or [`Error::CorruptFile`] if `backup.taffrail` cannot be read.
+    pub fn backup_info(&self) -> Result<Option<BackupInfo>> {
+        backup_info(&*self.log.source.storage, &self.log.source.directory)
+    }
+
+    fn find_group(&self, topics: &BTreeMap<String, StoredTopic>, name: &str) -> Result<Option<GroupDescription>> {
+        let Some(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(None) };
+        // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
+        // directories and can be too low, so search every partition.
+        let expected = partition_for(name, topic.config.partitions);
+        let assignable = topics.values().map(|topic| (topic.name.clone(), assignable_topic(topic)));
+        let snapshot = Arc::new(TopicsSnapshot(assignable.collect()));
+        for &index in topic.partitions.iter().filter(|index| topic.imported || **index == expected) {
+            let query = |command| self.log.query_groups(topic, index, self.clock.now(), command);
+            // The assignments of classic groups name their topics, which the coordinator resolves to ids.
+            query(Command::UpdateTopics(Arc::clone(&snapshot)))?;
+            let description = match query(Command::Describe { group: name.to_owned() }) {
+                Err(Error::UnknownGroup { .. }) => continue,
+                reply => reply?.into_description()?,
+            };
+            let fetch = Command::FetchOffsets { group: name.to_owned(), partitions: None, require_stable: false };
+            let offsets = query(fetch)?.into_offsets()?.into_iter().map(group_offset).collect();
+            let names = TopicNames(topics.values().map(|topic| (topic.id, topic.name.as_str())).collect());
+            return Ok(Some(group_description(description, &names, offsets)));
+        }
+        Ok(None)
+    }
+}
+
+const fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
+    AssignableTopic {
+        id: topic.id,
+        partitions: topic.config.partitions,
+        racks: Vec::new(),
+        is_internal: topic.is_internal,
+    }
+}
+
+fn find_commit<'a>(offsets: &'a [GroupOffset], partition: &TopicPartition) -> Option<&'a CommittedOffset> {
+    let index = offsets.binary_search_by(|offset| offset.partition.cmp(partition)).ok()?;
+    Some(&offsets[index].committed)
+}

@@ -1,0 +1,216 @@
+//! Loads the topics and groups of a log directory without locking or changing it.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::clock::ClockReading;
+use crate::config::{Durability, PartitionConfig, TopicConfig};
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::coordinator::shard_loader::LoadedShard;
+use crate::log::group::state_machine::{Command, GroupCoordinatorShard, Reply};
+use crate::log::manager::log_dir::{
+    METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, is_partition_listing, parse_partition_dir,
+    reject_partition_dir,
+};
+use crate::log::metadata::metadata_log::read_image;
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
+use crate::log::state_machine::StateMachine;
+use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
+use crate::storage::Storage;
+use crate::storage::directory::list;
+use crate::tools::backup_dir;
+use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::util::sync::{self, Mutex};
+
+/// A topic in a [`ReadOnlyLog`](crate::admin::ReadOnlyLog).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredTopic {
+    /// The topic name.
+    pub name: String,
+    /// The unique topic id (KIP-516), or zeros if the directory does not record one.
+    pub id: TopicId,
+    /// The configuration.
+    pub config: TopicConfig,
+    /// Whether the topic is known only from its directories. `config` is then a placeholder with unlimited retention.
+    pub imported: bool,
+    /// Whether the topic stores the state of consumer groups or transactions.
+    pub is_internal: bool,
+    /// The indexes of the partitions in the directory, in ascending order. A node of a cluster may have only some.
+    pub partitions: Vec<u32>,
+}
+
+impl StoredTopic {
+    fn new(name: &str, id: TopicId, config: TopicConfig, imported: bool) -> Self {
+        Self { name: name.to_owned(), id, config, imported, is_internal: is_internal(name), partitions: Vec::new() }
+    }
+}
+
+/// A log directory that another process may have open.
+#[derive(Debug)]
+pub(crate) struct StoredLog {
+    pub(crate) source: Arc<LogSource>,
+    pub(crate) is_cluster_node: bool,
+    metadata: Mutex<CachedMetadata>,
+    /// The replayed partitions of the offsets topic, each with the reader that continues the replay.
+    shards: Mutex<BTreeMap<u32, (ReadOnlyPartition, LoadedShard<GroupCoordinatorShard>)>>,
+}
+
+#[derive(Debug)]
+struct CachedMetadata {
+    partition: ReadOnlyPartition,
+    /// The log end offset of the metadata log when `image` was loaded.
+    end: Option<Offset>,
+    image: sync::Arc<MetadataImage>,
+}
+
+impl StoredLog {
+    pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+        let entries = list(&*storage, directory)?;
+        check_no_import_needed(directory, &entries)?;
+        reject_partition_dir(directory, &entries)?;
+        backup_dir::check_readable(directory, &entries)?;
+        let contains = |name| entries.iter().any(|entry| entry.name == name);
+        if ![METADATA_DIR, NODE_STATE_FILE, "meta.properties"].into_iter().any(contains) {
+            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::NotALog });
+        }
+        let source = Arc::new(LogSource::new(storage, directory));
+        let partition =
+            ReadOnlyPartition::new(metadata_source(&source)?, PartitionConfig::new().max_decompressed_bytes);
+        let metadata =
+            Mutex::new(CachedMetadata { partition, end: None, image: sync::Arc::new(MetadataImage::default()) });
+        Ok(Self { source, is_cluster_node: contains(NODE_STATE_FILE), metadata, shards: Mutex::default() })
+    }
+
+    /// Returns the cluster metadata in the directory. It is empty if there is no metadata log.
+    pub(crate) fn image(&self) -> Result<sync::Arc<MetadataImage>> {
+        let mut cached = self.metadata.lock();
+        let end = Some(cached.partition.status()?.log_end_offset);
+        if cached.end != end {
+            cached.image = read_image(&metadata_source(&self.source)?)?;
+            cached.end = end;
+        }
+        Ok(sync::Arc::clone(&cached.image))
+    }
+
+    /// Returns the topics by name. If `only` is given, omits all others.
+    pub(crate) fn topics(&self, only: Option<&str>) -> Result<BTreeMap<String, StoredTopic>> {
+        let image = self.image()?;
+        let is_wanted = |name: &str| match only {
+            Some(only) => only == name,
+            None => true,
+        };
+        // A standalone log has every partition that its metadata lists. For a cluster node or a broker, only the
+        // directory listing shows which partitions are present.
+        let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
+        let mut topics = BTreeMap::new();
+        for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
+            let mut topic = StoredTopic::new(name, *id, config.clone(), *imported);
+            if is_authoritative {
+                topic.partitions = (0..config.partitions).collect();
+            }
+            topics.insert(name.clone(), topic);
+        }
+        if is_authoritative {
+            return Ok(topics);
+        }
+        for name in &self.list_partition_dirs()? {
+            if !is_wanted(&name.topic) || check_allowed_topic_name(&name.topic).is_err() {
+                continue;
+            }
+            let topic = match topics.entry(name.topic.clone()) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let id = self.source.topic_id(name)?.unwrap_or(TopicId([0; 16]));
+                    entry.insert(StoredTopic::new(
+                        &name.topic,
+                        id,
+                        TopicConfig::with_unlimited_retention(),
+                        /* imported */ true,
+                    ))
+                }
+            };
+            topic.config.partitions = topic.config.partitions.max(name.partition + 1);
+            topic.partitions.push(name.partition);
+        }
+        Ok(topics)
+    }
+
+    /// Returns the partitions that have a directory, in ascending order.
+    fn list_partition_dirs(&self) -> Result<Vec<TopicPartition>> {
+        let entries = list(&*self.source.storage, &self.source.directory)?;
+        let mut names = Vec::new();
+        for entry in &entries {
+            let Ok(Some(name)) = parse_partition_dir(entry) else { continue };
+            // The directory of a deleted partition stays if it is a link or has foreign files.
+            let listing = self.source.storage.list(&self.source.directory.join(name.to_string()));
+            let is_deleted = listing.is_ok_and(|files| !is_partition_listing(&files));
+            if !is_deleted {
+                names.push(name);
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    pub(crate) fn partition(&self, topic: &StoredTopic, partition: u32) -> Result<ReadOnlyPartition> {
+        let name = TopicPartition { topic: topic.name.clone(), partition };
+        if partition >= topic.config.partitions {
+            return Err(Error::UnknownPartition { topic: name.topic, partition, partitions: topic.config.partitions });
+        }
+        if topic.partitions.binary_search(&partition).is_err() {
+            return Err(Error::PolicyViolation("this node has no replica of the partition; read it on another node"));
+        }
+        let visibility = if self.is_cluster_node {
+            Visibility::Replicated(Offset::ZERO)
+        } else if matches!(topic.config.effective_durability(), Durability::Os) {
+            Visibility::Written
+        } else {
+            Visibility::Synced
+        };
+        let topic_id = self.source.topic_id(&name)?;
+        let source = PartitionSource { log: Arc::clone(&self.source), name, topic_id, visibility };
+        Ok(ReadOnlyPartition::new(source, topic.config.partition.max_decompressed_bytes))
+    }
+
+    /// Replays the new records in one partition of the offsets topic, and then returns the group coordinator's reply to
+    /// `command`. Any events of the command are discarded.
+    pub(crate) fn query_groups(
+        &self,
+        topic: &StoredTopic,
+        index: u32,
+        now: ClockReading,
+        command: Command,
+    ) -> Result<Reply> {
+        let mut shards = self.shards.lock();
+        // After an error the entry stays removed, so the next call replays the whole partition.
+        let (mut partition, mut loaded) = match shards.remove(&index) {
+            Some(shard) => shard,
+            None => (self.partition(topic, index)?, LoadedShard::new(Offset::ZERO)),
+        };
+        partition.check_no_loss()?;
+        let path = self.source.directory.join(partition.name().to_string());
+        // Stop at the high watermark of the first read, so that a busy writer cannot prolong the replay.
+        let mut end = None;
+        loop {
+            let fetched = partition.read(ReadOptions::new().isolation_level(IsolationLevel::ReadUncommitted))?;
+            for batch in fetched.batches() {
+                loaded.replay_batch(&path, &batch)?;
+            }
+            let end_offset = *end.get_or_insert(fetched.high_watermark());
+            if fetched.is_empty() || fetched.next_offset() >= end_offset {
+                break;
+            }
+        }
+        let reply = loaded.shard.decide(now, command).reply;
+        shards.insert(index, (partition, loaded));
+        reply
+    }
+}
+
+fn metadata_source(log: &Arc<LogSource>) -> Result<PartitionSource> {
+    let name = TopicPartition::from_directory_name(METADATA_DIR)?;
+    Ok(PartitionSource { log: Arc::clone(log), name, topic_id: None, visibility: Visibility::Written })
+}

@@ -1,0 +1,114 @@
+//! Checks the files of a log for corruption, and repairs them.
+//!
+//! ```
+//! use taffrail::tools::verify::{RepairMode, Verifier};
+//! # let directory = tempfile::tempdir()?;
+//! # let path = directory.path();
+//! # taffrail::Log::open(path)?.close()?;
+//! for problem in Verifier::new(path).verify()?.problems {
+//!     println!("{problem}");
+//! }
+//! for topic in Verifier::new(path).repair(RepairMode::DryRun)?.lost_settings {
+//!     println!("{topic}");
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod metadata;
+mod originals;
+mod repair;
+mod report;
+mod scan;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use self::repair::repair;
+pub use self::report::{LostSettings, Progress, RepairMode, RepairReport, VerifyReport};
+use self::scan::Scanner;
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+pub use crate::partition::verify::problem::{PartitionSummary, Problem, ProblemKind};
+use crate::storage::{FileStorage, ReadMode, Storage};
+
+/// Verifies or repairs the directory of a log, of a Kafka broker, or of one partition.
+#[must_use]
+pub struct Verifier<'a> {
+    directory: PathBuf,
+    storage: Arc<dyn Storage>,
+    decode_records: bool,
+    on_progress: Box<dyn FnMut(Progress) + 'a>,
+}
+
+impl<'a> Verifier<'a> {
+    /// Creates a verifier for `directory`.
+    pub fn new(directory: impl AsRef<Path>) -> Self {
+        let storage = Arc::new(FileStorage::new().read_mode(ReadMode::Buffered));
+        Self { directory: directory.as_ref().to_owned(), storage, decode_records: false, on_progress: Box::new(|_| {}) }
+    }
+
+    /// Sets the storage backend. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`], because a running log may
+    /// truncate a mapped file.
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = storage;
+        self
+    }
+
+    /// Sets whether [`Self::verify`] also decompresses and parses the records, up to 64 MiB per batch. Defaults to
+    /// `false`, because the checksums reveal any change to the records after they were written.
+    pub fn decode_records(mut self, decode: bool) -> Self {
+        self.decode_records = decode;
+        self
+    }
+
+    /// Sets a progress callback. It is called after each partition, and about once per MiB that has been checked.
+    pub fn on_progress(mut self, callback: impl FnMut(Progress) + 'a) -> Self {
+        self.on_progress = Box::new(callback);
+        self
+    }
+
+    /// Checks the batches, indexes, producer snapshots, checkpoints and metadata log, and looks for missing segments.
+    ///
+    /// This takes no lock and writes nothing, so the log may be running. An incomplete write after the synced data is
+    /// not reported as a problem. Apart from the log's metadata, only one batch and the indexes of one segment are in
+    /// memory at a time.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidLogDir`] if the directory has no partitions or an unfinished import or backup, or
+    /// [`Error::Io`] if it cannot be read. Corruption and unreadable partitions are part of the report.
+    pub fn verify(mut self) -> Result<VerifyReport> {
+        let scanner = Scanner::new(&*self.storage, &self.directory, self.decode_records)?;
+        scanner.verify(&mut *self.on_progress)
+    }
+
+    /// Makes a closed log or standalone partition usable again, with every intact batch at its original offset.
+    ///
+    /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for the copies and
+    /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make
+    /// that transaction atomic again.
+    ///
+    /// In a cluster, this repairs only a metadata log that can be recovered without loss. A running node restores its
+    /// partitions from the other replicas.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::verify`]. Also returns [`Error::PolicyViolation`] if the directory belongs to a Kafka broker,
+    /// or is one partition inside a log directory.
+    ///
+    /// With [`RepairMode::Write`], also returns [`Error::PolicyViolation`] if the directory is a backup, and
+    /// [`Error::Locked`] if the log is open.
+    ///
+    /// After an error or a crash, run the repair again.
+    pub fn repair(mut self, mode: RepairMode) -> Result<RepairReport> {
+        repair(&self.storage, &self.directory, mode, &mut *self.on_progress)
+    }
+}
+
+impl fmt::Debug for Verifier<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verifier").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}

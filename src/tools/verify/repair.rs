@@ -1,0 +1,243 @@
+//! Decides which problems can be repaired, and repairs them.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::metadata::derive_topic_id;
+use super::originals::Originals;
+use super::report::{Progress, RepairMode, RepairReport};
+use super::scan::{Layout, Scanner, VerifiedDirectory};
+use crate::clock::{Clock, SystemClock};
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::manager::journal_replay::replay_journal;
+use crate::log::manager::log_dir::{
+    LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
+};
+use crate::log::metadata::feed::Snapshot;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum::RaftLog;
+use crate::partition::{
+    LogContext, OffsetCheckpoints, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition,
+    is_affected_by_repair, repair_partition,
+};
+use crate::storage::Storage;
+use crate::storage::directory::{list, list_or_create, lock_standalone_partition, parent_of, sync_directory};
+use crate::tools::backup_dir;
+use crate::types::TopicPartition;
+use crate::util::trace;
+
+pub(crate) fn repair(
+    storage: &Arc<dyn Storage>,
+    path: &Path,
+    mode: RepairMode,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<RepairReport> {
+    let mut scanner = Scanner::new(&**storage, path, /* decode records */ false)?;
+    let path = &scanner.path.clone();
+    let is_partition = scanner.layout == Layout::SinglePartition;
+    let root = if is_partition { parent_of(path).unwrap_or(path) } else { path };
+    if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
+        return Err(Error::PolicyViolation(
+            "cannot repair a backup; back up to a new directory, or open a copy as a log and then repair the copy",
+        ));
+    }
+    if scanner.layout == Layout::WithoutMetadata {
+        return Err(Error::PolicyViolation(
+            "cannot repair a directory without a metadata log; import it first, or repair each standalone partition",
+        ));
+    }
+    let log_files = [METADATA_DIR, NODE_STATE_FILE, META_PROPERTIES_FILE];
+    if is_partition && list(&**storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str())) {
+        return Err(Error::PolicyViolation("cannot repair a single partition of a log; repair the log's directory"));
+    }
+    let mut log_dir = None;
+    let mut partition_lock = None;
+    if mode == RepairMode::Write {
+        if is_partition {
+            let entries = list(&**storage, path)?;
+            partition_lock = Some(lock_standalone_partition(&**storage, path, &entries)?);
+        } else {
+            log_dir = Some(LogDir::open(Arc::clone(storage), path, None)?);
+        }
+    }
+    if let Some(log_dir) = &log_dir {
+        match replay_journal(log_dir, None, None) {
+            // The other partitions were replayed. The journal is kept for this one, which the scan reports.
+            Err(Error::InvalidLogDir { reason: LogDirProblem::DanglingLink, .. }) => {}
+            result => result?,
+        }
+    }
+    let verified = scanner.scan(on_progress)?;
+    let mut plan = Plan::new(verified, scanner.layout)?;
+    if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
+        return Ok(plan.report);
+    }
+    let originals = Originals::create(&**storage, path)?;
+    for partition in &plan.partitions {
+        let saved = originals.save(&partition.path, &|name| is_affected_by_repair(partition, name));
+        if let Err(error) = saved {
+            originals.discard();
+            return Err(error);
+        }
+    }
+    plan.report.originals = Some(originals.path());
+    // The partition takes this lock itself when it is opened.
+    drop(partition_lock);
+    if let Some(log_dir) = &log_dir {
+        plan.repair_log(log_dir, &originals)?;
+    } else {
+        for partition in &plan.partitions {
+            repair_partition(storage, partition, None)?;
+        }
+    }
+    plan.verify_result(&**storage, root)?;
+    for problem in &plan.report.repaired {
+        trace::warn(path, || format!("repaired {problem}"));
+    }
+    for lost in &plan.report.lost_settings {
+        trace::warn(path, || lost.to_string());
+    }
+    Ok(plan.report)
+}
+
+/// The changes of a repair.
+#[derive(Default)]
+struct Plan {
+    /// The invalid files at the top level of the log directory. The repair deletes them, and the log recreates them.
+    invalid_files: Vec<Problem>,
+    /// The replacement for the metadata log, if it is damaged and can be repaired.
+    new_metadata: Option<(RaftLog, Option<Snapshot>)>,
+    /// The partitions to repair.
+    partitions: Vec<VerifiedPartition>,
+    report: RepairReport,
+}
+
+impl Plan {
+    fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
+        let mut plan = Self::default();
+        for problem in verified.problems {
+            if layout == Layout::StandaloneLog && is_repairable(&problem) {
+                plan.invalid_files.push(problem);
+            } else {
+                plan.report.remaining.push(problem);
+            }
+        }
+        plan.report.repaired.clone_from(&plan.invalid_files);
+        if let Some((partition, metadata)) = verified.metadata
+            && !partition.problems.is_empty()
+        {
+            if partition.problems.iter().all(is_repairable) {
+                // If entries were lost, there are two cases in which they must not be reconstructed. In a cluster, the
+                // other nodes depend on the original entries. If a partition is unreadable, the new metadata would omit
+                // that partition.
+                let may_reconstruct = layout != Layout::ClusterNode && plan.report.remaining.is_empty();
+                if let Some(log) = metadata.complete_log {
+                    plan.new_metadata = Some((log, metadata.snapshot));
+                } else if may_reconstruct {
+                    let log = metadata.reconstruct(&mut verified.partitions, &mut plan.report.lost_settings)?;
+                    plan.new_metadata = Some((log, None));
+                }
+            }
+            if plan.new_metadata.is_some() {
+                plan.report.repaired.extend(partition.problems);
+            } else {
+                plan.report.remaining.extend(partition.problems);
+            }
+        }
+        for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
+            // Leave the partitions of a cluster unchanged: a repair would discard offsets that other replicas can
+            // restore.
+            if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
+                plan.report.repaired.extend_from_slice(&partition.problems);
+                plan.partitions.push(partition);
+            } else {
+                plan.report.remaining.extend(partition.problems);
+            }
+        }
+        Ok(plan)
+    }
+
+    fn repair_log(&self, log_dir: &LogDir, originals: &Originals<'_>) -> Result<()> {
+        let storage = &log_dir.storage;
+        originals.save(&log_dir.directory, &|name| name.ends_with("-checkpoint") || name == META_PROPERTIES_FILE)?;
+        if self.new_metadata.is_some() && !log_dir.has_unfinished_repair()? {
+            originals.save(&log_dir.path(METADATA_DIR), &|_| true)?;
+            originals.mark_unfinished()?;
+        }
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        for problem in &self.invalid_files {
+            remove(&**storage, &problem.path)?;
+        }
+        let checkpoints = Arc::new(OffsetCheckpoints::open(Arc::clone(storage), &log_dir.directory, was_clean)?);
+        for partition in &self.partitions {
+            let context = LogContext {
+                checkpoints: Arc::clone(&checkpoints),
+                topic_id: partition.topic_id.unwrap_or_else(|| derive_topic_id(&partition.summary.partition.topic)),
+                flush_listener: None,
+                fail_on_corruption: false,
+                replicated: false,
+            };
+            repair_partition(storage, partition, Some(context))?;
+        }
+        if let Some((raft_log, snapshot)) = &self.new_metadata {
+            replace_metadata(log_dir, &checkpoints, raft_log, snapshot.as_ref())?;
+        }
+        checkpoints.save()?;
+        log_dir.sync()?;
+        if was_clean {
+            log_dir.write_clean_shutdown_file()?;
+        }
+        Ok(())
+    }
+
+    /// Checks the repaired partitions again, so that the report does not claim more than was achieved.
+    fn verify_result(&mut self, storage: &dyn Storage, root: &Path) -> Result<()> {
+        let checkpoints = StoredCheckpoints::read(storage, root)?;
+        for VerifiedPartition { path, summary, topic_id, .. } in &self.partitions {
+            let verifier = PartitionVerifier {
+                storage,
+                path,
+                name: &summary.partition,
+                topic_id: *topic_id,
+                decode_records: false,
+            };
+            let rechecked = verifier.run(&checkpoints, &mut |_| {})?;
+            self.report.remaining.extend(rechecked.problems);
+        }
+        self.report.repaired.retain(|problem| !self.report.remaining.contains(problem));
+        Ok(())
+    }
+}
+
+const fn is_repairable(problem: &Problem) -> bool {
+    !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
+}
+
+fn replace_metadata(
+    log_dir: &LogDir,
+    checkpoints: &Arc<OffsetCheckpoints>,
+    raft_log: &RaftLog,
+    snapshot: Option<&Snapshot>,
+) -> Result<()> {
+    let storage = &*log_dir.storage;
+    let directory = log_dir.path(METADATA_DIR);
+    for entry in list_or_create(storage, &directory)? {
+        if !entry.is_directory && entry.name != VOTER_FILE {
+            remove(storage, &directory.join(&entry.name))?;
+        }
+    }
+    sync_directory(storage, &directory)?;
+    checkpoints.remove(&TopicPartition::from_directory_name(METADATA_DIR)?);
+    let mut log = MetadataLog::open(log_dir, checkpoints, &(Arc::new(SystemClock) as Arc<dyn Clock>))?;
+    match snapshot {
+        Some((last_included, bytes)) => log.write_snapshot(raft_log, *last_included, bytes)?,
+        None => log.append_all(raft_log)?,
+    }
+    log.partition().close_with_reason(CloseReason::LogClosed)?;
+    checkpoints.save()?;
+    remove(storage, &log_dir.path(REPAIR_MARKER_FILE))
+}
+
+fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    storage.remove(path).map_err(|error| Error::io("remove", path, error))
+}

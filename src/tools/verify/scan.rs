@@ -1,0 +1,308 @@
+//! Finds and checks the partitions of a directory.
+//!
+//! No lock is taken, so a running log can delete or replace a file during a check. Unless the log is closed, a problem
+//! therefore counts only if repeated checks find it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::metadata::RecoveredMetadata;
+use super::originals::Originals;
+use super::report::{Progress, VerifyReport};
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{
+    IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
+    parse_partition_dir,
+};
+use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
+use crate::partition::journal::PendingReplays;
+use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
+use crate::storage::checkpoint::{partition_metadata, properties};
+use crate::storage::directory::{file_exists, list, parent_of};
+use crate::storage::{DirEntry, Storage};
+use crate::tools::backup_dir;
+use crate::types::{TopicId, TopicPartition};
+
+/// The number of times that a check is repeated after it has found problems in a log that may be running.
+const MAX_REPEATED_CHECKS: usize = 2;
+/// The number of bytes to check in a partition between two progress reports.
+const PROGRESS_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// The kind of directory, as determined from its contents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    /// The files of a single partition.
+    SinglePartition,
+    StandaloneLog,
+    ClusterNode,
+    /// Partitions without a metadata log, as in a broker's directory.
+    WithoutMetadata,
+}
+
+/// The result of checking a directory.
+#[derive(Default)]
+pub(super) struct VerifiedDirectory {
+    /// The problems that belong to neither `metadata` nor `partitions`.
+    pub(super) problems: Vec<Problem>,
+    pub(super) metadata: Option<(VerifiedPartition, RecoveredMetadata)>,
+    pub(super) partitions: Vec<VerifiedPartition>,
+}
+
+/// Checks one directory.
+pub(crate) struct Scanner<'a> {
+    storage: &'a dyn Storage,
+    pub(super) path: PathBuf,
+    pub(super) layout: Layout,
+    decode_records: bool,
+    checkpoints: StoredCheckpoints,
+}
+
+impl<'a> Scanner<'a> {
+    pub(crate) fn new(storage: &'a dyn Storage, path: &Path, decode_records: bool) -> Result<Self> {
+        let entries = list(storage, path)?;
+        let checkpoints = StoredCheckpoints::read(storage, path)?;
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        if exists(IMPORT_MARKER_FILE) {
+            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedImport });
+        }
+        backup_dir::check_readable(path, &entries)?;
+        let is_partition = |entry: &DirEntry| {
+            matches!(parse_partition_dir(entry), Ok(Some(_)))
+                && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))
+        };
+        let is_own_name = |name: &TopicPartition| path.ends_with(name.to_string());
+        let layout = if exists(NODE_STATE_FILE) {
+            Layout::ClusterNode
+        } else if exists(METADATA_DIR) || checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR) {
+            Layout::StandaloneLog
+        } else if is_partition_listing(&entries) || checkpoints.partitions().any(is_own_name) {
+            Layout::SinglePartition
+        } else if entries.iter().any(is_partition) {
+            Layout::WithoutMetadata
+        } else {
+            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::NoPartitions });
+        };
+        // A path such as `.` does not contain the partition's name, so make it absolute.
+        let is_unnamed = layout == Layout::SinglePartition && path.file_name().is_none();
+        let path =
+            if is_unnamed { std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) } else { path.to_owned() };
+        Ok(Self { storage, path, layout, decode_records, checkpoints })
+    }
+
+    pub(crate) fn verify(mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
+        let VerifiedDirectory { problems, metadata, partitions } = self.scan(on_progress)?;
+        let mut report = VerifyReport { problems, partitions: Vec::new() };
+        if let Some((partition, _)) = metadata {
+            report.problems.extend(partition.problems);
+        }
+        for partition in partitions {
+            report.problems.extend(partition.problems);
+            report.partitions.push(partition.summary);
+        }
+        Ok(report)
+    }
+
+    pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
+        let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
+        let metadata = match &result.metadata {
+            Some((_, metadata)) if self.layout == Layout::StandaloneLog => Some(metadata),
+            _ => None,
+        };
+        let root = if self.layout == Layout::SinglePartition { enclosing_log(&self.path) } else { Some(&*self.path) };
+        self.checkpoints = match root {
+            Some(root) => StoredCheckpoints::read(self.storage, root)?,
+            None => StoredCheckpoints::default(),
+        };
+        result.problems.clone_from(&self.checkpoints.problems);
+        if let Some(problem) = self.check_meta_properties(metadata)? {
+            result.problems.push(problem);
+        }
+        let sizes = self.list_partitions(metadata)?;
+        let pending_replays = PendingReplays::default();
+        let root = root.map(Path::to_owned);
+        let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
+        on_progress(progress);
+        for (name, size) in sizes {
+            let mut scanned = progress.bytes_done;
+            let end = progress.bytes_done + size;
+            let mut on_bytes = |bytes| {
+                scanned = end.min(scanned + bytes);
+                if scanned >= progress.bytes_done + PROGRESS_INTERVAL_BYTES {
+                    progress.bytes_done = scanned;
+                    on_progress(progress);
+                }
+            };
+            let path = if self.layout == Layout::SinglePartition {
+                self.path.clone()
+            } else {
+                self.path.join(name.to_string())
+            };
+            let topic_id = expected_topic_id(metadata, &name);
+            let journal_check = match &root {
+                Some(root) => pending_replays.check(self.storage, root, &path),
+                None => Ok(()),
+            };
+            let mut checked = match journal_check {
+                Ok(()) => self.check_partition(&path, &name, topic_id, &mut on_bytes),
+                Err(error) => Err(error),
+            };
+            // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
+            // as a wrong topic id, read the metadata again and repeat the check.
+            if topic_id.is_some() && checked.as_ref().is_ok_and(has_directory_problem) {
+                let topic_id = match self.check_metadata()? {
+                    Some((_, latest)) => expected_topic_id(Some(&latest), &name),
+                    None => None,
+                };
+                self.checkpoints = StoredCheckpoints::read(self.storage, &self.path)?;
+                checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
+            }
+            match checked {
+                Ok(partition) => result.partitions.push(partition),
+                Err(error) => result.problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
+            }
+            progress.bytes_done = end;
+            on_progress(progress);
+        }
+        Ok(result)
+    }
+
+    /// Returns the partitions that exist or should exist, each with the total size of its segments in bytes.
+    fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<BTreeMap<TopicPartition, u64>> {
+        let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
+        let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
+        let entries = list(self.storage, &self.path)?;
+        if self.layout == Layout::SinglePartition {
+            let name =
+                TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
+            return Ok([(name, size(&entries))].into());
+        }
+        let mut sizes = BTreeMap::new();
+        if self.layout != Layout::WithoutMetadata {
+            for name in self.checkpoints.partitions() {
+                sizes.insert(name.clone(), 0);
+            }
+        }
+        for name in entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()) {
+            match self.storage.list(&self.path.join(name.to_string())) {
+                Ok(entries) => {
+                    if is_partition_listing(&entries) {
+                        sizes.insert(name, size(&entries));
+                    }
+                }
+                // Include an unreadable directory, so that its check reports the error.
+                Err(_) => {
+                    sizes.insert(name, 0);
+                }
+            }
+        }
+        sizes.retain(|name, _| name.to_string() != METADATA_DIR);
+        let Some(metadata) = metadata else { return Ok(sizes) };
+        for (id, deletion) in metadata.image.pending_deletions() {
+            let is_recreated = |name: &TopicPartition| {
+                let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
+                matches!(partition_metadata::read(self.storage, &path), Ok(Some(found)) if found != id.0)
+            };
+            sizes.retain(|name, _| name.topic != deletion.name || is_recreated(name));
+        }
+        Ok(sizes)
+    }
+
+    fn check_meta_properties(&self, metadata: Option<&RecoveredMetadata>) -> Result<Option<Problem>> {
+        let path = self.path.join(META_PROPERTIES_FILE);
+        let expected = metadata.and_then(|metadata| metadata.image.cluster_id());
+        let description = if let Some(meta) = properties::read_if_intact(self.storage, &path)? {
+            match (meta.cluster_id.as_deref(), expected) {
+                (Some(found), Some(expected)) if found != expected => {
+                    "the cluster id differs from that in the metadata log"
+                }
+                _ => return Ok(None),
+            }
+        } else if file_exists(self.storage, &path)? {
+            "the file is corrupt"
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Problem::new(ProblemKind::DerivedFile, &path, description)))
+    }
+
+    fn check_metadata(&mut self) -> Result<Option<(VerifiedPartition, RecoveredMetadata)>> {
+        let storage = self.storage;
+        if self.layout != Layout::StandaloneLog
+            && !list(storage, &self.path)?.iter().any(|entry| entry.name == METADATA_DIR)
+        {
+            return Ok(None);
+        }
+        let unfinished = Originals::find_unfinished(storage, &self.path)?;
+        let root = unfinished.as_ref().unwrap_or(&self.path);
+        self.checkpoints = StoredCheckpoints::read(storage, root)?;
+        let path = &root.join(METADATA_DIR);
+        let name = &TopicPartition::from_directory_name(METADATA_DIR)?;
+        let verifier =
+            PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_records: false };
+        let mut metadata = RecoveredMetadata::default();
+        let mut partition = self.check_repeatedly(&mut |checkpoints| {
+            let mut partition = verifier.run(checkpoints, &mut |_| {})?;
+            metadata = RecoveredMetadata::read(storage, &mut partition)?;
+            Ok(partition)
+        })?;
+        if unfinished.is_some() {
+            let marker = self.path.join(REPAIR_MARKER_FILE);
+            partition.problems.push(Problem::new(ProblemKind::Metadata, &marker, "a repair was interrupted"));
+        }
+        if metadata.image.is_cluster() {
+            self.layout = Layout::ClusterNode;
+        }
+        Ok(Some((partition, metadata)))
+    }
+
+    fn check_partition(
+        &mut self,
+        path: &Path,
+        name: &TopicPartition,
+        topic_id: Option<TopicId>,
+        on_bytes: &mut dyn FnMut(u64),
+    ) -> Result<VerifiedPartition> {
+        let verifier =
+            PartitionVerifier { storage: self.storage, path, name, topic_id, decode_records: self.decode_records };
+        self.check_repeatedly(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
+    }
+
+    /// Runs `check`. If it finds problems while the log may be running, repeats it and keeps only the problems that
+    /// recur.
+    fn check_repeatedly(
+        &mut self,
+        check: &mut dyn FnMut(&StoredCheckpoints) -> Result<VerifiedPartition>,
+    ) -> Result<VerifiedPartition> {
+        let mut result = check(&self.checkpoints)?;
+        for _ in 0..MAX_REPEATED_CHECKS {
+            if result.problems.is_empty() {
+                break;
+            }
+            self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
+            // If the log was closed both before and after the check, no file can have changed, so the check need not be
+            // repeated.
+            if result.is_clean
+                && (self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, &result.path)?.is_clean)
+            {
+                break;
+            }
+            let earlier = result.problems;
+            result = check(&self.checkpoints)?;
+            result
+                .problems
+                .retain(|new| earlier.iter().any(|old| old.path == new.path && old.position == new.position));
+        }
+        Ok(result)
+    }
+}
+
+fn has_directory_problem(partition: &VerifiedPartition) -> bool {
+    partition.problems.iter().any(|problem| problem.kind == ProblemKind::Directory)
+}
+
+fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {
+    match metadata {
+        Some(metadata) if metadata.complete_log.is_some() => metadata.image.topic(&name.topic).map(|topic| topic.id),
+        _ => None,
+    }
+}

@@ -1,0 +1,149 @@
+//! Metric definitions, reported through the `metrics` facade if that feature is enabled.
+//!
+//! Nothing here is called per record. The maintenance thread and lag monitors update gauges and totals periodically,
+//! and rare events are counted as they occur. Counters start when the log is opened, and are not reset if a topic is
+//! deleted and created again. Gauges of deleted topics and groups are reset and then no longer updated.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MetricKind {
+    Gauge,
+    Counter,
+}
+
+/// The definition of a metric.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "metrics"), expect(dead_code, reason = "only read when the `metrics` feature is enabled"))]
+pub(crate) struct Metric {
+    pub(crate) name: &'static str,
+    pub(crate) kind: MetricKind,
+    pub(crate) labels: &'static [&'static str],
+    pub(crate) description: &'static str,
+}
+
+macro_rules! define_metrics {
+    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
+        $(
+            pub(crate) const $id: Metric =
+                Metric { name: $name, kind: MetricKind::$kind, labels: &[$($label),*], description: $description };
+        )*
+
+        #[cfg(feature = "metrics")]
+        pub(crate) const ALL: &[Metric] = &[$($id),*];
+    };
+}
+
+define_metrics! {
+    TOPIC_BYTES = Gauge "taffrail_topic_bytes" ["topic"] "log size in bytes";
+    TOPIC_SEGMENTS = Gauge "taffrail_topic_segments" ["topic"] "number of segments";
+    TOPIC_STALLED_PARTITIONS = Gauge "taffrail_topic_stalled_partitions" ["topic"]
+        "partitions whose retention or compaction cannot make progress";
+    PARTITION_LOG_END_OFFSET = Gauge "taffrail_partition_log_end_offset" ["topic", "partition"] "log end offset";
+    PARTITION_HIGH_WATERMARK = Gauge "taffrail_partition_high_watermark" ["topic", "partition"] "high watermark";
+    RECORDS_IN = Counter "taffrail_records_in_total" ["topic"] "records appended";
+    BYTES_IN = Counter "taffrail_bytes_in_total" ["topic"] "bytes appended";
+    SYNCS = Counter "taffrail_syncs_total" ["topic"] "syncs performed to make records durable";
+    RETENTION_SEGMENTS = Counter "taffrail_retention_segments_total" ["topic", "reason"]
+        "segments deleted by retention";
+    RETENTION_BYTES = Counter "taffrail_retention_bytes_total" ["topic", "reason"] "bytes deleted by retention";
+    DISK_RESERVE_BYTES = Gauge "taffrail_disk_reserve_bytes" []
+        "size of the disk reserve, which shrinks on a full disk";
+    BACKGROUND_ERRORS = Gauge "taffrail_background_errors" [] "number of current errors of background work";
+    COMPACTIONS = Counter "taffrail_compactions_total" ["topic"] "completed compactions";
+    COMPACTION_BYTES = Counter "taffrail_compaction_bytes_total" ["topic"] "bytes removed by compaction";
+    RECOVERIES = Counter "taffrail_recoveries_total" ["outcome"] "partitions opened: clean, recovered, or corrupt";
+    CORRUPT_RANGES = Counter "taffrail_corrupt_ranges_total" ["topic"] "corrupt or missing ranges found";
+    CORRUPT_PARTITIONS = Gauge "taffrail_corrupt_partitions" ["topic"] "local partitions with unrepaired corruption";
+    REPAIRED_SEGMENTS = Counter "taffrail_repaired_segments_total" ["topic"] "segments repaired from other replicas";
+    REPAIRED_BYTES = Counter "taffrail_repaired_bytes_total" ["topic"] "bytes restored from other replicas";
+    CLUSTER_NODES = Gauge "taffrail_cluster_nodes" ["node", "status"]
+        "registered nodes: active, fenced, or shut_down";
+    CLUSTER_PARTITIONS = Gauge "taffrail_cluster_partitions" ["node", "state"]
+        "partitions in the cluster: under_replicated, under_min_isr, offline, possible_loss, or reassigning";
+    CLUSTER_REPLICAS = Gauge "taffrail_cluster_replicas" ["node", "role"]
+        "replicas on this node: leader or follower";
+    CLUSTER_METADATA_VERSION = Gauge "taffrail_cluster_metadata_version" ["node"]
+        "version of the metadata that this node has applied";
+    CLUSTER_NODE_CHANGES = Counter "taffrail_cluster_node_changes_total" ["node", "status"]
+        "times that any node became active, fenced, or shut_down";
+    CLUSTER_ELECTIONS = Counter "taffrail_cluster_elections_total" ["node", "kind"]
+        "partition leader elections that this node won: clean or unclean";
+    CLUSTER_ISR_CHANGES = Counter "taffrail_cluster_isr_changes_total" ["node", "kind"]
+        "ISR changes of the partitions that this node leads: shrink or expand";
+    QUORUM_LEADER = Gauge "taffrail_cluster_quorum_leader" ["node"]
+        "id of the active controller, or -1 if the node knows none";
+    QUORUM_EPOCH = Gauge "taffrail_cluster_quorum_epoch" ["node"] "epoch of the last known controller";
+    QUORUM_VOTERS = Gauge "taffrail_cluster_quorum_voters" ["node"] "number of voters";
+    QUORUM_MAX_LAG = Gauge "taffrail_cluster_quorum_max_lag" ["node"]
+        "committed metadata entries that the slowest voter lacks";
+    GROUPS = Gauge "taffrail_groups" [] "number of consumer groups";
+    GROUP_LAG_RECORDS = Gauge "taffrail_group_lag_records" ["group", "topic", "partition"] "consumer lag in records";
+    GROUP_LAG_BYTES = Gauge "taffrail_group_lag_bytes" ["group", "topic", "partition"] "consumer lag in bytes";
+    GROUP_LAG_SECONDS = Gauge "taffrail_group_lag_seconds" ["group", "topic", "partition"]
+        "age of the next unconsumed record; 0 if there is none";
+    GROUP_TIME_TO_DELETION_SECONDS = Gauge "taffrail_group_time_to_deletion_seconds" ["group", "topic", "partition"]
+        "time until retention reaches the committed offset; infinite if it never does";
+    ALERTS = Counter "taffrail_alerts_total" ["kind"]
+        "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded";
+}
+
+/// Whether metrics are compiled in. Callers use it to skip work that only metrics need.
+pub(crate) const ENABLED: bool = cfg!(feature = "metrics");
+
+impl Metric {
+    /// Sets a gauge. Label values must be in the order in which the labels are declared.
+    pub(crate) fn set(&self, labels: &[&str], value: f64) {
+        #[cfg(feature = "metrics")]
+        ::metrics::gauge!(self.name, &self.label_pairs(labels)).set(value);
+        #[cfg(not(feature = "metrics"))]
+        let _ = (self, labels, value);
+    }
+
+    /// Adds `amount` to a counter.
+    pub(crate) fn increment(&self, labels: &[&str], amount: u64) {
+        #[cfg(feature = "metrics")]
+        ::metrics::counter!(self.name, &self.label_pairs(labels)).increment(amount);
+        #[cfg(not(feature = "metrics"))]
+        let _ = (self, labels, amount);
+    }
+
+    #[cfg(feature = "metrics")]
+    fn label_pairs(&self, values: &[&str]) -> Vec<(&'static str, String)> {
+        debug_assert_eq!(self.labels.len(), values.len(), "{}", self.name);
+        self.labels.iter().copied().zip(values.iter().map(|value| (*value).to_owned())).collect()
+    }
+}
+
+/// Registers the description of every metric with the recorder.
+pub(crate) fn describe() {
+    #[cfg(feature = "metrics")]
+    for metric in ALL {
+        match metric.kind {
+            MetricKind::Gauge => ::metrics::describe_gauge!(metric.name, metric.description),
+            MetricKind::Counter => ::metrics::describe_counter!(metric.name, metric.description),
+        }
+    }
+}
+
+/// Converts a count for use in a gauge or a rate.
+#[expect(clippy::cast_precision_loss, reason = "gauges are `f64` and rates are estimates")]
+pub(crate) const fn to_f64(count: u64) -> f64 {
+    count as f64
+}
+
+#[cfg(all(test, feature = "metrics"))]
+mod tests {
+    use super::*;
+
+    /// The table in the guide must match the definitions exactly: name, kind, labels and description.
+    #[test]
+    fn guide_lists_all_metrics() {
+        let guide = include_str!("../guide/operations.md");
+        let line = |metric: &Metric| {
+            let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
+            let kind = if metric.kind == MetricKind::Gauge { "gauge" } else { "counter" };
+            format!("| `{}` | {kind} | {} | {} |", metric.name, labels.join(", "), metric.description)
+        };
+        let documented: Vec<_> = guide.lines().filter(|line| line.starts_with("| `taffrail_")).collect();
+        assert_eq!(documented, ALL.iter().map(line).collect::<Vec<_>>());
+    }
+}
