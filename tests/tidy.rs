@@ -10,7 +10,7 @@ use std::path::Path;
 /// The layers, lowest first. A module belongs to the longest entry that is a prefix of its path. It may import only from
 /// that entry and from lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["types", "util::collections"],
+    &["types"],
     &["error"],
     &["config", "clock", "util"],
     &["record", "storage", "cluster::transport"],

@@ -1,11 +1,11 @@
 //! Cluster membership and timeouts.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{Durability, invalid_setting};
 use crate::error::Result;
 use crate::types::NodeId;
+use crate::util::collections::SortedSet;
 
 /// Identifies a cluster and sets its timeouts. Use the same configuration on every node.
 ///
@@ -227,7 +227,7 @@ impl ClusterConfig {
     }
 
     fn has_valid_voters(&self) -> bool {
-        let distinct_ids: BTreeSet<_> = self.voters.iter().collect();
+        let distinct_ids: SortedSet<_> = self.voters.iter().collect();
         let has_valid_count = (1..=usize::from(u8::MAX)).contains(&self.voters.len());
         let has_duplicates = distinct_ids.len() < self.voters.len();
         let ids_fit_in_i32 = self.voters.iter().all(|id| i32::try_from(id.0).is_ok());

@@ -1,6 +1,5 @@
 //! Consumer configuration and its validation.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use crate::log::group::state_machine::{
 };
 use crate::log::node::Node;
 use crate::types::IsolationLevel;
+use crate::util::collections::SortedSet;
 
 /// Builder for a [`Consumer`], created by [`Log::consumer`](crate::Log::consumer).
 ///
@@ -48,7 +48,7 @@ pub struct ConsumerBuilder {
     pub(super) group: String,
     pub(super) details: MemberDetails,
     pub(super) max_poll_interval: Duration,
-    partitions: BTreeSet<(String, u32)>,
+    partitions: SortedSet<(String, u32)>,
     pub(super) auto_commit: bool,
     pub(super) auto_commit_interval: Duration,
     pub(super) start_offset: StartOffset,
@@ -63,7 +63,7 @@ impl ConsumerBuilder {
             group,
             details: MemberDetails::default(),
             max_poll_interval: DEFAULT_MAX_POLL_INTERVAL,
-            partitions: BTreeSet::new(),
+            partitions: SortedSet::new(),
             auto_commit: false,
             auto_commit_interval: Duration::from_secs(5),
             start_offset: StartOffset::Earliest,

@@ -19,7 +19,7 @@
 //! behind that request are merged into one. A poll must not block on a remote coordinator, so in a cluster its
 //! automatic commits are asynchronous too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::committed_offset::{CommittedOffset, PartitionOffsets};
@@ -33,6 +33,7 @@ use crate::error::{Error, MembershipProblem, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 pub(super) type CommitCallback = Box<dyn FnOnce(Result<()>) + Send>;
 
@@ -437,7 +438,7 @@ impl InFlightCommit {
 
     /// Returns the offsets of this commit, overwritten by `later`.
     fn merge(self, later: OffsetsWithTopicIds) -> OffsetsWithTopicIds {
-        let mut latest = BTreeMap::new();
+        let mut latest = SortedMap::new();
         let earlier_entries = self.requests.into_iter().flat_map(|request| request.contents.into_entries());
         for entry in earlier_entries.chain(later.into_entries()) {
             latest.insert(entry.partition, (entry.offset, entry.topic_id));

@@ -13,7 +13,6 @@
 //! - A fetch tries only the partitions that may have changed since they were last found empty (see `ready_set`).
 //! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::consumer_records::ConsumerRecords;
@@ -32,6 +31,7 @@ use crate::log::manager::local_topics::Target;
 use crate::log::node::Node;
 use crate::partition::{FetchData, FetchSplitter, ReadOptions};
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal};
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ pub(super) struct Fetcher {
     prefetcher: Option<Prefetcher>,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
-    skip_limits: BTreeMap<(TopicId, u32), Offset>,
+    skip_limits: SortedMap<(TopicId, u32), Offset>,
     /// The group membership whose lease permits reading. `None` unless the consumer has joined a group.
     membership: Option<Arc<MembershipManager>>,
     /// The partition that caused the last poll's error.
@@ -114,7 +114,7 @@ impl Fetcher {
             options,
             waker,
             prefetcher,
-            skip_limits: BTreeMap::new(),
+            skip_limits: SortedMap::new(),
             membership: None,
             last_error_partition: None,
         }

@@ -319,7 +319,7 @@ impl OffsetsOwner for Ownership {
 
 #[cfg(all(test, not(loom)))]
 mod tests {
-    use std::collections::BTreeSet;
+    use crate::util::collections::SortedSet;
     use std::time::Duration;
 
     use super::*;
@@ -358,7 +358,7 @@ mod tests {
         let mut members: Vec<Arc<MembershipManager>> = Vec::new();
         for round in 0..1_000 {
             if round % 150 == 0 {
-                let subscription = Subscription { topics: BTreeSet::from(["t".to_owned()]), pattern: None };
+                let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), pattern: None };
                 let details = MemberDetails { subscription, ..MemberDetails::default() };
                 let settings = MemberConfig::new("g".to_owned(), details);
                 members.push(MembershipManager::join(&node, settings, &sync::Arc::new(Signal::new())).unwrap());

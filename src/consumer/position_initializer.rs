@@ -7,7 +7,6 @@
 //! - `StartOffset::Latest` applies only to partitions that existed when the consumer was opened. Newer partitions are
 //!   read from the beginning, no matter when they are assigned.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::committed_offset::CommittedOffset;
@@ -20,6 +19,7 @@ use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::log::manager::local_topics::Topics;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// Delay before an incomplete initialization is retried. Kafka: `retry.backoff.ms`.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct PositionInitializer {
     start_offset: StartOffset,
     /// Partition counts at the time the consumer was opened. Empty unless starting at `Latest`.
-    initial_partition_counts: BTreeMap<TopicId, u32>,
+    initial_partition_counts: SortedMap<TopicId, u32>,
     /// `None` if all positions are initialized, or while `lookup` is in flight.
     next_attempt: Option<MonotonicTime>,
     /// In a cluster, the request for committed offsets that is in flight.
@@ -57,7 +57,7 @@ impl PositionInitializer {
         let initial_partition_counts = if start_offset == StartOffset::Latest {
             topics.values().map(|topic| (topic.id, topic.partition_count())).collect()
         } else {
-            BTreeMap::new()
+            SortedMap::new()
         };
         Self { start_offset, initial_partition_counts, next_attempt: None, lookup: None }
     }
@@ -161,7 +161,7 @@ impl PositionInitializer {
         group: &str,
         partitions: &mut Vec<TopicPartition>,
         blocking: bool,
-    ) -> Result<Option<BTreeMap<TopicPartition, OffsetCommit>>> {
+    ) -> Result<Option<SortedMap<TopicPartition, OffsetCommit>>> {
         let groups = fetcher.node().groups();
         let blocking = blocking || groups.is_standalone();
         while !partitions.is_empty() {
@@ -190,6 +190,6 @@ impl PositionInitializer {
                 Ok(committed) => return Ok(Some(committed.into_iter().collect())),
             }
         }
-        Ok(Some(BTreeMap::new()))
+        Ok(Some(SortedMap::new()))
     }
 }

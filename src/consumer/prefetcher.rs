@@ -20,7 +20,6 @@
 //! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -38,6 +37,7 @@ use crate::log::node::Node;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Signal, signal_waker};
 
 /// The requests in flight for one consumer or reader in a cluster.
@@ -49,8 +49,8 @@ pub(super) struct Prefetcher {
     limits: FetchLimits,
     max_partition_bytes: usize,
     retry_backoff: Duration,
-    fetches: BTreeMap<NodeId, InFlight<FetchSpec, RawFetch>>,
-    lookups: BTreeMap<NodeId, InFlight<Lookup, Offset>>,
+    fetches: SortedMap<NodeId, InFlight<FetchSpec, RawFetch>>,
+    lookups: SortedMap<NodeId, InFlight<Lookup, Offset>>,
     /// Counts the calls to `receive` that found a completed request. Each partition remembers the round in which it
     /// last received records, so that the least recently served partitions are fetched first.
     receive_round: u64,
@@ -70,7 +70,7 @@ struct Lookup {
 /// A request to one leader. It has a query of type `T` and a result of type `R` for each partition.
 struct InFlight<T, R> {
     /// The queries, by topic and partition.
-    queries: BTreeMap<(TopicId, u32), SentQuery<T>>,
+    queries: SortedMap<(TopicId, u32), SentQuery<T>>,
     task: Task<Vec<Result<R>>>,
     is_long_poll: bool,
 }
@@ -83,7 +83,7 @@ struct SentQuery<T> {
 
 impl<T: Copy + PartialEq, R> InFlight<T, R> {
     fn new(queries: &[PartitionQuery<T>], task: Task<Vec<Result<R>>>, is_long_poll: bool) -> Self {
-        let mut by_partition = BTreeMap::new();
+        let mut by_partition = SortedMap::new();
         for (index, &query) in queries.iter().enumerate() {
             by_partition.insert((query.topic_id, query.partition), SentQuery { query, index });
         }
@@ -171,8 +171,8 @@ impl Prefetcher {
             limits: FetchLimits { isolation, max_bytes: MAX_FETCH_BYTES, max_wait: cluster.max_fetch_wait },
             max_partition_bytes,
             retry_backoff: cluster.retry_backoff,
-            fetches: BTreeMap::new(),
-            lookups: BTreeMap::new(),
+            fetches: SortedMap::new(),
+            lookups: SortedMap::new(),
             receive_round: 0,
             sent_revision: None,
         })
@@ -221,8 +221,8 @@ impl Prefetcher {
         });
     }
 
-    fn requests_by_node(&self, assignment: &SubscriptionState) -> BTreeMap<NodeId, NodeRequests> {
-        let mut requests_by_node: BTreeMap<_, NodeRequests> = BTreeMap::new();
+    fn requests_by_node(&self, assignment: &SubscriptionState) -> SortedMap<NodeId, NodeRequests> {
+        let mut requests_by_node: SortedMap<_, NodeRequests> = SortedMap::new();
         for state in assignment.states() {
             let Ok(route) = state.route() else { continue };
             let Some(leader) = route.state.leader else { continue };

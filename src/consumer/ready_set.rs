@@ -10,15 +10,14 @@
 //! A listener outlives the poll that registered it. It is dropped once its partition is no longer idle, so that it does
 //! not slow down appends to a busy partition.
 
-use std::collections::BTreeSet;
-
 use super::subscription_state::SubscriptionState;
+use crate::util::collections::SortedSet;
 use crate::util::sync::Signal;
 
 /// The indexes of the partitions that the next fetch must try.
 #[derive(Debug, Default)]
 pub(super) struct ReadySet {
-    indexes: BTreeSet<usize>,
+    indexes: SortedSet<usize>,
     /// The revision of the assignment that the indexes refer to.
     revision: Option<u64>,
 }

@@ -11,7 +11,6 @@
 //! - Group members do not report deletions. Their entries are removed when the group revokes them.
 //! - A partition assigned by a group has no position until its committed offset has been fetched.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::mutants;
 
 /// The period for which a partition is fetched from its leader after a follower has returned an error.
@@ -336,7 +336,7 @@ impl TopicPartitionState {
 pub(super) struct SubscriptionState {
     states: Vec<TopicPartitionState>,
     /// Topics assigned as a whole, including partitions that are added later.
-    assigned_topics: BTreeSet<Arc<str>>,
+    assigned_topics: SortedSet<Arc<str>>,
     /// Index in `states` of the next partition to fetch from.
     next_fetch_index: usize,
     /// Version of the topic metadata that was last applied.
@@ -349,7 +349,7 @@ impl SubscriptionState {
     pub(super) fn new(metadata_version: u64) -> Self {
         Self {
             states: Vec::new(),
-            assigned_topics: BTreeSet::new(),
+            assigned_topics: SortedSet::new(),
             next_fetch_index: 0,
             metadata_version,
             revision: 0,

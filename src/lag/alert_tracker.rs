@@ -10,10 +10,9 @@
 //! Retention deletes whole segments, so the headroom changes in steps and a group that is catching up may cross the
 //! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::{LagAlert, PartitionLag};
 use crate::types::TopicPartition;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The active alert for one group and partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +55,7 @@ type GroupPartition = (String, TopicPartition);
 /// The active alerts. Healthy partitions have no entry.
 #[derive(Debug, Default)]
 pub(super) struct AlertTracker {
-    states: BTreeMap<GroupPartition, AlertState>,
+    states: SortedMap<GroupPartition, AlertState>,
 }
 
 impl AlertTracker {
@@ -98,12 +97,12 @@ impl AlertTracker {
     }
 
     /// Drops the state of `group` for all partitions not in `partitions`.
-    pub(super) fn retain_partitions(&mut self, group: &str, partitions: &BTreeSet<TopicPartition>) {
+    pub(super) fn retain_partitions(&mut self, group: &str, partitions: &SortedSet<TopicPartition>) {
         self.states.retain(|(entry_group, partition), _| entry_group != group || partitions.contains(partition));
     }
 
     /// Drops the state of all groups not in `groups`.
-    pub(super) fn retain_groups(&mut self, groups: &BTreeSet<String>) {
+    pub(super) fn retain_groups(&mut self, groups: &SortedSet<String>) {
         self.states.retain(|(group, _), _| groups.contains(group));
     }
 }

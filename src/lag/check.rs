@@ -1,6 +1,5 @@
 //! One check by a lag monitor: collect inputs, sample rates, evaluate alerts and publish metrics.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use crate::log::manager::retention_loss::{RetentionLoss, RetentionLossQueue};
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::node::Node;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{metrics, sync};
 
 /// State carried from one check to the next.
@@ -30,7 +30,7 @@ pub(super) struct MonitorState {
     /// The end offset of the last retention loss that a leader reported, by topic, partition and group. A retention
     /// loss is a range of unread records that was deleted because a retention hold (`Retention::hold_for_groups`)
     /// exceeded its byte limit.
-    seen_losses: BTreeMap<(TopicId, u32, String), Offset>,
+    seen_losses: SortedMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,
 }
@@ -39,7 +39,7 @@ pub(super) struct MonitorState {
 #[derive(Debug, Default)]
 pub(super) struct CheckCache {
     /// The last successfully listed groups. Listing fails while any coordinator is down, and checks then use this list.
-    groups: BTreeSet<String>,
+    groups: SortedSet<String>,
     timestamps: TimestampCache,
 }
 
@@ -69,13 +69,13 @@ pub(super) struct LagCheck {
     now: ClockReading,
     topics: sync::Arc<Topics>,
     /// The statistics from each partition's leader. Omits internal topics, and partitions whose leader is unavailable.
-    partitions: BTreeMap<TopicPartition, LeaderStats>,
+    partitions: SortedMap<TopicPartition, LeaderStats>,
     /// Produce rates of each topic, indexed by partition.
-    rates: BTreeMap<Arc<str>, Vec<Option<Rate>>>,
+    rates: SortedMap<Arc<str>, Vec<Option<Rate>>>,
     /// The offsets of each group. Omits groups whose offsets could not be fetched.
-    offsets: BTreeMap<String, GroupOffsets>,
+    offsets: SortedMap<String, GroupOffsets>,
     /// The monitored groups, or `None` if they could not be listed.
-    groups: Option<BTreeSet<String>>,
+    groups: Option<SortedSet<String>>,
 }
 
 fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
@@ -83,7 +83,7 @@ fn user_topics(topics: &Topics) -> impl Iterator<Item = &Arc<Topic>> {
 }
 
 /// Returns the configured groups, or else all groups. Returns `None` if they cannot be listed.
-async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<BTreeSet<String>> {
+async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<SortedSet<String>> {
     if let Some(groups) = &settings.groups {
         return Some(groups.clone());
     }
@@ -93,8 +93,8 @@ async fn monitored_groups(node: &Node, settings: &MonitorSettings) -> Option<BTr
 }
 
 /// Fetches the committed offsets of each group, omitting the groups that are unavailable.
-async fn fetch_committed(node: &Node, groups: &BTreeSet<String>) -> BTreeMap<String, CommittedOffsets> {
-    let mut committed = BTreeMap::new();
+async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<String, CommittedOffsets> {
+    let mut committed = SortedMap::new();
     for (group, offsets) in fetch_offsets(node, groups).await {
         let offsets = offsets.into_iter().map(|(partition, commit)| (partition, commit.value)).collect();
         committed.insert(group, offsets);
@@ -103,7 +103,7 @@ async fn fetch_committed(node: &Node, groups: &BTreeSet<String>) -> BTreeMap<Str
 }
 
 /// Returns a target for each committed offset whose partition exists.
-fn lag_targets<'a>(topics: &'a Topics, committed: &'a BTreeMap<String, CommittedOffsets>) -> Vec<LagTarget<'a>> {
+fn lag_targets<'a>(topics: &'a Topics, committed: &'a SortedMap<String, CommittedOffsets>) -> Vec<LagTarget<'a>> {
     let mut targets = Vec::new();
     for (group, offsets) in committed {
         for (partition, commit) in offsets {
@@ -142,7 +142,7 @@ impl LagCheck {
         let now = node.clock().now();
         let mut responses = node.partitions().stats(&queries, RetryPolicy::BestEffort).await.into_iter();
 
-        let mut entries: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        let mut entries: SortedMap<String, Vec<_>> = SortedMap::new();
         for (target, response) in targets.iter().zip(&mut responses) {
             let Ok(response) = response else { continue };
             let inputs = target.inputs(&response, &holds, &cache.timestamps);
@@ -150,18 +150,18 @@ impl LagCheck {
             let group_entries = entries.entry(target.group.to_owned()).or_default();
             group_entries.push(PartitionEntry { inputs, result: None });
         }
-        let mut partitions = BTreeMap::new();
+        let mut partitions = SortedMap::new();
         for (partition, response) in user_partitions.into_iter().zip(responses) {
             if let Ok(stats) = response {
                 partitions.insert(partition, stats);
             }
         }
-        let mut offsets = BTreeMap::new();
+        let mut offsets = SortedMap::new();
         for (group, committed) in committed {
             let entries = entries.remove(&group).unwrap_or_default();
             offsets.insert(group, GroupOffsets { committed, entries });
         }
-        let check = Self { settings, now, topics, partitions, rates: BTreeMap::new(), offsets, groups };
+        let check = Self { settings, now, topics, partitions, rates: SortedMap::new(), offsets, groups };
         (check, next_cache)
     }
 
@@ -169,7 +169,7 @@ impl LagCheck {
     /// which they become `HoldExceeded` alerts. Skips losses that an earlier check has seen, or that happened before
     /// the monitor started.
     pub(super) fn queue_losses(&self, state: &mut MonitorState, monitor_age: Duration, queue: &RetentionLossQueue) {
-        let topic_ids: BTreeSet<_> = self.topics.values().map(|topic| topic.id).collect();
+        let topic_ids: SortedSet<_> = self.topics.values().map(|topic| topic.id).collect();
         state.seen_losses.retain(|(topic_id, ..), _| topic_ids.contains(topic_id));
         for (partition, stats) in &self.partitions {
             for recent in stats.losses.iter().filter(|recent| recent.age <= monitor_age) {
@@ -218,7 +218,7 @@ impl LagCheck {
     pub(super) fn evaluate_alerts(
         &self,
         state: &mut MonitorState,
-        losses: BTreeMap<(TopicPartition, String), RetentionLoss>,
+        losses: SortedMap<(TopicPartition, String), RetentionLoss>,
     ) -> Vec<LagAlert> {
         let mut alerts = self.lag_alerts(&mut state.alerts);
         alerts.extend(self.hot_partition_alerts(&mut state.hot_partitions));

@@ -7,8 +7,6 @@
 //! A retention *hold* (`Retention::hold_for_groups`) keeps records past the topic's retention limits until the listed
 //! groups have consumed them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::compute::{LagInputs, RetentionLimits, resume_offset};
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
@@ -19,10 +17,11 @@ use crate::log::manager::retention::HeldGroupOffsets;
 use crate::log::node::Node;
 use crate::log::runtime::executor::join_all;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Caches each group's resume offset and the timestamp of its next unread record, so that the record is not read again
 /// on every check. The keys are the group, topic and partition.
-pub(super) type TimestampCache = BTreeMap<(String, TopicId, u32), CachedTimestamp>;
+pub(super) type TimestampCache = SortedMap<(String, TopicId, u32), CachedTimestamp>;
 
 #[derive(Debug)]
 pub(super) struct CachedTimestamp {
@@ -30,7 +29,7 @@ pub(super) struct CachedTimestamp {
     timestamp: Timestamp,
 }
 
-pub(super) type CommittedOffsets = BTreeMap<TopicPartition, OffsetAndMetadata>;
+pub(super) type CommittedOffsets = SortedMap<TopicPartition, OffsetAndMetadata>;
 
 /// A group and a partition for which to compute lag.
 pub(super) struct LagTarget<'a> {
@@ -134,7 +133,7 @@ pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldG
 /// Fetches the committed offsets of several groups at once, omitting the groups that are unavailable.
 pub(super) async fn fetch_offsets(
     node: &Node,
-    groups: &BTreeSet<String>,
+    groups: &SortedSet<String>,
 ) -> Vec<(String, crate::log::group::state_machine::CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
     let fetches = groups

@@ -1,15 +1,14 @@
 //! Publishes consumer lag as gauges. When a group or partition is deleted, its gauges are reset and no longer updated.
 
-use std::collections::BTreeSet;
-
 use super::PartitionLag;
 use crate::types::TopicPartition;
+use crate::util::collections::SortedSet;
 use crate::util::metrics;
 
 /// Tracks the groups and partitions that have published gauges.
 #[derive(Debug, Default)]
 pub(super) struct LagGauges {
-    published: BTreeSet<(String, TopicPartition)>,
+    published: SortedSet<(String, TopicPartition)>,
 }
 
 impl LagGauges {

@@ -1,11 +1,11 @@
 //! Detects partitions that persistently receive a disproportionate share of their topic's records. Performs no I/O.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{LagAlert, Rate};
 use crate::clock::MonotonicTime;
 use crate::types::TopicPartition;
+use crate::util::collections::SortedMap;
 use crate::util::metrics::to_f64;
 
 /// Below this rate a topic counts as idle, because it has too few records to compare its partitions.
@@ -22,7 +22,7 @@ struct HotState {
 /// Tracks the partitions that are currently above the threshold.
 #[derive(Debug, Default)]
 pub(super) struct HotPartitionDetector {
-    states: BTreeMap<TopicPartition, HotState>,
+    states: SortedMap<TopicPartition, HotState>,
 }
 
 impl HotPartitionDetector {

@@ -1,7 +1,5 @@
 //! Computes a group's lag on demand.
 
-use std::collections::BTreeSet;
-
 use super::GroupLag;
 use super::collector::{LagTarget, collect};
 use super::compute::{aggregate_group_lag, compute_partition_lag};
@@ -10,6 +8,7 @@ use crate::error::Result;
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
 use crate::types::TopicPartition;
+use crate::util::collections::SortedSet;
 
 /// Computes the current lag of `group`, using the rates sampled by `monitors`.
 pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) -> Result<GroupLag> {
@@ -29,10 +28,10 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
             TopicNames::new(&topics).resolve(assigned)
         }
         // The group was deleted or became unavailable, but the offsets fetched above still give its lag.
-        Err(_) if !offsets.is_empty() => BTreeSet::new(),
+        Err(_) if !offsets.is_empty() => SortedSet::new(),
         Err(error) => return Err(error),
     };
-    let partitions: BTreeSet<_> = offsets.keys().chain(&assigned).collect();
+    let partitions: SortedSet<_> = offsets.keys().chain(&assigned).collect();
     let targets: Vec<_> = partitions
         .into_iter()
         .filter_map(|partition| LagTarget::new(&topics, group, partition, offsets.get(partition)))

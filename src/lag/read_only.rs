@@ -1,8 +1,6 @@
 //! Computes lag for a log that is open read-only, using only its files. Each query also records a sample for the
 //! produce and consume rates.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use super::GroupLag;
@@ -13,6 +11,7 @@ use crate::error::Result;
 use crate::partition::{AppendTotals, ReadOnlyPartition};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::util::collections::{Entry, SortedMap};
 
 /// The sliding window over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
@@ -32,19 +31,19 @@ pub(crate) struct StoredProgress {
 #[derive(Debug)]
 pub(crate) struct StoredLag {
     sampler: RateSampler,
-    partitions: BTreeMap<(TopicPartition, TopicId), ReadOnlyPartition>,
+    partitions: SortedMap<(TopicPartition, TopicId), ReadOnlyPartition>,
 }
 
 impl StoredLag {
     pub(crate) fn new() -> Self {
-        Self { sampler: RateSampler::new(RATE_WINDOW), partitions: BTreeMap::new() }
+        Self { sampler: RateSampler::new(RATE_WINDOW), partitions: SortedMap::new() }
     }
 
     /// Returns the group's lag in the partitions of `progress`. Skips partitions that are not in the log directory.
     pub(crate) fn group_lag(
         &mut self,
         log: &StoredLog,
-        topics: &BTreeMap<String, StoredTopic>,
+        topics: &SortedMap<String, StoredTopic>,
         group: &str,
         progress: Vec<StoredProgress>,
         now: ClockReading,
@@ -76,7 +75,7 @@ impl StoredLag {
 }
 
 /// Returns the topic of `partition`, or `None` if that partition is not in the log directory.
-fn find_topic<'a>(topics: &'a BTreeMap<String, StoredTopic>, partition: &TopicPartition) -> Option<&'a StoredTopic> {
+fn find_topic<'a>(topics: &'a SortedMap<String, StoredTopic>, partition: &TopicPartition) -> Option<&'a StoredTopic> {
     let topic = topics.get(&partition.topic)?;
     let is_stored = topic.partitions.binary_search(&partition.partition).is_ok();
     if is_stored { Some(topic) } else { None }

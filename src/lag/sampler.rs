@@ -1,7 +1,6 @@
 //! Samples committed offsets, and the number of records and bytes appended to each partition, to derive produce and
 //! consume rates.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Rate;
@@ -9,6 +8,7 @@ use super::series::{Sample, Series};
 use crate::clock::MonotonicTime;
 use crate::partition::AppendTotals;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// A partition's produce rate and one group's consume rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -34,22 +34,22 @@ impl Throughput {
 /// The committed offset samples of one group.
 #[derive(Debug, Default)]
 struct GroupSamples {
-    series: BTreeMap<TopicPartition, Series>,
+    series: SortedMap<TopicPartition, Series>,
 }
 
 /// The samples of all partitions and groups within the sliding window.
 #[derive(Debug)]
 pub(super) struct RateSampler {
     window: Duration,
-    produced: BTreeMap<TopicPartition, Series>,
+    produced: SortedMap<TopicPartition, Series>,
     /// In a cluster, the leader epoch in which each partition was sampled.
-    leader_epochs: BTreeMap<TopicPartition, LeaderEpoch>,
-    consumed: BTreeMap<String, GroupSamples>,
+    leader_epochs: SortedMap<TopicPartition, LeaderEpoch>,
+    consumed: SortedMap<String, GroupSamples>,
 }
 
 impl RateSampler {
     pub(super) fn new(window: Duration) -> Self {
-        Self { window, produced: BTreeMap::new(), leader_epochs: BTreeMap::new(), consumed: BTreeMap::new() }
+        Self { window, produced: SortedMap::new(), leader_epochs: SortedMap::new(), consumed: SortedMap::new() }
     }
 
     /// Discards a partition's samples from other leader epochs, because each leader has its own counters.

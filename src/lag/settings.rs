@@ -1,15 +1,15 @@
 //! Lag monitor settings and their validation.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::alert::RetentionMargin;
 use crate::error::{Error, Result};
+use crate::util::collections::SortedSet;
 
 #[derive(Clone, Debug)]
 pub(super) struct MonitorSettings {
     /// `None` monitors all groups.
-    pub(super) groups: Option<BTreeSet<String>>,
+    pub(super) groups: Option<SortedSet<String>>,
     /// The time between checks.
     pub(super) interval: Duration,
     /// The sliding window over which rates are averaged.

@@ -1,6 +1,5 @@
 //! Opens and reopens a partition: locks the directory, runs recovery and builds the in-memory state.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -26,6 +25,7 @@ use crate::partition::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
 use crate::types::TopicId;
+use crate::util::collections::SortedSet;
 use crate::util::sync::ProcessLocal;
 
 /// Builder for a [`Partition`] with custom storage, clock or configuration.
@@ -189,7 +189,7 @@ impl PartitionBuilder {
             segment_config: &segment_config,
             clock: &*self.clock,
             open_segments: &[],
-            replaced: &mut BTreeSet::new(),
+            replaced: &mut SortedSet::new(),
             clean_shutdown,
             replicated,
             requested_high_watermark: None,

@@ -11,13 +11,13 @@
 //! Compression buffers do not count towards the limit. There is one for each batch being compressed, and up to
 //! [`MAX_POOLED_COMPRESSION_BUFFERS`] are cached. Each takes the size of a batch plus the codec's state.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 #[cfg(feature = "async")]
 use std::task::{Context, Poll};
 
 use crate::record::builder::{BatchBuilder, CompressionBuffer};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Event, Mutex, Signal};
 
 /// The maximum number of compression buffers kept for reuse. More than two threads rarely compress at the same time.
@@ -37,10 +37,10 @@ struct State {
     /// The total capacity of the buffers in `free_lists`.
     pooled: usize,
     /// Reusable buffers, keyed by capacity.
-    free_lists: BTreeMap<usize, Vec<BatchBuilder>>,
+    free_lists: SortedMap<usize, Vec<BatchBuilder>>,
     compression_buffers: Vec<CompressionBuffer>,
     /// The async sends that wait for memory, keyed by their order of arrival.
-    waiters: BTreeMap<u64, Waker>,
+    waiters: SortedMap<u64, Waker>,
 }
 
 /// Memory that was set aside for one allocation. It counts as used until it is dropped.

@@ -11,13 +11,13 @@
 //! - [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may be earlier until
 //!   [`LingerQueue::refresh_deadline`] runs, because removing a batch does not notify the scheduler.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// Identifies a batch by its creation time, with a counter to break ties.
@@ -41,14 +41,14 @@ const NO_DEADLINE: u64 = u64::MAX;
 
 #[derive(Debug)]
 struct State<Q> {
-    open: BTreeMap<BatchId, Arc<Q>>,
-    in_flight: BTreeMap<BatchId, Arc<Q>>,
+    open: SortedMap<BatchId, Arc<Q>>,
+    in_flight: SortedMap<BatchId, Arc<Q>>,
     next_id: u64,
 }
 
 impl<Q> LingerQueue<Q> {
     pub(super) fn new(linger: Duration) -> Self {
-        let state = State { open: BTreeMap::new(), in_flight: BTreeMap::new(), next_id: 0 };
+        let state = State { open: SortedMap::new(), in_flight: SortedMap::new(), next_id: 0 };
         Self {
             linger,
             deadline: AtomicU64::new(NO_DEADLINE),

@@ -6,7 +6,6 @@
 //! Deleted topics must be evicted, or their files would stay open. Eviction runs on a send after a metadata change, on
 //! a flush, and as a [`ScheduledTask`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,6 +22,7 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::record::builder::Record;
 use crate::types::Compression;
+use crate::util::collections::SortedMap;
 use crate::util::mutants::{self, REORDERED_BATCHES};
 use crate::util::random::Random;
 use crate::util::sync::RwLock;
@@ -30,7 +30,7 @@ use crate::util::sync::RwLock;
 /// The [`TopicRoute`] of each topic that a producer has sent to.
 pub(super) struct ProducerMetadata {
     accumulator: Arc<RecordAccumulator>,
-    routes: RwLock<BTreeMap<Arc<str>, Arc<TopicRoute>>>,
+    routes: RwLock<SortedMap<Arc<str>, Arc<TopicRoute>>>,
     /// Topics deleted up to this metadata version have been evicted. Eviction is due once the node's version is higher.
     eviction_version: AtomicU64,
 }
@@ -59,7 +59,7 @@ pub(super) struct PartitionChoice {
 impl ProducerMetadata {
     pub(super) fn new(accumulator: &Arc<RecordAccumulator>) -> Self {
         let eviction_version = AtomicU64::new(accumulator.context.node.local_topics().version());
-        Self { accumulator: Arc::clone(accumulator), routes: RwLock::new(BTreeMap::new()), eviction_version }
+        Self { accumulator: Arc::clone(accumulator), routes: RwLock::new(SortedMap::new()), eviction_version }
     }
 
     /// Returns the route for a topic, refreshing it if the metadata has changed.

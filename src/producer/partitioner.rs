@@ -9,9 +9,10 @@
 //!
 //! [`DefaultPartitioner`] must map keys exactly as Kafka's producer does, so that both can write to the same topic.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::util::collections::SortedSet;
 
 /// Chooses the partition for records that do not specify one (Kafka: `partitioner.class`).
 ///
@@ -113,7 +114,7 @@ impl Partitioner for DefaultPartitioner {
 pub struct KeySpreadPartitioner {
     partitions_per_key: u32,
     /// The keys to spread, or `None` for all keys.
-    keys: Option<BTreeSet<Box<[u8]>>>,
+    keys: Option<SortedSet<Box<[u8]>>>,
     counters: Box<[AtomicU32]>,
 }
 

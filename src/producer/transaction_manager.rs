@@ -15,7 +15,6 @@
 //!
 //! Late batches from a fenced or timed-out producer are therefore never appended.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
@@ -23,6 +22,7 @@ use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 
 /// A transactional id and the state of its current transaction.
@@ -37,7 +37,7 @@ struct State {
     producer: ProducerIdentity,
     phase: Phase,
     /// The partitions that the coordinator has added to the transaction.
-    partitions: BTreeSet<(TopicId, u32)>,
+    partitions: SortedSet<(TopicId, u32)>,
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
     /// Set once a produce or offset commit request was sent in a cluster. The node that receives such a request adds
@@ -178,7 +178,7 @@ impl State {
         Self {
             producer,
             phase,
-            partitions: BTreeSet::new(),
+            partitions: SortedSet::new(),
             has_unconfirmed_partitions: false,
             has_implicit_add: false,
             failure: None,

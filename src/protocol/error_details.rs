@@ -5,7 +5,6 @@
 //! error often reports an out-of-range value. Numbers are varints, strings have a length prefix, and an enum is the
 //! name of its variant followed by the fields.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -17,6 +16,7 @@ use crate::record::varint;
 use crate::types::{
     LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
 };
+use crate::util::collections::SortedSet;
 use crate::util::sync::StaticMutex;
 
 /// An error, or a field of one, that can be encoded and decoded.
@@ -309,7 +309,7 @@ impl Detail for &'static str {
     }
 
     fn take(input: &mut DetailReader<'_>) -> Option<Self> {
-        static TABLE: StaticMutex<InternTable> = StaticMutex::new(InternTable(BTreeSet::new()));
+        static TABLE: StaticMutex<InternTable> = StaticMutex::new(InternTable(SortedSet::new()));
         let text = input.text()?;
         Some(TABLE.lock().intern(text))
     }
@@ -319,7 +319,7 @@ impl Detail for &'static str {
 ///
 /// The limits below bound the memory that a faulty peer can leak. A correct peer never reaches them, because it sends
 /// only the string literals in its source code.
-struct InternTable(BTreeSet<&'static str>);
+struct InternTable(SortedSet<&'static str>);
 
 impl InternTable {
     const MAX_ENTRIES: usize = 1024;
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn intern_table_is_bounded() {
-        let mut table = InternTable(BTreeSet::new());
+        let mut table = InternTable(SortedSet::new());
         assert_eq!(table.intern(&"x".repeat(InternTable::MAX_ENTRY_BYTES + 1)), InternTable::FALLBACK);
         let first = table.intern("0");
         for text in (0..InternTable::MAX_ENTRIES).map(|number| number.to_string()) {

@@ -25,8 +25,6 @@
 //! maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
@@ -37,6 +35,7 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 use rustix::process::{Resource, getrlimit};
 
 use super::lease::MmapLease;
+use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
 /// A file mapped for reading.
@@ -119,7 +118,7 @@ impl Drop for MapReservation {
 }
 
 /// The number of live maps per file, across all handles in the process.
-static MAP_COUNTS: StaticMutex<BTreeMap<FileKey, u64>> = StaticMutex::new(BTreeMap::new());
+static MAP_COUNTS: StaticMutex<SortedMap<FileKey, u64>> = StaticMutex::new(SortedMap::new());
 
 /// Identifies a file in [`MAP_COUNTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,7 +2,6 @@
 //!
 //! The numbers in failure messages refer to the rules documented on [`Transport`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use bytes::Bytes;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES, Transport};
 use crate::types::NodeId;
+use crate::util::collections::SortedSet;
 
 const NODES: [NodeId; 3] = [NodeId(0), NodeId(1), NodeId(2)];
 const UNKNOWN_NODE: NodeId = NodeId(99);
@@ -81,7 +81,7 @@ fn frames_of_all_sizes_arrive_unaltered(network: &Network) {
 
 fn concurrent_frames_are_not_interleaved(network: &Network) {
     let deadline = SystemClock.monotonic().after(DELIVERY_TIMEOUT);
-    let mut missing: BTreeSet<u8> = (0..8).collect();
+    let mut missing: SortedSet<u8> = (0..8).collect();
     while !missing.is_empty() {
         check_deadline(deadline);
         thread::scope(|scope| {

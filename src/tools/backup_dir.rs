@@ -11,7 +11,6 @@
 //! are only extended with zeros, which reserves the space for their new bytes. If an update is interrupted after the
 //! commit point, the next backup or restore completes it.
 
-use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use crate::storage::directory::{
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Offset, Timestamp};
+use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
 
 const COMPLETE_FILE: &str = "backup.taffrail";
@@ -150,7 +150,7 @@ impl FileList {
         self.files.iter().filter(|file| file.copy.is_staged())
     }
 
-    fn partition_directories(&self) -> BTreeSet<&str> {
+    fn partition_directories(&self) -> SortedSet<&str> {
         self.files.iter().map(|file| file.directory.as_str()).filter(|name| !name.is_empty()).collect()
     }
 }
@@ -275,7 +275,7 @@ impl BackupDir {
         }
         self.sync()?;
 
-        let mut changed_directories = BTreeSet::new();
+        let mut changed_directories = SortedSet::new();
         for BackupFile { directory, name, copy } in new.staged_files() {
             let staged = self.staged_path(copy.staged);
             let path = self.path(directory, name);
@@ -290,7 +290,7 @@ impl BackupDir {
             }
         }
 
-        let wanted: BTreeSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
+        let wanted: SortedSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
         if let Some(old) = old {
             for file in &old.files {
                 if !wanted.contains(&self.path(&file.directory, &file.name)) {
@@ -314,7 +314,7 @@ impl BackupDir {
     }
 
     /// Durably removes the partition files in `directory` that are not in `wanted`.
-    fn remove_obsolete_files(&self, directory: &Path, wanted: &BTreeSet<PathBuf>) -> Result<()> {
+    fn remove_obsolete_files(&self, directory: &Path, wanted: &SortedSet<PathBuf>) -> Result<()> {
         let entries = list_or_create(&*self.storage, directory)?;
         for entry in entries.into_iter().filter(is_own_file) {
             let path = directory.join(entry.name);

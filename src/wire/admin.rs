@@ -1,6 +1,5 @@
 //! The steps that the requests for topics, their settings and groups share.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::codes;
@@ -11,6 +10,7 @@ use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::runtime::executor::join_all;
 use crate::log::state_machine::StateMachine as _;
+use crate::util::collections::SortedSet;
 
 /// The number of a request's entries that are handled at once.
 const MAX_CONCURRENT_ENTRIES: usize = 32;
@@ -79,9 +79,9 @@ pub(super) fn topic_config(context: &RequestContext, operation: Operation, name:
 }
 
 /// Returns the keys that occur more than once.
-pub(super) fn duplicates<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
-    let mut seen = BTreeSet::new();
-    let mut duplicates = BTreeSet::new();
+pub(super) fn duplicates<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> SortedSet<K> {
+    let mut seen = SortedSet::new();
+    let mut duplicates = SortedSet::new();
     for key in keys {
         let is_new = seen.insert(key);
         if !is_new {
@@ -91,7 +91,7 @@ pub(super) fn duplicates<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeS
     duplicates
 }
 
-pub(super) fn reject_duplicate<K: Ord>(duplicates: &BTreeSet<K>, key: &K) -> Result<()> {
+pub(super) fn reject_duplicate<K: Ord>(duplicates: &SortedSet<K>, key: &K) -> Result<()> {
     if duplicates.contains(key) {
         return Err(Error::invalid_request("the request has duplicate entries"));
     }

@@ -4,8 +4,6 @@
 //! default, and any other as set on the topic. A client that replaces all settings with those that are set on the topic
 //! therefore changes nothing. A node reports a few settings that tools ask for, and they cannot be changed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
@@ -17,6 +15,7 @@ use crate::protocol::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
 };
+use crate::util::collections::{SortedMap, SortedSet};
 
 // Resource types.
 const TOPIC: i8 = 2;
@@ -39,7 +38,7 @@ pub(super) async fn describe_configs(
 ) -> DescribeConfigsResponse {
     admin::sync_metadata(&context).await;
     let mut results = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for DescribeConfigsResource { resource_type, resource_name, configuration_keys } in request.resources {
         // Skip duplicates, so that a small request cannot cause a huge response.
         let is_new = seen.insert((resource_type, resource_name.clone()));
@@ -214,7 +213,7 @@ async fn alter_all(
 /// Returns the settings of `base` with the changes applied. A deleted setting gets its value from `defaults`.
 fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[AlterableConfig]) -> Result<TopicConfig> {
     let duplicates = admin::duplicates(changes.iter().map(|change| &change.name));
-    let mut settings: BTreeMap<&str, _> = base.all_settings().collect();
+    let mut settings: SortedMap<&str, _> = base.all_settings().collect();
     for AlterableConfig { name, config_operation, value } in changes {
         admin::reject_duplicate(&duplicates, &name)?;
         let value = match (*config_operation, value) {
@@ -222,13 +221,14 @@ fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[Alterabl
             (SET, Some(value)) => Some(value.clone()),
             (APPEND | SUBTRACT, Some(value)) if name == "cleanup.policy" => {
                 let current = settings.get(name.as_str()).and_then(Option::as_deref).unwrap_or_default();
-                let current: BTreeSet<_> = current.split(',').collect();
-                let given: BTreeSet<_> = value.split(',').map(str::trim).collect();
-                let policies: Vec<_> = if *config_operation == APPEND {
-                    current.union(&given).copied().collect()
+                let mut policies: SortedSet<_> = current.split(',').collect();
+                let given: SortedSet<_> = value.split(',').map(str::trim).collect();
+                if *config_operation == APPEND {
+                    policies.extend(given);
                 } else {
-                    current.difference(&given).copied().collect()
-                };
+                    policies.retain(|policy| !given.contains(policy));
+                }
+                let policies: Vec<_> = policies.into_iter().collect();
                 Some(policies.join(","))
             }
             (APPEND | SUBTRACT, Some(_)) => {

@@ -1,6 +1,5 @@
 //! Handles `Metadata`, `DescribeCluster` and `FindCoordinator`, through which clients find the right node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::admin::{self, Budget};
@@ -16,6 +15,7 @@ use crate::protocol::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::SortedSet;
 
 /// The number of topics that one request creates automatically. The client's retries create the others.
 const MAX_AUTO_CREATED_TOPICS: u32 = 100;
@@ -87,7 +87,7 @@ async fn find_topics(
     let creations = if may_create { Some(Budget::new(MAX_AUTO_CREATED_TOPICS)) } else { None };
 
     // Remove duplicates, so that a small request cannot cause a huge response.
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut keys = Vec::new();
     for topic in topics {
         let key = match topic.topic_id {

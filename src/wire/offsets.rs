@@ -1,6 +1,5 @@
 //! Handles `ListOffsets`, `OffsetForLeaderEpoch` and `DeleteRecords`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::codes;
@@ -18,6 +17,7 @@ use crate::protocol::{
     OffsetForLeaderPartitionResult, OffsetForLeaderTopicResult,
 };
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp};
+use crate::util::collections::SortedSet;
 
 /// Requests the record with the largest timestamp (KIP-734).
 const MAX_TIMESTAMP: i64 = -3;
@@ -29,7 +29,7 @@ const LATEST_TIERED_TIMESTAMP: i64 = -5;
 pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let mut topics = Vec::new();
     let mut queries = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for wanted in request.topics {
         let topic_id = context.topic(Operation::Describe, &wanted.name).map(|topic| topic.id);
         let mut partitions = Vec::with_capacity(wanted.partitions.len());

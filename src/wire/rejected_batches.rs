@@ -1,12 +1,12 @@
 //! Keeps a producer's pipelined batches from overtaking one that was rejected.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::record::header::BatchHeader;
 use crate::types::Sequence;
+use crate::util::collections::SortedMap;
 
 /// The time for which a rejection is kept. It covers the requests that the client had already sent.
 const RETENTION: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ const MAX_ENTRIES: usize = 1024;
 #[derive(Default)]
 pub(super) struct RejectedBatches {
     /// The rejection with the lowest sequence, by a hash of the partition and the producer.
-    lowest: BTreeMap<u64, Rejection>,
+    lowest: SortedMap<u64, Rejection>,
     /// The time of the latest retriable rejection for which `lowest` had no room.
     overflowed_at: Option<MonotonicTime>,
 }

@@ -1,7 +1,5 @@
 //! Handles `CreateTopics`, `DeleteTopics`, `CreatePartitions` and `ElectLeaders`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::admin::Budget;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -16,6 +14,7 @@ use crate::protocol::{
     ElectLeadersResponse, ElectLeadersTopic, PartitionElectionResult, ReplicaElectionResult,
 };
 use crate::types::{NodeId, PartitionState, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The number of partitions that one request may create, as in Kafka.
 const MAX_NEW_PARTITIONS: u32 = 10_000;
@@ -61,7 +60,7 @@ struct CreatedTopic {
 async fn create_topic(
     context: &RequestContext,
     topic: &CreatableTopic,
-    duplicates: &BTreeSet<&String>,
+    duplicates: &SortedSet<&String>,
     budget: &Budget,
     validate_only: bool,
 ) -> Result<CreatedTopic> {
@@ -122,7 +121,7 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
 
     let mut partitions = topic.num_partitions;
     let mut factor = topic.replication_factor;
-    let by_index: BTreeMap<_, _> =
+    let by_index: SortedMap<_, _> =
         topic.assignments.iter().map(|entry| (entry.partition_index, &entry.broker_ids)).collect();
     let assignments: Vec<_> = by_index.values().map(|replicas| Vec::clone(replicas)).collect();
     if let Some(first) = assignments.first() {
@@ -174,12 +173,12 @@ fn take_partitions(budget: &Budget, count: u32) -> Result<()> {
 fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], factor: usize) -> Result<()> {
     let image = context.node().metadata().image();
     let env = context.node().env();
-    let mut nodes: BTreeSet<_> = image.assignable_nodes().map(|node| node.registration.id).collect();
+    let mut nodes: SortedSet<_> = image.assignable_nodes().map(|node| node.registration.id).collect();
     if env.cluster().is_none() {
         nodes.insert(env.node_id());
     }
     for replicas in assignments {
-        let usable: BTreeSet<_> = replicas.iter().filter(|node| nodes.contains(node)).collect();
+        let usable: SortedSet<_> = replicas.iter().filter(|node| nodes.contains(node)).collect();
         let is_valid = factor > 0 && replicas.len() == factor && usable.len() == factor;
         if !is_valid {
             return Err(invalid_assignment(
@@ -261,7 +260,7 @@ pub(super) async fn create_partitions(
 async fn add_partitions(
     context: &RequestContext,
     topic: &CreatePartitionsTopic,
-    duplicates: &BTreeSet<&String>,
+    duplicates: &SortedSet<&String>,
     budget: &Budget,
     validate_only: bool,
 ) -> Result<()> {
@@ -352,7 +351,7 @@ impl Elections<'_> {
     async fn run(&self, requested: &ElectLeadersTopic) -> ReplicaElectionResult {
         let ElectLeadersTopic { topic, partitions } = requested;
         let mut checks = Vec::with_capacity(partitions.len());
-        let mut needed = BTreeSet::new();
+        let mut needed = SortedSet::new();
         for &index in partitions {
             let check = self.check_needed(topic, index);
             if check.is_ok() {

@@ -3,8 +3,6 @@
 //! With KIP-890, a client sends only the first and the last of these, and gets a new epoch after each transaction.
 //! Older clients add their partitions explicitly, and keep their epoch.
 
-use std::collections::BTreeSet;
-
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -20,6 +18,7 @@ use crate::protocol::{
 };
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, TopicPartition};
+use crate::util::collections::SortedSet;
 
 /// The first version of `EndTxn` whose response has the producer's next epoch.
 const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 5;
@@ -86,7 +85,7 @@ pub(super) async fn add_partitions(
     let id = &request.v3_and_below_transactional_id;
     let authorized = authorize(&context, id);
     let mut results = Vec::new();
-    let mut partitions = BTreeSet::new();
+    let mut partitions = SortedSet::new();
     for wanted in request.v3_and_below_topics {
         let topic = match &authorized {
             Ok(()) => context.topic(Operation::Write, &wanted.name),

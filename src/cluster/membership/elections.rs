@@ -5,7 +5,6 @@
 //! replicas, and passes their responses on. Logs do not grow while a partition has no leader, so a response stays valid
 //! for as long as the leader epoch and the replica's node epoch are unchanged.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::protocol::{
     ReplicaLogInfoResponse, ReportLossRequest,
 };
 use crate::types::{LeaderEpoch, NodeId};
+use crate::util::collections::SortedMap;
 
 /// The number of loss reports that are in flight at once.
 const MAX_CONCURRENT_REPORTS: usize = 32;
@@ -139,7 +139,7 @@ impl Elections {
 
     /// Asks the available replicas of `partitions` to describe their logs.
     async fn collect_logs(&self, image: &MetadataImage, partitions: &[PartitionId]) -> Vec<ReplicaLogInfo> {
-        let mut requests = BTreeMap::new();
+        let mut requests = SortedMap::new();
         for &(topic_id, index) in partitions {
             let Some(partition) = image.partition(topic_id, index) else { continue };
             for node in image.available_replicas(partition) {

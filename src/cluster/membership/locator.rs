@@ -3,7 +3,6 @@
 //! Every response to a metadata fetch describes the quorum. If those responses stop for an election timeout, or the
 //! controller reports that it has stepped down, the node asks other nodes until it has found the new one.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, join_all, race};
 use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
 use crate::types::{LeaderEpoch, NodeId};
+use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::{metrics, trace};
 
@@ -327,7 +327,7 @@ impl ControllerLocator {
 
     /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
     fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
-        let mut nodes: BTreeSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
+        let mut nodes: SortedSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
         nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));
         nodes.retain(|node| !voters.contains(node) && *node != self.env.node_id());
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);

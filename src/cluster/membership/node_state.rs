@@ -17,8 +17,6 @@
 //!
 //! Files from earlier releases end before the count of voters.
 
-use std::collections::BTreeSet;
-
 use crate::cluster::replica::PartitionId;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
@@ -26,6 +24,7 @@ use crate::log::manager::log_dir::{LogDir, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::storage::checkpoint::framed::{read_correcting, write_framed};
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::SortedSet;
 use crate::util::field_reader::{FieldReader, put_string};
 
 const VERSION: u16 = 0;
@@ -47,7 +46,7 @@ pub(crate) struct NodeState {
     /// The operating system's boot id at the last start, or empty if unknown. It changes with every reboot.
     boot_id: String,
     /// The replicas that lost data. Each stays in the set until the controller has recorded the loss.
-    pub(super) incomplete: BTreeSet<PartitionId>,
+    pub(super) incomplete: SortedSet<PartitionId>,
     /// The last known voters. Empty until the node has joined the cluster.
     pub(super) voters: Vec<NodeId>,
     /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.

@@ -9,7 +9,6 @@
 //! set up in three steps: delete any earlier copy, store the new metadata position in `node.taffrail`, and open the
 //! replica.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -25,6 +24,7 @@ use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, Replica
 use crate::log::runtime::environment::Environment;
 use crate::partition::{Partition, TruncateMode};
 use crate::types::{NodeId, Offset};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{sync, trace};
 
 /// Tracks the differences between the metadata and the replicas on this node.
@@ -34,7 +34,7 @@ pub(super) struct ReplicaLoader {
     replicas: Arc<ReplicaManager>,
     state: NodeState,
     node_epoch: Option<u64>,
-    withheld: BTreeMap<PartitionId, Withheld>,
+    withheld: SortedMap<PartitionId, Withheld>,
     /// Whether directories of deleted topics or removed replicas may exist.
     has_strays: bool,
     /// Whether some partition may not have its topic's configuration.
@@ -58,7 +58,7 @@ impl ReplicaLoader {
         replicas: Arc<ReplicaManager>,
         state: NodeState,
     ) -> Self {
-        let withheld = BTreeMap::new();
+        let withheld = SortedMap::new();
         Self {
             env,
             log_manager,
@@ -290,7 +290,8 @@ impl ReplicaLoader {
 
     /// Deletes the directories of deleted topics, and of unassigned replicas that are not in the routes.
     fn remove_strays(&mut self, image: &MetadataImage) {
-        let withheld: BTreeSet<_> = self.withheld.keys().copied().filter(|id| self.is_unassigned(image, *id)).collect();
+        let withheld: SortedSet<_> =
+            self.withheld.keys().copied().filter(|id| self.is_unassigned(image, *id)).collect();
         self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
         if self.has_strays || !withheld.is_empty() {
             let result = self.log_manager.remove_strays(image, &|id, name| {
@@ -330,7 +331,7 @@ impl ReplicaLoader {
             }
         }
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
-        let suspect: BTreeSet<_> =
+        let suspect: SortedSet<_> =
             requests.iter().filter(|request| self.log_manager.is_suspect(request)).map(PartitionToOpen::id).collect();
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
         if !self.succeeded("record lost replicas", result) {

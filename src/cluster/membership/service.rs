@@ -1,6 +1,5 @@
 //! Serves the requests for the active controller. On any other node, they fail with `Error::NotController`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +16,7 @@ use crate::protocol::{
     ChangeVotersRequest, ChangeVotersResponse, FetchMetadataRequest, FetchMetadataResponse, MetadataEntry, SnapshotId,
 };
 use crate::types::{NodeId, Offset};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Notify};
 
 /// The maximum size of the metadata in one response. A larger entry reaches other nodes as part of a snapshot.
@@ -31,7 +31,7 @@ pub(crate) struct ControllerService {
     /// The snapshot that other nodes download.
     snapshot: Mutex<Option<Snapshot>>,
     /// The start offset of the latest fetch from each registered node.
-    observers: Mutex<BTreeMap<NodeId, Offset>>,
+    observers: Mutex<SortedMap<NodeId, Offset>>,
     observer_fetched: Notify,
 }
 

@@ -3,7 +3,6 @@
 //! A request is sent again if its response is lost. Each request must therefore be idempotent, or its sender must
 //! recognize that an earlier attempt succeeded.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use super::connection::{ControllerConnection, check_error_field, is_unavailable, single_result};
@@ -20,6 +19,7 @@ use crate::protocol::{
     UnregisterBrokerRequest, group_by_topic,
 };
 use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// Kafka's resource type for topics.
 pub(crate) const TOPIC_RESOURCE: i8 = 2;
@@ -154,7 +154,7 @@ impl TopicAdmin<'_> {
 
     async fn alter_reassignments(
         &self,
-        targets: BTreeMap<TopicPartition, Option<Vec<NodeId>>>,
+        targets: SortedMap<TopicPartition, Option<Vec<NodeId>>>,
         throttle: Option<NonZeroU64>,
     ) -> Result<Reply> {
         let partitions = targets

@@ -1,7 +1,6 @@
 //! A replica's state as the leader. It applies the high watermarks and ISR changes that the `Replication` protocol
 //! computes, and tracks what has been sent in each follower's fetch session (KIP-227).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -36,9 +36,9 @@ pub(super) struct Leader {
     high_watermark: Offset,
     /// Every assigned replica has synced the records below this offset.
     fully_replicated_offset: Offset,
-    followers: BTreeMap<NodeId, RemoteReplica>,
+    followers: SortedMap<NodeId, RemoteReplica>,
     /// The members of all ISRs proposed in this partition epoch.
-    proposed_members: BTreeSet<NodeId>,
+    proposed_members: SortedSet<NodeId>,
     unsent_change: Option<IsrChange>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
@@ -97,8 +97,8 @@ impl Leader {
             retry_catch_up_at: None,
             high_watermark: Offset::ZERO,
             fully_replicated_offset: Offset::ZERO,
-            followers: BTreeMap::new(),
-            proposed_members: BTreeSet::new(),
+            followers: SortedMap::new(),
+            proposed_members: SortedSet::new(),
             unsent_change: None,
             violation: None,
         }

@@ -1,8 +1,9 @@
 //! Tells a task which partitions have changed, so that it does no work for idle ones.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use crate::types::TopicId;
+use crate::util::collections::SortedSet;
 use crate::util::sync::{Mutex, Notify};
 
 /// A topic id and a partition index.
@@ -18,7 +19,7 @@ pub(crate) struct WorkQueue {
 #[derive(Debug, Default)]
 struct Entries {
     order: VecDeque<PartitionId>,
-    members: BTreeSet<PartitionId>,
+    members: SortedSet<PartitionId>,
 }
 
 impl WorkQueue {

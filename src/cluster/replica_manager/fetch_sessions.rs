@@ -1,7 +1,6 @@
 //! The leader's side of the followers' fetch sessions (KIP-227). A session remembers the follower's partitions, so that
 //! requests and responses contain only those that changed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::error::{Error, Result};
 use crate::log::runtime::executor::{Executor, race, yield_now};
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
@@ -24,7 +24,7 @@ pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
 /// two round trips.
 const OFFSET_UPDATE_DELAY: Duration = Duration::from_millis(10);
 
-type Responses = BTreeMap<PartitionId, Result<PartitionResponse>>;
+type Responses = SortedMap<PartitionId, Result<PartitionResponse>>;
 
 /// Serves the followers' fetches. Each registered node has at most one session.
 pub(crate) struct FetchSessions {
@@ -36,8 +36,8 @@ pub(crate) struct FetchSessions {
 
 #[derive(Default)]
 struct State {
-    node_epochs: BTreeMap<NodeId, u64>,
-    sessions: BTreeMap<NodeId, Arc<Session>>,
+    node_epochs: SortedMap<NodeId, u64>,
+    sessions: SortedMap<NodeId, Arc<Session>>,
 }
 
 impl FetchSessions {
@@ -46,7 +46,7 @@ impl FetchSessions {
     }
 
     /// Sets the nodes that may fetch, and their latest known epochs.
-    pub(super) fn set_node_epochs(&self, node_epochs: BTreeMap<NodeId, u64>) {
+    pub(super) fn set_node_epochs(&self, node_epochs: SortedMap<NodeId, u64>) {
         let mut state = self.state.lock();
         state.sessions.retain(|node, _| node_epochs.contains_key(node));
         state.node_epochs = node_epochs;

@@ -1,6 +1,5 @@
 //! The follower's side of a fetch session (KIP-227), in which each request lists only the partitions that changed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
@@ -17,6 +16,7 @@ use crate::protocol::{
     group_by_topic,
 };
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 
 /// Fetches all partitions that one other node leads, with one request in flight, like Kafka's `ReplicaFetcherThread`.
 pub(super) struct Fetcher {
@@ -36,7 +36,7 @@ struct Session {
     epoch: i32,
     node_epoch: Option<u64>,
     /// The latest fetch that was sent for each partition.
-    partitions: BTreeMap<PartitionId, PartitionFetch>,
+    partitions: SortedMap<PartitionId, PartitionFetch>,
 }
 
 impl Fetcher {

@@ -20,7 +20,7 @@ mod tests;
 mod throttle;
 mod time_slice;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
 pub(crate) use fetch_sessions::FetchSessions;
@@ -71,7 +72,7 @@ pub(crate) struct ReplicaManager {
     controller_queues: Arc<ControllerQueues>,
     sessions: Arc<FetchSessions>,
     /// The work queue of the fetcher for each leader.
-    fetchers: Mutex<BTreeMap<NodeId, Arc<WorkQueue>>>,
+    fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
 }
 
 impl ReplicaManager {
@@ -118,7 +119,7 @@ impl ReplicaManager {
             registry: Arc::clone(&self.registry),
             queues: Arc::clone(&self.controller_queues),
             request_timeout: self.config.request_timeout.min(self.config.session_timeout),
-            unreachable: BTreeSet::new(),
+            unreachable: SortedSet::new(),
         };
         self.scheduler.executor().spawn(repairer.run()).detach();
     }

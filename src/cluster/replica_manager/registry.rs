@@ -1,17 +1,17 @@
 //! Stores the local replicas, and the epoch of this node's current registration (Kafka's broker epoch).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::cluster::replica::{ClusterReplica, PartitionId};
 use crate::log::runtime::executor::Task;
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// Looks up replicas by id. Fetch sessions and work queues store only ids, so they do not keep deleted partitions
 /// alive.
 #[derive(Default)]
 pub(super) struct Registry {
-    entries: Mutex<BTreeMap<PartitionId, Entry>>,
+    entries: Mutex<SortedMap<PartitionId, Entry>>,
     node_epoch: Mutex<Option<u64>>,
 }
 

@@ -7,7 +7,6 @@
 //! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
 //! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use crate::log::runtime::executor::Executor;
 use crate::partition::{Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{metrics, trace};
 
 /// The pause between rounds, which limits the cost of a repair that cannot succeed yet.
@@ -33,11 +33,11 @@ pub(super) struct Repairer {
     pub(super) queues: Arc<ControllerQueues>,
     pub(super) request_timeout: Duration,
     /// The nodes that have failed to respond in the current round.
-    pub(super) unreachable: BTreeSet<NodeId>,
+    pub(super) unreachable: SortedSet<NodeId>,
 }
 
 /// The range at which the repair of each segment has stopped, by base offset.
-type Stalled = BTreeMap<Offset, WantedRange>;
+type Stalled = SortedMap<Offset, WantedRange>;
 
 /// The result of asking the other replicas for a range.
 enum Search {
@@ -50,7 +50,7 @@ enum Search {
 
 impl Repairer {
     pub(super) async fn run(mut self) {
-        let mut pending: BTreeMap<PartitionId, Stalled> = BTreeMap::new();
+        let mut pending: SortedMap<PartitionId, Stalled> = SortedMap::new();
         loop {
             if pending.is_empty() {
                 self.queues.repairs.ready().await;

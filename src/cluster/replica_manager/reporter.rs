@@ -1,6 +1,5 @@
 //! Sends ISR changes and replica failures to the controller, and recovers the failed replicas.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{self, ReplicaCondition};
 use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::util::collections::SortedSet;
 use crate::util::trace;
 
 const MAX_CHANGES_PER_REQUEST: usize = 4096;
@@ -140,7 +140,7 @@ impl Reporter {
     /// Reports failed replicas and reopens them. Recovery can drop records, so a replica is reopened only after the
     /// controller has marked it as offline.
     async fn recover_replicas(self: Arc<Self>) {
-        let mut offline = BTreeSet::new();
+        let mut offline = SortedSet::new();
         loop {
             if offline.is_empty() {
                 self.queues.failures.ready().await;

@@ -1,6 +1,5 @@
 //! A transport for nodes that run in the same process.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use crossbeam_channel::{Receiver, Select, Sender};
 use super::{Frame, MAX_FRAME_BYTES, Spinner, Transport};
 use crate::clock::SystemClock;
 use crate::types::NodeId;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, ProcessLocal, RwLock};
 
 const MAX_QUEUED_FRAMES: usize = 4096;
@@ -153,8 +153,8 @@ impl Drop for InProcessTransport {
 
 #[derive(Debug, Default)]
 struct Members {
-    inboxes: BTreeMap<NodeId, Inbox>,
-    disconnected: BTreeSet<NodeId>,
+    inboxes: SortedMap<NodeId, Inbox>,
+    disconnected: SortedSet<NodeId>,
 }
 
 #[derive(Debug)]

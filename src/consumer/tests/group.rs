@@ -1,6 +1,5 @@
 //! Tests a consumer against real coordinators: unstable offsets, transactional offsets and large commits.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use crate::log::transaction::state_machine::{Command, Reply as TxnResponse};
 use crate::record::control::TransactionResult;
 use crate::storage::MemoryStorage;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 
 /// A node with topic `t`, which has two partitions of ten records each.
@@ -238,7 +238,7 @@ fn oversized_commit_stores_all_offsets() {
     let builder = ConsumerBuilder::new(Arc::clone(&fixture.node), "g".repeat(2_000)).subscribe(["t"]);
     let mut consumer = builder.open().unwrap();
     consumer.poll(Duration::ZERO).unwrap();
-    let partitions: BTreeSet<u32> = (0..1_000).collect();
+    let partitions: SortedSet<u32> = (0..1_000).collect();
     let to_entry = |partition: &u32| ((name.as_str(), *partition), Offset(u64::from(*partition)));
     consumer.commit_offsets(partitions.iter().map(to_entry)).unwrap();
     let offsets = consumer.committed(partitions.iter().map(|partition| (name.as_str(), *partition))).unwrap();

@@ -3,8 +3,6 @@
 //! The model tracks the entry at every offset and the expected position. Each poll must return exactly the visible
 //! records between the old and new position, and may be empty only if none are left.
 
-use std::collections::BTreeMap;
-
 use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
@@ -13,6 +11,7 @@ use crate::error::Error;
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
+use crate::util::collections::SortedMap;
 
 /// A random operation. `partition` and `to` are reduced modulo the range that applies when the step runs. A `partition`
 /// of `None` selects all partitions.
@@ -86,7 +85,7 @@ struct PartitionModel {
     position: ExpectedPosition,
     paused: bool,
     /// The first offset of each open transaction, by producer id.
-    open_transactions: BTreeMap<i64, u64>,
+    open_transactions: SortedMap<i64, u64>,
 }
 
 impl PartitionModel {
@@ -183,7 +182,7 @@ impl Model {
     fn add_partition(&mut self, topic: &'static str, index: u32) {
         let partition = self.fixture.partition(topic, index);
         let entries = Vec::new();
-        let open_transactions = BTreeMap::new();
+        let open_transactions = SortedMap::new();
         let position = ExpectedPosition::Earliest;
         self.partitions.push(PartitionModel {
             topic,

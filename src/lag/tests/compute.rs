@@ -3,7 +3,6 @@
 //! A *hold* (`Retention::hold_for_groups`) keeps unread records past the retention limits, up to a byte limit. The
 //! *margin* ([`RetentionMargin`]) is the remaining retention at which a monitor raises an alert.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::config::Ratio;
@@ -13,6 +12,7 @@ use crate::lag::sampler::Throughput;
 use crate::lag::{InvalidOffset, LagAlert, PartitionLag, Rate, RetentionMargin};
 use crate::partition::OffsetLocation;
 use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::util::collections::SortedSet;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const NOW: Timestamp = Timestamp(1_000_000_000);
@@ -410,13 +410,13 @@ fn tracker_drops_deleted_groups_and_partitions() {
     let near = lag_with(Some(5), /* lost */ false);
     let raises_alert = |tracker: &mut AlertTracker| tracker.update("billing", &near, INSIDE).is_some();
     assert!(raises_alert(&mut tracker) && !raises_alert(&mut tracker));
-    tracker.retain_partitions("audit", &BTreeSet::new());
-    tracker.retain_partitions("billing", &BTreeSet::from([partition()]));
+    tracker.retain_partitions("audit", &SortedSet::new());
+    tracker.retain_partitions("billing", &SortedSet::from([partition()]));
     assert!(!raises_alert(&mut tracker));
-    tracker.retain_partitions("billing", &BTreeSet::new());
+    tracker.retain_partitions("billing", &SortedSet::new());
     assert!(raises_alert(&mut tracker));
-    tracker.retain_groups(&BTreeSet::from(["billing".to_owned()]));
+    tracker.retain_groups(&SortedSet::from(["billing".to_owned()]));
     assert!(!raises_alert(&mut tracker));
-    tracker.retain_groups(&BTreeSet::new());
+    tracker.retain_groups(&SortedSet::new());
     assert!(raises_alert(&mut tracker));
 }

@@ -1,6 +1,5 @@
 //! Tests the names, labels and values of all published metrics.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,6 +13,7 @@ use crate::config::{CleanupPolicy, TopicConfig};
 use crate::log::group::state_machine::Command as GroupCommand;
 use crate::log::metadata::state_machine::Command;
 use crate::record::builder::{BatchBuilder, Record};
+use crate::util::collections::SortedMap;
 use crate::util::metrics::{ALL, MetricKind};
 use crate::util::sync::Mutex;
 
@@ -48,8 +48,8 @@ impl GaugeFn for Value {
 /// Records metrics by name and labels.
 #[derive(Debug, Default)]
 struct TestRecorder {
-    values: Mutex<BTreeMap<String, Arc<Value>>>,
-    described: Mutex<BTreeMap<String, MetricKind>>,
+    values: Mutex<SortedMap<String, Arc<Value>>>,
+    described: Mutex<SortedMap<String, MetricKind>>,
 }
 
 fn format_key(key: &Key) -> String {

@@ -1,6 +1,5 @@
 //! Tests lag queries against an in-memory node.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{BATCH_BYTES, Fixture, SECOND, retention_secs, topic_partition};
@@ -12,6 +11,7 @@ use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
 use crate::record::header::{set_base_offset, set_leader_epoch};
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
+use crate::util::collections::SortedSet;
 use crate::util::metrics::to_f64;
 use crate::util::sync::{self, Signal};
 
@@ -147,7 +147,7 @@ fn includes_assigned_partitions_without_commits() {
     let fixture = Fixture::new();
     fixture.create_topic("t", 2, retention_secs(100));
     fixture.append("t", 1, 4);
-    let subscription = Subscription { topics: BTreeSet::from(["t".to_owned()]), pattern: None };
+    let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), pattern: None };
     let settings = MemberConfig::new("billing".to_owned(), MemberDetails { subscription, ..MemberDetails::default() });
     let _member = MembershipManager::join(&fixture.node, settings, &sync::Arc::new(Signal::new())).unwrap();
     fixture.advance(2 * SECOND, SECOND);

@@ -8,7 +8,6 @@
 //! transactions share an epoch. There, the marker of a later transaction can commit the records whose own marker was
 //! missed.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::error::{Error, Result};
@@ -17,6 +16,7 @@ use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
 use crate::record::control::{ControlRecord, TransactionResult};
 use crate::types::{Offset, ProducerEpoch, ProducerId};
+use crate::util::collections::SortedMap;
 
 /// The result of replaying a coordinator's partition.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct LoadedShard<M> {
     /// The corruption that was skipped.
     pub(crate) load_errors: Vec<Error>,
     /// The epoch of each producer's transaction that has no marker yet.
-    open_transactions: BTreeMap<ProducerId, ProducerEpoch>,
+    open_transactions: SortedMap<ProducerId, ProducerEpoch>,
 }
 
 pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
@@ -75,7 +75,7 @@ fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Res
 
 impl<M: CoordinatorShard + Default> LoadedShard<M> {
     pub(crate) fn new(end_offset: Offset) -> Self {
-        Self { shard: M::default(), end_offset, load_errors: Vec::new(), open_transactions: BTreeMap::new() }
+        Self { shard: M::default(), end_offset, load_errors: Vec::new(), open_transactions: SortedMap::new() }
     }
 
     pub(crate) fn replay_batch(&mut self, directory: &Path, batch: &Batch<'_>) -> Result<()> {

@@ -1,7 +1,6 @@
 //! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
 //! journal's checkpoints.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -11,6 +10,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::Journal;
 use crate::partition::{FlushListener, Partition, WeakPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The queue of partitions with unsynced data.
@@ -231,7 +231,7 @@ impl FlushListener for PartitionFlusher {
 /// Flushes ordered by deadline. A sequence number breaks ties.
 #[derive(Debug, Default)]
 struct PendingFlushes {
-    by_deadline: BTreeMap<(MonotonicTime, u64), Arc<PartitionFlusher>>,
+    by_deadline: SortedMap<(MonotonicTime, u64), Arc<PartitionFlusher>>,
     sequence: u64,
 }
 

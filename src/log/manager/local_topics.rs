@@ -1,6 +1,5 @@
 //! This node's view of the topics: the leader of each partition, and the local replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,6 +11,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
 use crate::types::{NodeId, PartitionState, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{self, ArcCell, Mutex, Notify};
 
 /// Maps topic names to the [`Route`]s of their partitions. The log manager updates it, and clients and other components
@@ -20,9 +20,9 @@ pub(crate) struct LocalTopics {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     topics: ArcCell<Topics>,
-    by_id: ArcCell<BTreeMap<TopicId, Arc<Topic>>>,
+    by_id: ArcCell<SortedMap<TopicId, Arc<Topic>>>,
     /// The topics of a standalone log that exist, but that this run does not open.
-    unavailable: Mutex<BTreeMap<String, UnavailableTopic>>,
+    unavailable: Mutex<SortedMap<String, UnavailableTopic>>,
     version: AtomicU64,
     changed: Notify,
 }
@@ -226,10 +226,10 @@ impl Route {
 }
 
 /// All topics, by name.
-pub(crate) type Topics = BTreeMap<Arc<str>, Arc<Topic>>;
+pub(crate) type Topics = SortedMap<Arc<str>, Arc<Topic>>;
 
 /// Maps topic ids to names.
-pub(crate) struct TopicNames<'t>(pub(crate) BTreeMap<TopicId, &'t str>);
+pub(crate) struct TopicNames<'t>(pub(crate) SortedMap<TopicId, &'t str>);
 
 impl<'t> TopicNames<'t> {
     pub(crate) fn new(topics: &'t Topics) -> Self {
@@ -237,8 +237,8 @@ impl<'t> TopicNames<'t> {
     }
 
     /// Replaces topic ids with names, omitting the partitions of unknown topics.
-    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> BTreeSet<TopicPartition> {
-        let mut resolved = BTreeSet::new();
+    pub(crate) fn resolve(&self, partitions: impl Iterator<Item = (TopicId, u32)>) -> SortedSet<TopicPartition> {
+        let mut resolved = SortedSet::new();
         for (id, partition) in partitions {
             if let Some(&name) = self.0.get(&id) {
                 resolved.insert(TopicPartition { topic: name.to_owned(), partition });

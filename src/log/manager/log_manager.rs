@@ -4,7 +4,6 @@
 //! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
 //! In a cluster, the `ReplicaLoader` decides what to publish.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -26,10 +25,11 @@ use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, Quo
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::trace;
 
 /// The error for each topic whose partitions could not be updated to match the metadata, by topic name.
-pub(crate) type TopicErrors = BTreeMap<String, Error>;
+pub(crate) type TopicErrors = SortedMap<String, Error>;
 
 /// Owns the log directory and the partitions in it, like Kafka's `LogManager`.
 ///
@@ -557,7 +557,7 @@ impl LogManager {
         image: &MetadataImage,
         current: &Topics,
         failures: &mut TopicErrors,
-    ) -> BTreeMap<String, Vec<Partition>> {
+    ) -> SortedMap<String, Vec<Partition>> {
         let mut missing = Vec::new();
         // Skip a topic until the deletion of its predecessor with the same name has finished.
         for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
@@ -569,7 +569,7 @@ impl LogManager {
                 missing.push(PartitionToOpen { metadata, index });
             }
         }
-        let mut opened: BTreeMap<String, Vec<Partition>> = BTreeMap::new();
+        let mut opened: SortedMap<String, Vec<Partition>> = SortedMap::new();
         if missing.is_empty() {
             return opened;
         }
@@ -644,7 +644,7 @@ impl PartitionToOpen<'_> {
 fn build_topics(
     image: &MetadataImage,
     current: &Topics,
-    mut opened: BTreeMap<String, Vec<Partition>>,
+    mut opened: SortedMap<String, Vec<Partition>>,
     failures: &mut TopicErrors,
     partition_config: &dyn Fn(&TopicImage) -> PartitionConfig,
 ) -> Topics {

@@ -1,12 +1,12 @@
 //! Aggregates partition statistics and reports them as metrics.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::local_topics::{LocalTopics, Topic, Topics};
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{AppendTotals, CompactionReport, DeletedSegment, DeletionReason, Partition, PartitionStats};
 use crate::types::TopicId;
+use crate::util::collections::SortedMap;
 use crate::util::metrics;
 use crate::util::sync::Mutex;
 
@@ -84,7 +84,7 @@ pub(crate) struct LogMetrics {
     topics: Arc<LocalTopics>,
     deleted: Mutex<DeletedTopics>,
     /// The counter values last reported for each topic. The lock also serializes reporting.
-    reported: Mutex<BTreeMap<TopicId, Counters>>,
+    reported: Mutex<SortedMap<TopicId, Counters>>,
 }
 
 impl LogMetrics {

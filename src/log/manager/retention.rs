@@ -7,7 +7,6 @@
 //! In a cluster, leaders enforce the holds. Each maintenance pass ends by requesting the offsets for the next pass, so
 //! no pass waits for a coordinator. If a group's offsets have not arrived, its hold covers all records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
 use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -52,7 +52,7 @@ pub(crate) struct RetentionManager {
     topics: Arc<LocalTopics>,
     groups: Arc<GroupClient>,
     executor: Arc<Executor>,
-    offset_fetches: Mutex<BTreeMap<String, OffsetFetch>>,
+    offset_fetches: Mutex<SortedMap<String, OffsetFetch>>,
     loss_history: Arc<LossHistory>,
     loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
 }
@@ -144,7 +144,7 @@ impl RetentionManager {
             return true;
         }
         // A later candidate of a partition replaces the earlier one, because deleting it deletes both.
-        let mut last_by_partition = BTreeMap::new();
+        let mut last_by_partition = SortedMap::new();
         let mut planned_bytes = 0;
         for candidate in self.quota_candidates(topics, bytes, now) {
             if planned_bytes >= bytes {
@@ -204,12 +204,12 @@ impl RetentionManager {
     }
 
     /// Returns the offsets that are available without waiting for another node.
-    fn take_offsets(&self, groups: &BTreeSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
+    fn take_offsets(&self, groups: &SortedSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
         if self.env.cluster().is_some() { self.take_arrived_offsets(now) } else { self.fetch_local_offsets(groups) }
     }
 
     /// Fetches the offsets from the coordinator of a standalone log.
-    fn fetch_local_offsets(&self, groups: &BTreeSet<&String>) -> HeldGroupOffsets {
+    fn fetch_local_offsets(&self, groups: &SortedSet<&String>) -> HeldGroupOffsets {
         let mut fetched = Vec::new();
         for &group in groups {
             if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
@@ -235,7 +235,7 @@ impl RetentionManager {
     }
 
     /// Requests the offsets of each group that has no request in progress.
-    fn request_offsets(&self, groups: &BTreeSet<&String>) {
+    fn request_offsets(&self, groups: &SortedSet<&String>) {
         let deadline = self.executor.now().after(MAX_OFFSET_AGE);
         for &group in groups {
             let mut fetches = self.offset_fetches.lock();
@@ -290,7 +290,7 @@ fn is_leader(route: &Route) -> bool {
 }
 
 /// Returns the groups that have a hold on a partition that this node leads.
-fn held_groups(topics: &Topics) -> BTreeSet<&String> {
+fn held_groups(topics: &Topics) -> SortedSet<&String> {
     let led = topics.values().filter(|topic| topic.routes.iter().any(is_leader));
     led.flat_map(|topic| &topic.config.partition.retention.held_groups).collect()
 }
@@ -298,12 +298,12 @@ fn held_groups(topics: &Topics) -> BTreeSet<&String> {
 /// The committed offsets of groups with retention holds. Omits the groups whose offsets could not be fetched.
 #[derive(Debug)]
 pub(crate) struct HeldGroupOffsets {
-    by_group: BTreeMap<String, BTreeMap<TopicPartition, OffsetCommit>>,
+    by_group: SortedMap<String, SortedMap<TopicPartition, OffsetCommit>>,
 }
 
 impl FromIterator<(String, CommittedOffsets)> for HeldGroupOffsets {
     fn from_iter<I: IntoIterator<Item = (String, CommittedOffsets)>>(groups: I) -> Self {
-        let mut by_group = BTreeMap::new();
+        let mut by_group = SortedMap::new();
         for (group, offsets) in groups {
             let by_partition = offsets.into_iter().collect();
             by_group.insert(group, by_partition);

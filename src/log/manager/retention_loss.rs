@@ -4,13 +4,13 @@
 //! A standalone log passes each loss to the monitors' queues. In a cluster, a monitor can be on any node, so the leader
 //! keeps a short history that it returns with the partition's statistics.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::Mutex;
 
 /// The number of maintenance passes with losses that are remembered for each partition.
@@ -27,12 +27,12 @@ pub(crate) struct RetentionLoss {
 /// The losses that a subscriber has not taken yet, merged into one entry per partition and group.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionLossQueue {
-    pending: Mutex<BTreeMap<(TopicPartition, String), RetentionLoss>>,
+    pending: Mutex<SortedMap<(TopicPartition, String), RetentionLoss>>,
 }
 
 impl RetentionLossQueue {
     /// Takes the losses reported since the last call.
-    pub(crate) fn take(&self) -> BTreeMap<(TopicPartition, String), RetentionLoss> {
+    pub(crate) fn take(&self) -> SortedMap<(TopicPartition, String), RetentionLoss> {
         std::mem::take(&mut *self.pending.lock())
     }
 
@@ -69,7 +69,7 @@ pub(crate) struct PassLosses {
 
 /// The latest losses of each partition, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct LossHistory(Mutex<BTreeMap<(TopicId, u32), VecDeque<PassLosses>>>);
+pub(crate) struct LossHistory(Mutex<SortedMap<(TopicId, u32), VecDeque<PassLosses>>>);
 
 impl LossHistory {
     pub(crate) fn push(&self, partition: (TopicId, u32), pass: PassLosses) {

@@ -21,7 +21,6 @@
 //! maintenance after a failed append, because even a small record can make a large one obsolete.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,6 +34,7 @@ use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{CompactionBacklog, CompactionStatus, DiskFullHandler, EarlyRemoval, Partition, QuotaUsage};
 use crate::types::TopicPartition;
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The fewest dirty bytes for which a pass runs on a full disk.
@@ -67,7 +67,7 @@ struct Candidate {
 }
 
 /// The partitions that a pass has rolled, each with its dirty bytes before the pass.
-type RolledPartitions = BTreeMap<TopicPartition, u64>;
+type RolledPartitions = SortedMap<TopicPartition, u64>;
 
 /// Selects the partitions of a pass.
 #[derive(Clone, Copy, PartialEq, Eq)]

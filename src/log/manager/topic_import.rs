@@ -1,7 +1,5 @@
 //! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::batch_file::{base_offset, for_each_batch};
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
@@ -12,6 +10,7 @@ use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
 use crate::log::state_machine::partition_for::partition_for;
 use crate::storage::directory::list;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Limits the search for an internal topic's partition count: at most this many partitions are assumed to follow the
 /// highest one that has a directory.
@@ -35,7 +34,7 @@ pub(crate) struct TopicImport {
 ///
 /// Returns [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
 pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
-    let mut by_topic: BTreeMap<String, Vec<TopicPartition>> = BTreeMap::new();
+    let mut by_topic: SortedMap<String, Vec<TopicPartition>> = SortedMap::new();
     let is_in_metadata = |name: &TopicPartition| {
         image.topic(&name.topic).is_some_and(|existing| name.partition < existing.config.partitions)
     };
@@ -70,7 +69,7 @@ fn plan_import(
     if is_internal(&topic) && existing.is_none() {
         partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
     }
-    let present: BTreeSet<_> = names.iter().map(|name| name.partition).collect();
+    let present: SortedSet<_> = names.iter().map(|name| name.partition).collect();
     let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
     let absent = (first_new..partitions).filter(|index| !present.contains(index)).collect();
     Ok(TopicImport { topic, id, partitions, absent })

@@ -6,7 +6,6 @@
 //! therefore be followed by reconciliation. Other modules can reach the controller only through
 //! [`AdminGuard::execute`], which does both.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cache::MetadataCache;
@@ -20,6 +19,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::state_machine::StateMachine;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, MutexGuard};
 use crate::util::trace;
 
@@ -186,7 +186,7 @@ impl StandaloneController {
     fn remove_deleted_topics(&self) -> TopicErrors {
         let mut failures = TopicErrors::new();
         // Recording one removal can commit another deletion whose fsync had failed, so query again after each.
-        let mut attempted = BTreeSet::new();
+        let mut attempted = SortedSet::new();
         loop {
             let actions = self.metadata.image().actions(self.env.now());
             let next = actions.into_iter().find(|Action::DeleteTopicDirs { id, .. }| !attempted.contains(id));

@@ -1,6 +1,5 @@
 //! Sends one producer's batches to their leaders. Batches that are ready for the same node share a request.
 
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use crate::log::runtime::executor::{Executor, Task};
 use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
 use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, NodeId, TopicId};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
 /// The maximum total size of the batches in a request. A larger batch is sent alone. Kafka: `max.request.size`.
@@ -29,7 +29,7 @@ pub(crate) struct ProduceClient {
     acks: Acks,
     transactional_id: Option<Arc<str>>,
     /// The latest request to each node, to which batches can be added until it is sent.
-    latest: Mutex<BTreeMap<RequestKey, Weak<PendingRequest>>>,
+    latest: Mutex<SortedMap<RequestKey, Weak<PendingRequest>>>,
 }
 
 /// Batches can share a request only if they have the same key.

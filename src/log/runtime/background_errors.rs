@@ -3,13 +3,13 @@
 //! Such work is retried, and reports its error on every attempt. An error that is no longer reported expires, so no
 //! task has to withdraw it after a success, or after its partition is deleted.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::error::Error;
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -21,7 +21,7 @@ const LIFETIME: Duration = Duration::from_secs(15);
 pub(crate) struct BackgroundErrors {
     directory: PathBuf,
     clock: Arc<dyn Clock>,
-    by_message: Mutex<BTreeMap<String, Entry>>,
+    by_message: Mutex<SortedMap<String, Entry>>,
 }
 
 #[derive(Debug)]

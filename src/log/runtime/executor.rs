@@ -10,7 +10,7 @@
 //! metadata quorum therefore have a queue of their own, which another thread can run in the meantime.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -24,6 +24,7 @@ use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
 
 use super::next_deadline::NextDeadline;
 use crate::clock::{Clock, MonotonicTime};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
 /// The number of polls after which a thread returns to its other work, such as receiving frames.
@@ -43,7 +44,7 @@ pub(crate) struct Executor {
     control_queue: OnceLock<Arc<RunQueue>>,
     tasks: Mutex<Tasks>,
     /// The wakers of the sleeping futures, by deadline and timer id.
-    timers: Mutex<BTreeMap<(MonotonicTime, u64), Waker>>,
+    timers: Mutex<SortedMap<(MonotonicTime, u64), Waker>>,
     next_timer: NextDeadline,
     next_id: AtomicU64,
     blocking_jobs: Mutex<Option<Sender<BlockingJob>>>,
@@ -56,7 +57,7 @@ pub(crate) struct Executor {
 #[derive(Default)]
 struct Tasks {
     /// A value is `None` while its task is being polled.
-    by_id: BTreeMap<u64, Option<BoxFuture<'static, ()>>>,
+    by_id: SortedMap<u64, Option<BoxFuture<'static, ()>>>,
     is_shut_down: bool,
 }
 
@@ -271,7 +272,7 @@ impl Executor {
 
     /// Drops all tasks, which releases the components that they hold.
     pub(crate) fn shut_down(&self) {
-        let no_tasks = Tasks { by_id: BTreeMap::new(), is_shut_down: true };
+        let no_tasks = Tasks { by_id: SortedMap::new(), is_shut_down: true };
         let tasks = std::mem::replace(&mut *self.tasks.lock(), no_tasks);
         drop(tasks);
         *self.blocking_jobs.lock() = None;

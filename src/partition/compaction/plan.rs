@@ -1,7 +1,6 @@
 //! Captures the inputs of a compaction round and detects when they become stale.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::segment::{ReadBounds, SegmentConfig, SegmentReader};
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex};
 
 /// The inputs of a compaction round, fixed when it starts.
@@ -47,7 +47,7 @@ pub(super) struct CompactionPlan {
     pub(super) is_replicated: bool,
     pub(super) aborted: AbortedTransactions,
     /// The last record of each active producer.
-    pub(super) producers: BTreeMap<ProducerId, LastRecord>,
+    pub(super) producers: SortedMap<ProducerId, LastRecord>,
 }
 
 /// Plans a round from a snapshot of the partition taken under the writer lock.
@@ -63,7 +63,7 @@ pub(super) struct Planner {
 
 /// Caches the timestamps of sealed segments, so that each is scanned only once.
 #[derive(Debug, Default)]
-pub(super) struct TimestampCache(BTreeMap<Offset, CachedTimestamps>);
+pub(super) struct TimestampCache(SortedMap<Offset, CachedTimestamps>);
 
 #[derive(Debug)]
 struct CachedTimestamps {

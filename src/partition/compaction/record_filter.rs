@@ -18,8 +18,6 @@
 //! - it starts a leader epoch in a cluster, where followers learn the epochs from the batches; or
 //! - the copy pass requires it, as for the last batch of the pass, which preserves the next offset.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::super::producers::snapshot_files::RemovedMarker;
 use super::super::producers::state::LastRecord;
 use super::deferred::{DeferredBytes, EarlyRemoval};
@@ -31,11 +29,12 @@ use crate::record::decode::RecordView;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::mutants;
 
 /// The aborted transactions of each producer, sorted by last offset.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AbortedTransactions(BTreeMap<ProducerId, Vec<AbortedTransaction>>);
+pub(super) struct AbortedTransactions(SortedMap<ProducerId, Vec<AbortedTransaction>>);
 
 impl AbortedTransactions {
     pub(super) fn new(entries: impl IntoIterator<Item = AbortedTransaction>) -> Self {
@@ -79,11 +78,11 @@ impl AbortedTransactions {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TransactionTracker {
     /// Producers whose current transaction has had a data batch in this pass.
-    producers_with_data: BTreeSet<ProducerId>,
+    producers_with_data: SortedSet<ProducerId>,
     /// Producers whose current transaction has a data batch that this pass retains, even if only its header.
-    producers_with_retained_data: BTreeSet<ProducerId>,
+    producers_with_retained_data: SortedSet<ProducerId>,
     /// Offset of each producer's last retained marker.
-    retained_markers: BTreeMap<ProducerId, Offset>,
+    retained_markers: SortedMap<ProducerId, Offset>,
 }
 
 impl TransactionTracker {
@@ -184,7 +183,7 @@ pub(super) struct RecordFilter<'a> {
     /// The leader epochs whose first batch must keep its header, with their start offsets.
     pub(super) preserved_leader_epochs: &'a [(LeaderEpoch, Offset)],
     pub(super) aborted: &'a AbortedTransactions,
-    pub(super) producers: &'a BTreeMap<ProducerId, LastRecord>,
+    pub(super) producers: &'a SortedMap<ProducerId, LastRecord>,
 }
 
 impl RecordFilter<'_> {

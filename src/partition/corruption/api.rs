@@ -1,6 +1,5 @@
 //! The API for finding, acknowledging and repairing corruption.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::types::Offset;
+use crate::util::collections::SortedSet;
 use crate::util::trace;
 
 impl Partition {
@@ -159,7 +159,7 @@ impl Partition {
     }
 
     /// Returns the base offsets of the segments with known corruption.
-    pub(crate) fn corrupt_segments(&self) -> BTreeSet<Offset> {
+    pub(crate) fn corrupt_segments(&self) -> SortedSet<Offset> {
         self.inner.dir.corruption.findings().ranges.iter().filter_map(CorruptRange::segment).collect()
     }
 

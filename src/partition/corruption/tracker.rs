@@ -1,6 +1,5 @@
 //! Tracks the known corruption of a partition, and decides whether the partition can serve clients.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +9,7 @@ use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error};
 use crate::partition::recovery::report::CorruptRange;
 use crate::types::Offset;
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -46,7 +46,7 @@ pub(crate) struct CorruptionState {
     pub(crate) stored: Option<Vec<u8>>,
     /// The segments that no replica can repair, by base offset. The value is `true` once the application has
     /// acknowledged the loss.
-    pub(crate) unrepairable: BTreeMap<Offset, bool>,
+    pub(crate) unrepairable: SortedMap<Offset, bool>,
 }
 
 impl CorruptionState {

@@ -29,7 +29,6 @@
 mod format;
 mod replay;
 
-use std::collections::{BTreeMap, btree_map};
 use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -40,6 +39,7 @@ use crate::error::{Error, Result};
 use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
+use crate::util::collections::SortedMap;
 use crate::util::mutants;
 use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex};
@@ -87,7 +87,7 @@ pub(crate) struct Tail {
 }
 
 /// The *dependents* of a journal file: the partitions that have entries in it, by marker id.
-type Dependents = BTreeMap<u64, Dependent>;
+type Dependents = SortedMap<u64, Dependent>;
 
 #[derive(Clone)]
 struct Dependent {
@@ -116,7 +116,7 @@ impl Commit {
         let Some(client) = weak_client.upgrade() else { return };
         let Some(Tail { entry, end, generation }) = client.begin_commit() else { return };
         entry.encode(&mut self.bytes);
-        if let btree_map::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
+        if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
             let marker = Marker::new(client.directory(), entry.marker_id);
             slot.insert(Dependent { marker, client: weak_client });
             self.new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
@@ -144,7 +144,7 @@ struct State {
     is_enabled: bool,
     is_committing: bool,
     /// The partitions with unsynced appends, by the key that each got from `Journal::new_key`.
-    waiting: BTreeMap<u64, Weak<dyn JournalClient>>,
+    waiting: SortedMap<u64, Weak<dyn JournalClient>>,
     /// The dependents of the previous file that the checkpoint has yet to sync.
     unsynced: Dependents,
     /// The dependents of the previous file whose sync failed. The file cannot be reused until each of these partitions

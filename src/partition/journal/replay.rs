@@ -1,6 +1,5 @@
 //! Reads the journal, and writes its entries back into the segments or compares them with the segments.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -11,6 +10,7 @@ use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
 use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -18,7 +18,7 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 /// The journal entries that belong to a given set of markers.
 pub(crate) struct JournalContents {
     /// The entries by marker id, sorted by segment and position.
-    entries: BTreeMap<u64, Vec<Entry>>,
+    entries: SortedMap<u64, Vec<Entry>>,
     is_file_missing: bool,
 }
 
@@ -33,7 +33,7 @@ struct SegmentEntries<'a> {
 impl JournalContents {
     /// Reads the entries of `markers` from the journal in a log directory. A missing file counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path, markers: &[Marker]) -> Result<Self> {
-        let mut entries: BTreeMap<_, _> = markers.iter().map(|marker| (marker.id, Vec::new())).collect();
+        let mut entries: SortedMap<_, _> = markers.iter().map(|marker| (marker.id, Vec::new())).collect();
         let mut is_file_missing = false;
         if markers.is_empty() {
             return Ok(Self { entries, is_file_missing });

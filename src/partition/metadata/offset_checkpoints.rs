@@ -8,7 +8,6 @@
 //!
 //! A checkpoint's lock is held while its file is written, so the file is always a consistent snapshot of the entries.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::storage::Storage;
 use crate::storage::checkpoint::{OffsetCheckpoint, lacked_space, line_checksum, write_atomically};
 use crate::types::{Offset, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -47,7 +47,7 @@ impl CheckpointKind {
     ///
     /// As in Kafka, a corrupt file is ignored with a warning. So is a cleaner checkpoint with an unsupported version,
     /// since losing it only repeats compaction work.
-    pub(crate) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<BTreeMap<TopicPartition, Offset>>> {
+    pub(crate) fn read(self, storage: &dyn Storage, path: &Path) -> Result<Option<SortedMap<TopicPartition, Offset>>> {
         match OffsetCheckpoint::read(storage, path) {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("ignoring corrupt checkpoint: {reason}"));
@@ -72,16 +72,16 @@ pub(crate) struct OffsetCheckpoints {
     /// Indexed by [`CheckpointKind`], in the order of its variants.
     by_kind: [Mutex<CheckpointState>; 4],
     /// Partitions whose directory this process started to create but has not finished.
-    creating: Mutex<BTreeSet<TopicPartition>>,
+    creating: Mutex<SortedSet<TopicPartition>>,
     /// The replicas that have been opened since the log started. `clean_shutdown` no longer applies to them.
-    opened: Mutex<BTreeSet<TopicPartition>>,
+    opened: Mutex<SortedSet<TopicPartition>>,
     /// The partitions that were last closed in a state that needs recovery.
-    closed_uncleanly: Mutex<BTreeSet<TopicPartition>>,
+    closed_uncleanly: Mutex<SortedSet<TopicPartition>>,
 }
 
 #[derive(Debug, Default)]
 struct CheckpointState {
-    entries: BTreeMap<TopicPartition, Offset>,
+    entries: SortedMap<TopicPartition, Offset>,
     /// Whether the entries may differ from the file.
     is_dirty: bool,
 }

@@ -62,7 +62,6 @@
 //! because a power loss also discards the cached writes that may not have reached the disk. The file must not outlast a
 //! successful recovery: a replica that starts with this file reports that it may have lost records.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,6 +83,7 @@ use crate::storage::directory::{
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::util::trace;
@@ -702,7 +702,7 @@ impl PartitionDir {
     pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
             CheckpointStore::Standalone => {
-                let entries = BTreeMap::from([(self.name.clone(), offset)]);
+                let entries = SortedMap::from([(self.name.clone(), offset)]);
                 OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
             }
             CheckpointStore::Log { checkpoints } => checkpoints.write(kind, &self.name, offset),
@@ -857,7 +857,7 @@ pub(crate) fn enclosing_log(directory: &Path) -> Option<&Path> {
 
 /// Returns the partition's entry in its own checkpoint file. A sole entry is accepted under any name, because the
 /// directory may have been renamed.
-pub(crate) fn local_entry(entries: &BTreeMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
+pub(crate) fn local_entry(entries: &SortedMap<TopicPartition, Offset>, name: &TopicPartition) -> Option<Offset> {
     let entry = if entries.len() == 1 { entries.values().next() } else { entries.get(name) };
     entry.copied()
 }

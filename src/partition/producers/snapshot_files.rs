@@ -19,7 +19,6 @@
 //! because the log is synced up to there. It deletes the rest, and the deletion is durable before new appends count as
 //! synced.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -30,6 +29,7 @@ use crate::partition::metadata::partition_dir::{PartitionDir, parse_base_offset}
 use crate::partition::segment_list::SegmentList;
 use crate::storage::{DirEntry, checkpoint};
 use crate::types::{Offset, ProducerId};
+use crate::util::collections::SortedSet;
 use crate::util::trace;
 
 /// The maximum size of a snapshot file that can be read. It is enough for about 46 million producers.
@@ -38,12 +38,12 @@ pub(crate) const MAX_SNAPSHOT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 /// The offsets of the snapshot files on disk.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles {
-    offsets: BTreeSet<Offset>,
+    offsets: SortedSet<Offset>,
     /// The subset of `offsets` that may not be synced.
-    unsynced: BTreeSet<Offset>,
+    unsynced: SortedSet<Offset>,
     /// The subset of `offsets` that `prune` must examine. The others are known to be at the base offset of a sealed
     /// segment, and so are kept.
-    unchecked: BTreeSet<Offset>,
+    unchecked: SortedSet<Offset>,
 }
 
 /// A transaction marker that compaction removes because its transaction has no records left.
@@ -69,8 +69,8 @@ impl SnapshotFiles {
     /// Collects the snapshots in a directory listing.
     pub(crate) fn from_entries(entries: &[DirEntry]) -> Self {
         let files = entries.iter().filter(|entry| !entry.is_directory);
-        let offsets: BTreeSet<_> = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
-        Self { unchecked: offsets.clone(), offsets, unsynced: BTreeSet::new() }
+        let offsets: SortedSet<_> = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
+        Self { unchecked: offsets.clone(), offsets, unsynced: SortedSet::new() }
     }
 
     pub(crate) fn newest(&self) -> Option<Offset> {
@@ -93,7 +93,7 @@ impl SnapshotFiles {
 
     /// Returns the newest valid snapshot at or below `end`, with its offset. Deletes any corrupt ones it encounters.
     pub(crate) fn read_newest(&mut self, dir: &PartitionDir, end: Offset) -> Result<Option<(Offset, ProducerState)>> {
-        while let Some(offset) = self.offsets.range(..=end).next_back().copied() {
+        while let Some(offset) = self.offsets.floor(&end).copied() {
             if let Some(producers) = self.read(dir, offset)? {
                 return Ok(Some((offset, producers)));
             }
@@ -130,7 +130,7 @@ impl SnapshotFiles {
         let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();
         let mut changed = false;
         for offset in offsets {
-            let ended_producers: BTreeSet<_> =
+            let ended_producers: SortedSet<_> =
                 markers.iter().filter(|marker| marker.ends_txn_open_at(offset)).map(|marker| marker.producer).collect();
             if ended_producers.is_empty() {
                 continue;

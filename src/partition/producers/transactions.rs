@@ -3,16 +3,17 @@
 //! A transaction is unstable from its first record until the high watermark passes its marker. The last stable offset
 //! is the lowest first offset of any unstable transaction, capped at the high watermark.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use crate::types::Offset;
+use crate::util::collections::SortedSet;
 use crate::util::mutants;
 
 /// The transactions that hold back a partition's last stable offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnstableTransactions {
     /// First offset of each open transaction, which identifies it uniquely.
-    ongoing: BTreeSet<Offset>,
+    ongoing: SortedSet<Offset>,
     /// First offset and marker offset of completed transactions whose marker is not yet below the high watermark, in
     /// marker order. A transaction that lies entirely within another one is left out, because it cannot affect the last
     /// stable offset. The first offsets are therefore in ascending order too.

@@ -16,7 +16,6 @@
 //! The file is optional and is not synced. It is only created once a transaction has aborted. If it is missing or has
 //! an older version, the indexes are trusted, as in Kafka, and their checksums are recorded again.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,6 +28,7 @@ use crate::segment::{AbortedTransaction, Segment, SegmentReader};
 use crate::storage::checkpoint::framed;
 use crate::storage::{Storage, checkpoint};
 use crate::types::Offset;
+use crate::util::collections::SortedMap;
 use crate::util::trace;
 
 const FILE_NAME: &str = "aborted.taffrail";
@@ -40,7 +40,7 @@ const MAX_FILE_BYTES: u64 = ENTRY_BYTES as u64 * 1_000_000;
 /// Transaction index checksums, keyed by segment base offset.
 #[derive(Debug, Default)]
 pub(crate) struct TxnIndexChecksums {
-    by_segment: BTreeMap<Offset, IndexChecksum>,
+    by_segment: SortedMap<Offset, IndexChecksum>,
     /// Whether there are changes that have not been written to the file.
     is_dirty: bool,
 }

@@ -1,6 +1,5 @@
 //! Lists the files of a partition without a lock, and detects the changes that invalidate a listing.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_a
 use crate::storage::directory::{file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The number of times that an operation runs before it gives up because the writer keeps replacing files.
@@ -38,14 +38,14 @@ pub(crate) struct LogSource {
     checkpoints: [Mutex<CachedCheckpoint>; 4],
     pending_replays: PendingReplays,
     /// The last search for merged segments in each partition that came from a broker.
-    merges: Mutex<BTreeMap<TopicPartition, KnownMerges>>,
+    merges: Mutex<SortedMap<TopicPartition, KnownMerges>>,
 }
 
 /// The contents of a checkpoint file, kept so that it is not parsed again for every partition.
 #[derive(Debug, Default)]
 struct CachedCheckpoint {
     bytes: Bytes,
-    entries: BTreeMap<TopicPartition, Offset>,
+    entries: SortedMap<TopicPartition, Offset>,
 }
 
 /// The merged segments of a partition. They stay the same as long as its files do.

@@ -16,7 +16,6 @@
 //! A power loss can reorder unsynced directory changes, so dependent steps are separated by a sync. The cleanup can be
 //! interrupted at any point and repeated with the same result.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::merged_segments::swap_end_offset;
@@ -30,6 +29,7 @@ use crate::partition::write::batch_split;
 use crate::segment::Segment;
 use crate::storage::DirEntry;
 use crate::types::Offset;
+use crate::util::collections::SortedSet;
 
 /// Opens the segment with the given base offset and file size.
 type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
@@ -54,7 +54,7 @@ pub(crate) struct DirectoryContents {
 /// Adds the base offsets of the segments that it swaps in to `replaced`, even if it then fails.
 pub(crate) fn clean_up_directory(
     dir: &PartitionDir,
-    replaced: &mut BTreeSet<Offset>,
+    replaced: &mut SortedSet<Offset>,
     open_segment: OpenSegment<'_>,
 ) -> Result<DirectoryContents> {
     let entries = dir.take_listing()?;
@@ -118,7 +118,7 @@ fn is_compaction_file(name: &str) -> bool {
 
 /// Removes the indexes that have no `.log` file. Returns whether there were any.
 fn remove_orphaned_indexes(dir: &PartitionDir, entries: &[DirEntry], segment_files: &[(Offset, u64)]) -> Result<bool> {
-    let log_bases: BTreeSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
+    let log_bases: SortedSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
     let mut changed = false;
     for entry in entries {
         let index_base =
@@ -158,7 +158,7 @@ fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
 fn complete_interrupted_swap(
     dir: &PartitionDir,
     entries: &[DirEntry],
-    replaced: &mut BTreeSet<Offset>,
+    replaced: &mut SortedSet<Offset>,
     open_segment: OpenSegment<'_>,
 ) -> Result<bool> {
     let swaps = SwapFiles::find(entries);
@@ -258,7 +258,7 @@ impl<'a> SwapFiles<'a> {
         // After a crash, a renamed `.log` file is recognized as new only by its `.swap` index. If any new segment has
         // no index, sync after each rename, so that the renames become durable in order.
         let sync_each_rename = self.log_bases.iter().any(|base| !self.has_index(*base));
-        let sorted_bases: BTreeSet<Offset> = self.log_bases.iter().copied().collect();
+        let sorted_bases: SortedSet<Offset> = self.log_bases.iter().copied().collect();
         for base in sorted_bases {
             remove_swap_suffix(dir, &format!("{:020}.log.swap", base.0))?;
             if sync_each_rename {

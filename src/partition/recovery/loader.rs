@@ -16,7 +16,6 @@
 //!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -47,6 +46,7 @@ use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::storage::directory::parent_of;
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
 
 /// The first offset of a partition that has no segment and no checkpoint.
@@ -84,7 +84,7 @@ pub(crate) struct LogLoader<'a> {
     pub(crate) open_segments: &'a [Arc<SegmentReader>],
     /// The base offsets of the segments that recovery has replaced by completing a compaction swap. Their old file
     /// handles must not be reused. The set is kept across failed attempts.
-    pub(crate) replaced: &'a mut BTreeSet<Offset>,
+    pub(crate) replaced: &'a mut SortedSet<Offset>,
     pub(crate) clean_shutdown: bool,
     /// Whether a cluster assigns all leader epochs, including the first.
     pub(crate) replicated: bool,
@@ -214,9 +214,9 @@ impl LogLoader<'_> {
         let mut is_replayed = false;
         // Each step that changes the segments starts over, with a new listing of the directory.
         loop {
-            let mut replaced = BTreeSet::new();
+            let mut replaced = SortedSet::new();
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
-            self.replaced.append(&mut replaced);
+            self.replaced.extend(replaced);
             let mut contents = result?;
             if !is_replayed && !contents.journal_markers.is_empty() {
                 self.replay_journal(&contents.journal_markers)?;

@@ -1,9 +1,9 @@
 //! Retention pins, which protect records from deletion and compaction.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::types::Offset;
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, ProcessLocal};
 
 /// Protects the records at and after an offset from deletion and compaction until the pin is dropped.
@@ -42,7 +42,7 @@ pub(crate) struct PinRegistry {
 #[derive(Debug, Default)]
 struct PinTable {
     next_id: u64,
-    offsets: BTreeMap<u64, Offset>,
+    offsets: SortedMap<u64, Offset>,
 }
 
 impl PinRegistry {

@@ -1,6 +1,6 @@
 //! Compares the indexes of a segment with its batches, in one pass.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 
 use crate::error::{Corruption, Error, Result};
@@ -12,6 +12,7 @@ use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, Tim
 use crate::storage::Storage;
 use crate::storage::checkpoint::read_all;
 use crate::types::{Offset, ProducerId, Timestamp};
+use crate::util::collections::SortedMap;
 
 /// Enough for a time index entry for every batch of the largest segment.
 const MAX_INDEX_BYTES: u64 = 512 << 20;
@@ -60,7 +61,7 @@ pub(crate) struct IndexVerifier {
     last_time_entry: Option<TimeIndexEntry>,
     max_timestamp: Option<Timestamp>,
     /// The first problem of each index, by file extension.
-    problems: BTreeMap<&'static str, String>,
+    problems: SortedMap<&'static str, String>,
 }
 
 impl IndexVerifier {
@@ -171,7 +172,7 @@ impl IndexVerifier {
     }
 
     /// Returns the problems by file extension. `end` is the offset at which the segment ends.
-    pub(crate) fn finish(mut self, end: Offset, is_sealed: bool) -> BTreeMap<&'static str, String> {
+    pub(crate) fn finish(mut self, end: Offset, is_sealed: bool) -> SortedMap<&'static str, String> {
         if let Some(entry) = self.offsets.pop_front() {
             self.report_offset_entry(entry);
         } else if let Some(entry) = self.last_offset_entry
@@ -221,7 +222,7 @@ impl IndexVerifier {
 /// The transactions that are known to be open during a scan.
 #[derive(Default)]
 pub(crate) struct OpenTransactions {
-    first_offsets: BTreeMap<ProducerId, Offset>,
+    first_offsets: SortedMap<ProducerId, Offset>,
     next_offset: Offset,
 }
 

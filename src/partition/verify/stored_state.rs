@@ -1,6 +1,5 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::problem::{Problem, ProblemKind};
@@ -26,12 +25,13 @@ use crate::storage::checkpoint::{
 use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The offset checkpoints and the clean-shutdown file of a log or a standalone partition.
 #[derive(Default)]
 pub(crate) struct StoredCheckpoints {
     /// The entries of each checkpoint file, indexed by `CheckpointKind`. `None` if the file is missing or invalid.
-    by_kind: [Option<BTreeMap<TopicPartition, Offset>>; 4],
+    by_kind: [Option<SortedMap<TopicPartition, Offset>>; 4],
     /// Whether the clean-shutdown file exists.
     pub(crate) is_clean: bool,
     pub(crate) problems: Vec<Problem>,
@@ -50,14 +50,14 @@ impl StoredCheckpoints {
 
     /// Returns the partitions that have a recovery point.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
-        self.by_kind[CheckpointKind::RecoveryPoint as usize].iter().flat_map(BTreeMap::keys)
+        self.by_kind[CheckpointKind::RecoveryPoint as usize].iter().flat_map(SortedMap::keys)
     }
 }
 
 /// The expected state of a partition's segments, according to its checkpoints and other metadata files.
 pub(crate) struct StoredState {
     /// The base offset of each segment that should exist, and whether the segment is known to lack data.
-    pub(crate) segments: BTreeMap<Offset, bool>,
+    pub(crate) segments: SortedMap<Offset, bool>,
     /// The segments that overlap their sources. `segments` lacks the sources that they replace.
     pub(crate) merges: Vec<Merge>,
     /// The segments below this offset may have been through a power loss, which can damage files that are never synced.
@@ -139,7 +139,7 @@ impl StoredState {
         let contiguous =
             !flags.has_gaps && checkpoint(CheckpointKind::Cleaner).is_none() && !is_swapping && merges.is_empty();
         let mut state = Self {
-            segments: BTreeMap::new(),
+            segments: SortedMap::new(),
             contiguous,
             unrecorded_segments: Vec::new(),
             merges,

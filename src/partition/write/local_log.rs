@@ -2,7 +2,6 @@
 //!
 //! The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
 use crate::types::{Offset, Timestamp};
+use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
 
 /// Maximum size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
@@ -261,7 +261,7 @@ impl LocalLog {
     }
 
     fn remove_from_unsynced(&mut self, segments: &[Arc<SegmentReader>]) {
-        let removed: BTreeSet<_> = segments.iter().map(Arc::as_ptr).collect();
+        let removed: SortedSet<_> = segments.iter().map(Arc::as_ptr).collect();
         self.files.unsynced.retain(|segment| !removed.contains(&Arc::as_ptr(segment)));
     }
 

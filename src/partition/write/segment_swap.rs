@@ -19,7 +19,6 @@
 //! A failure in step 1 is rolled back. A later failure poisons the partition, and reopening completes the swap. The old
 //! files are kept until their last reader is dropped.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
@@ -28,6 +27,7 @@ use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset};
 use crate::segment::{Segment, SegmentConfig};
 use crate::storage::directory::restrict_access;
 use crate::types::Offset;
+use crate::util::collections::SortedSet;
 
 /// Creates an empty `.cleaned` segment that is no more readable than any of the `.log` files `sources`.
 pub(crate) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig, sources: &[PathBuf]) -> Result<Segment> {
@@ -110,7 +110,7 @@ fn can_batch_renames(dir: &PartitionDir, new: &[Segment]) -> Result<bool> {
     if new.len() < 2 {
         return Ok(true);
     }
-    let names: BTreeSet<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
+    let names: SortedSet<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
     let has_index = |segment: &Segment| {
         let swap_name = |extension: &str| format!("{:020}.{extension}.swap", segment.base_offset().0);
         names.contains(&swap_name("index")) || names.contains(&swap_name("timeindex"))

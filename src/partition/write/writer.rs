@@ -19,7 +19,6 @@
 //! A failed write leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log
 //! end. The fsync happens outside the lock (see `flusher.rs`). Follower appends share steps 3 to 5.
 
-use std::collections::BTreeSet;
 use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::Arc;
@@ -55,6 +54,7 @@ use crate::segment::{Segment, SegmentConfig, SegmentReader};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
 
 /// The log end offset must be representable too, so no record can have `Offset::MAX`.
@@ -79,7 +79,7 @@ pub(crate) struct Writer {
     rewind_count: u64,
     /// The base offsets of the segments whose files were replaced during a reopen that then failed. The next attempt
     /// must not reuse their file handles.
-    replaced_segments: BTreeSet<Offset>,
+    replaced_segments: SortedSet<Offset>,
     last_checkpoint: MonotonicTime,
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -145,7 +145,7 @@ impl Writer {
             config,
             quota: None,
             rewind_count: 0,
-            replaced_segments: BTreeSet::new(),
+            replaced_segments: SortedSet::new(),
             last_checkpoint: now,
             dir: Arc::clone(&handles.dir),
             clock: Arc::clone(&handles.clock),

@@ -1,7 +1,6 @@
 //! Reads a partition written by Kafka, and compares batches, offsets and timestamp lookups with the results of Kafka's
 //! own log classes.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use super::support::{SegmentDir, all_backends};
 use crate::segment::{ReadBounds, RecoveryOptions, Segment, SegmentConfig, SegmentReader};
 use crate::storage::{FileStorage, Storage};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::util::collections::SortedMap;
 
 const INDEX_INTERVAL_BYTES: u32 = 4096;
 
@@ -64,8 +64,8 @@ impl Fixture {
     }
 
     /// Returns Kafka's description of each batch, grouped by the base offset of its segment.
-    fn expected_batches(&self) -> BTreeMap<u64, Vec<&Value>> {
-        let mut batches = BTreeMap::<_, Vec<_>>::new();
+    fn expected_batches(&self) -> SortedMap<u64, Vec<&Value>> {
+        let mut batches = SortedMap::<_, Vec<_>>::new();
         for batch in self.expected["batches"].as_array().unwrap() {
             let base = batch["segment"].as_str().unwrap().trim_end_matches(".log").parse().unwrap();
             batches.entry(base).or_default().push(batch);

@@ -29,7 +29,6 @@ pub(crate) mod line_checksum;
 mod metadata;
 pub(crate) mod properties;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -40,6 +39,7 @@ use bytes::Bytes;
 use super::Storage;
 use crate::error::{Corruption, Error, Result, is_out_of_space};
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
+use crate::util::collections::SortedMap;
 
 pub(crate) use framed::{read_framed, write_framed};
 pub(crate) use metadata::{clean_shutdown_file, partition_metadata};
@@ -164,19 +164,19 @@ pub(crate) struct OffsetCheckpoint;
 
 impl OffsetCheckpoint {
     /// Reads the checkpoint, or returns `None` if it does not exist.
-    pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<BTreeMap<TopicPartition, Offset>>> {
+    pub(crate) fn read(storage: &dyn Storage, path: &Path) -> Result<Option<SortedMap<TopicPartition, Offset>>> {
         let Some(bytes) = read_all(storage, path, MAX_CHECKPOINT_BYTES)? else { return Ok(None) };
         let offsets = Self::parse(&bytes).map_err(|error| error.with_path(path))?;
         Ok(Some(offsets))
     }
 
     /// Atomically and durably replaces the checkpoint.
-    pub(crate) fn write(storage: &dyn Storage, path: &Path, offsets: &BTreeMap<TopicPartition, Offset>) -> Result<()> {
+    pub(crate) fn write(storage: &dyn Storage, path: &Path, offsets: &SortedMap<TopicPartition, Offset>) -> Result<()> {
         write_atomically(storage, path, Self::render(offsets).as_bytes())
     }
 
     /// Parses a checkpoint. As in Kafka, the last entry for a partition wins.
-    pub(crate) fn parse(bytes: &[u8]) -> ParseResult<BTreeMap<TopicPartition, Offset>> {
+    pub(crate) fn parse(bytes: &[u8]) -> ParseResult<SortedMap<TopicPartition, Offset>> {
         let entries = parse_entries(bytes, Self::parse_entry)?;
         Ok(entries.into_iter().collect())
     }
@@ -189,7 +189,7 @@ impl OffsetCheckpoint {
         Ok((TopicPartition { topic: topic.to_owned(), partition }, offset))
     }
 
-    pub(crate) fn render(offsets: &BTreeMap<TopicPartition, Offset>) -> String {
+    pub(crate) fn render(offsets: &SortedMap<TopicPartition, Offset>) -> String {
         let mut text = format!("0\n{}\n", offsets.len());
         for (TopicPartition { topic, partition }, offset) in offsets {
             writeln!(text, "{topic} {partition} {offset}").expect("writing to a String cannot fail");

@@ -31,7 +31,7 @@ fn partition(topic: &str, partition: u32) -> TopicPartition {
 fn offset_checkpoint_matches_kafka() {
     let file = temp_file("recovery-point-offset-checkpoint");
     assert!(OffsetCheckpoint::read(&file.storage, &file.path).unwrap().is_none());
-    let offsets = BTreeMap::from([(partition("orders", 0), Offset(1020)), (partition("a.b_c-d", 12), Offset(5))]);
+    let offsets = SortedMap::from([(partition("orders", 0), Offset(1020)), (partition("a.b_c-d", 12), Offset(5))]);
     OffsetCheckpoint::write(&file.storage, &file.path, &offsets).unwrap();
     assert_eq!(std::fs::read(&file.path).unwrap(), b"0\n2\na.b_c-d 12 5\norders 0 1020\n");
     assert_eq!(OffsetCheckpoint::read(&file.storage, &file.path).unwrap(), Some(offsets.clone()));
@@ -58,7 +58,7 @@ fn accepts_same_variations_as_kafka() {
         assert_eq!(parse_epochs(text.as_bytes()), Ok(vec![(LeaderEpoch(3), Offset(7))]), "{text:?}");
     }
     let duplicated = OffsetCheckpoint::parse(b"0\n2\nt 0 1\nt 0 2\n").unwrap();
-    assert_eq!(duplicated, BTreeMap::from([(partition("t", 0), Offset(2))]));
+    assert_eq!(duplicated, SortedMap::from([(partition("t", 0), Offset(2))]));
 }
 
 #[test]

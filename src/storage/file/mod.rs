@@ -15,7 +15,6 @@ mod pool;
 mod resolver;
 mod system;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -26,6 +25,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Timestamp, named_variants};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, ProcessLocal};
 use access::CreationMode;
 use handle::FileHandle;
@@ -102,7 +102,7 @@ pub struct FileStorage {
     resolver: Arc<Resolver>,
     creation_mode: CreationMode,
     /// Caches, by device id, whether the file system is known to be local.
-    local_devices: Mutex<BTreeMap<u64, bool>>,
+    local_devices: Mutex<SortedMap<u64, bool>>,
     fork_detector: ForkDetector,
 }
 
@@ -121,7 +121,7 @@ impl FileStorage {
             pool: DescriptorPool::shared(system::default_max_open_files()),
             resolver: Arc::new(Resolver::new()),
             creation_mode: CreationMode::Inherited,
-            local_devices: Mutex::new(BTreeMap::new()),
+            local_devices: Mutex::new(SortedMap::new()),
             fork_detector: ForkDetector::new(),
         }
     }

@@ -9,12 +9,12 @@
 //!
 //! Paths reported back to the application keep their original form.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{env, fs, io};
 
 use super::location::{FileId, Location};
+use crate::util::collections::SortedMap;
 use crate::util::sync::RwLock;
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct Resolver {
     /// If the working directory was unknown or inaccessible, relative paths are left unchanged.
     working_directory: Option<PathBuf>,
     /// The locked directories, by absolute path.
-    locked: RwLock<BTreeMap<PathBuf, LockedDirectory>>,
+    locked: RwLock<SortedMap<PathBuf, LockedDirectory>>,
 }
 
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ impl Resolver {
     /// Captures the current working directory.
     pub(super) fn new() -> Self {
         let working_directory = env::current_dir().ok().filter(|directory| fs::metadata(directory).is_ok());
-        Self { working_directory, locked: RwLock::new(BTreeMap::new()) }
+        Self { working_directory, locked: RwLock::new(SortedMap::new()) }
     }
 
     /// Makes a relative path absolute. An empty path stays empty, and therefore invalid.

@@ -4,7 +4,6 @@
 //! leaves the old one's files unchanged, so a test can restart from the same crash many times, with different unsynced
 //! changes surviving.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -15,6 +14,7 @@ use super::inode::Inode;
 use super::namespace::{Namespace, Node, Tree, parent};
 use crate::storage::BootId;
 use crate::types::Timestamp;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
 /// The unit in which files and directories occupy the disk.
@@ -51,16 +51,16 @@ pub(super) struct SimulatedMachine {
     /// The sequence number of the latest change to a file or directory.
     last_sequence: u64,
     pub(super) namespace: Namespace,
-    inodes: BTreeMap<u64, Arc<Inode>>,
+    inodes: SortedMap<u64, Arc<Inode>>,
     next_inode: u64,
     /// Unreferenced inodes are collected when the inode count exceeds this.
     gc_threshold: usize,
-    pub(super) handles: BTreeMap<u64, Handle>,
+    pub(super) handles: SortedMap<u64, Handle>,
     /// The handles on which `release` was called. They count as closed when the used disk space is computed.
-    pub(super) released_handles: BTreeSet<u64>,
+    pub(super) released_handles: SortedSet<u64>,
     next_handle: u64,
     /// The held locks, by the path of their directory.
-    pub(super) locks: BTreeMap<String, LockState>,
+    pub(super) locks: SortedMap<String, LockState>,
     pub(super) faults: FaultInjector,
     /// The modification time that writes record.
     pub(super) time: Timestamp,
@@ -77,13 +77,13 @@ impl SimulatedMachine {
             random: Random::seeded(seed),
             last_sequence: 0,
             namespace: Namespace::default(),
-            inodes: BTreeMap::new(),
+            inodes: SortedMap::new(),
             next_inode: 0,
             gc_threshold: 64,
-            handles: BTreeMap::new(),
-            released_handles: BTreeSet::new(),
+            handles: SortedMap::new(),
+            released_handles: SortedSet::new(),
             next_handle: 0,
-            locks: BTreeMap::new(),
+            locks: SortedMap::new(),
             faults: FaultInjector::default(),
             time: Timestamp(0),
             capacity: None,
@@ -113,7 +113,7 @@ impl SimulatedMachine {
     /// Returns the state that a new process would see.
     pub(super) fn next_process(&self) -> Self {
         let run_state = if self.run_state == RunState::PowerLost { RunState::PowerLost } else { RunState::Running };
-        let mut next = Self { run_state, handles: BTreeMap::new(), locks: BTreeMap::new(), ..self.clone() };
+        let mut next = Self { run_state, handles: SortedMap::new(), locks: SortedMap::new(), ..self.clone() };
         next.faults = FaultInjector::default();
         next.collect_garbage();
         next
@@ -145,8 +145,8 @@ impl SimulatedMachine {
         Self { boot_count: self.boot_count, ..self.crash(seed) }
     }
 
-    fn inodes_after_crash(&self, tree: &Tree, outcomes: &mut CrashOutcomes) -> BTreeMap<u64, Arc<Inode>> {
-        let mut survivors = BTreeMap::new();
+    fn inodes_after_crash(&self, tree: &Tree, outcomes: &mut CrashOutcomes) -> SortedMap<u64, Arc<Inode>> {
+        let mut survivors = SortedMap::new();
         for (_, number) in tree.files() {
             let Some(inode) = self.inodes.get(&number) else { continue };
             let survivor = if inode.is_durable() { Arc::clone(inode) } else { Arc::new(inode.after_crash(outcomes)) };
@@ -210,7 +210,7 @@ impl SimulatedMachine {
     /// Returns the space occupied by directories, and by files that are linked or open.
     pub(super) fn used_bytes(&self) -> u64 {
         let tree = self.namespace.current();
-        let mut inodes_in_use: BTreeSet<u64> = tree.files().map(|(_, inode)| inode).collect();
+        let mut inodes_in_use: SortedSet<u64> = tree.files().map(|(_, inode)| inode).collect();
         for (number, handle) in &self.handles {
             if !self.released_handles.contains(number) {
                 inodes_in_use.insert(handle.inode);

@@ -4,11 +4,11 @@
 //! that it affects has been synced. Until then a crash may lose it, along with all later changes to the same paths.
 //! Renames are atomic, so a file that was renamed twice is found under exactly one of its three names after a crash.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::crash_outcomes::CrashOutcomes;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// A file, identified by its inode number, or a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Node {
 
 /// A copy-on-write map from paths to nodes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Tree(Arc<BTreeMap<Arc<str>, Node>>);
+pub(super) struct Tree(Arc<SortedMap<Arc<str>, Node>>);
 
 /// An atomic change to the directory tree.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ struct UnsyncedChange {
     sequence: u64,
     change: NamespaceChange,
     /// The directories that must still be synced.
-    pending_directories: BTreeSet<Arc<str>>,
+    pending_directories: SortedSet<Arc<str>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -74,7 +74,7 @@ impl Namespace {
     /// Simulates a sync of `directory`. A change becomes durable if this was the last of its directories to be synced.
     /// Earlier changes to the same paths become durable with it.
     pub(super) fn sync(&mut self, directory: &str) {
-        let mut required_paths: BTreeSet<Arc<str>> = BTreeSet::new();
+        let mut required_paths: SortedSet<Arc<str>> = SortedSet::new();
         let mut persisted = Vec::new();
         for (index, unsynced) in self.unsynced.iter_mut().enumerate().rev() {
             unsynced.pending_directories.remove(directory);
@@ -116,7 +116,7 @@ impl Namespace {
     }
 
     /// Returns the inodes that are linked now or could be linked after a power loss.
-    pub(super) fn referenced_inodes(&self) -> BTreeSet<u64> {
+    pub(super) fn referenced_inodes(&self) -> SortedSet<u64> {
         let current = self.current.0.values().copied();
         let durable = self.durable.0.values().copied();
         let pending = self.unsynced.iter().filter_map(|unsynced| unsynced.change.node());

@@ -1,6 +1,5 @@
 //! Fuzzes the group coordinator's record format, and checks that groups converge from any replayed state.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::log::group::state_machine::{
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity, StateMachine};
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
+use crate::util::collections::SortedSet;
 
 /// The topic that each newly joining member subscribes to, so all of its partitions must eventually be assigned.
 const ORDERS: TopicId = TopicId(*b"orders\0\0\0\0\0\0\0\0\0\0");
@@ -234,7 +234,7 @@ impl Harness {
 
 impl SimulatedMember {
     fn joining(group: &str) -> Self {
-        let topics = BTreeSet::from(["orders".to_owned()]);
+        let topics = SortedSet::from(["orders".to_owned()]);
         Self {
             group: group.to_owned(),
             member_id: "\u{1f6a2} new-member".to_owned(),
@@ -252,7 +252,7 @@ impl SimulatedMember {
 }
 
 fn assert_stable_assignment(description: &GroupSnapshot) {
-    let mut owned = BTreeSet::new();
+    let mut owned = SortedSet::new();
     for member in &description.members {
         for partition in member.assigned.iter().chain(member.revoking.iter()) {
             let is_first_owner = owned.insert(partition);

@@ -2,11 +2,10 @@
 //!
 //! The numbers in failure messages refer to the rules documented on `MetadataQuorum`.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, EntryId, Persist, RaftLog, ReplicaKey, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The size of each entry's checksum in the simulated state machine.
 const CHECKSUM_BYTES: usize = 4;
@@ -20,18 +19,18 @@ pub(super) struct History {
     /// prefix of this state.
     state: Vec<u8>,
     /// Proposals that a leader has accepted.
-    proposals: BTreeMap<EntryId, Entry>,
+    proposals: SortedMap<EntryId, Entry>,
     /// The committed voter sets, by index.
-    voter_sets: BTreeMap<Offset, VoterSet>,
+    voter_sets: SortedMap<Offset, VoterSet>,
     /// The voter sets that any node has written, whether or not they are committed.
-    written_voter_sets: BTreeMap<EntryId, VoterSet>,
+    written_voter_sets: SortedMap<EntryId, VoterSet>,
     /// The durable entries, as (entry, node that synced it).
-    synced_entries: BTreeSet<(EntryId, ReplicaKey)>,
+    synced_entries: SortedSet<(EntryId, ReplicaKey)>,
     /// The durable votes.
-    synced_votes: BTreeSet<Vote>,
+    synced_votes: SortedSet<Vote>,
     /// The epochs whose leader has announced itself.
-    led_epochs: BTreeSet<LeaderEpoch>,
-    leaders: BTreeMap<LeaderEpoch, NodeId>,
+    led_epochs: SortedSet<LeaderEpoch>,
+    leaders: SortedMap<LeaderEpoch, NodeId>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

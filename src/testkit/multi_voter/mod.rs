@@ -5,7 +5,7 @@
 mod history;
 mod host;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::error::Error;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, HardState, QuorumFactory, ReplicaKey, VoterChange, VoterSet};
 use crate::types::{LeaderEpoch, NodeId, Offset};
+use crate::util::collections::SortedSet;
 use crate::util::random::Random;
 
 const NODES: usize = 5;
@@ -107,7 +108,7 @@ struct Simulation<'a> {
     /// The latest packets sent, newest first. `forge` alters copies of them.
     recent: VecDeque<Packet>,
     /// The links that drop all messages, as (sender, recipient).
-    cut_links: BTreeSet<(usize, usize)>,
+    cut_links: SortedSet<(usize, usize)>,
     /// The probability, in percent, of each message fault (loss, duplication or delay) and of a slow sync.
     fault_percent: usize,
     history: History,
@@ -127,7 +128,7 @@ impl<'a> Simulation<'a> {
             down_until: [0; NODES],
             in_flight: Vec::new(),
             recent: VecDeque::new(),
-            cut_links: BTreeSet::new(),
+            cut_links: SortedSet::new(),
             fault_percent,
             history: History::default(),
             random,

@@ -9,8 +9,6 @@
 //! - An offset commit depends on the records below the committed offset. For a `read_committed` consumer, it also
 //!   depends on the markers of those records' transactions.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use crate::config::PartitionConfig;
@@ -26,6 +24,7 @@ use crate::record::control::TransactionResult;
 use crate::record::header::BatchHeader;
 use crate::tools::backup_dir::FileCopy;
 use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The order of the writes that share a producer epoch. The epoch is bumped when a transaction is decided (KIP-890), so
 /// the first three phases end one transaction, and the last phase belongs to the next transaction.
@@ -152,11 +151,11 @@ impl Window {
 }
 
 /// The point at which each partition ends in the backup.
-pub(super) type Cut = BTreeMap<TopicPartition, Boundary>;
+pub(super) type Cut = SortedMap<TopicPartition, Boundary>;
 
 /// Returns the latest cut between the first and the second pass that includes every dependency of its batches, or
 /// `None` if there is no such cut.
-pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut> {
+pub(super) fn find_cut(windows: &SortedMap<TopicPartition, Window>) -> Option<Cut> {
     // The log does not record the isolation level of consumers, so try the stricter level first. That search fails only
     // if a `read_uncommitted` consumer has committed an offset inside an open transaction.
     search(windows, IsolationLevel::ReadCommitted).or_else(|| search(windows, IsolationLevel::ReadUncommitted))
@@ -164,7 +163,7 @@ pub(super) fn find_cut(windows: &BTreeMap<TopicPartition, Window>) -> Option<Cut
 
 /// Starts at the ends of the second pass, and moves the cut back until no included batch depends on an excluded one.
 /// Returns `None` if that would exclude a batch of the first pass.
-fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
+fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: IsolationLevel) -> Option<Cut> {
     let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.second_pass_end())).collect();
     loop {
         let first_excluded = first_excluded_stages(windows, &cut);
@@ -194,8 +193,8 @@ fn search(windows: &BTreeMap<TopicPartition, Window>, isolation_level: Isolation
 }
 
 /// Returns, for each producer, the earliest stage that has a batch after the cut.
-fn first_excluded_stages(windows: &BTreeMap<TopicPartition, Window>, cut: &Cut) -> BTreeMap<ProducerId, Stage> {
-    let mut first_excluded = BTreeMap::new();
+fn first_excluded_stages(windows: &SortedMap<TopicPartition, Window>, cut: &Cut) -> SortedMap<ProducerId, Stage> {
+    let mut first_excluded = SortedMap::new();
     for (window, end) in windows.values().zip(cut.values()) {
         let excluded = window.batches.iter().filter(|(start, _)| start.offset >= end.offset);
         for &(producer, stage) in excluded.flat_map(|(_, batch)| &batch.stages) {
@@ -211,7 +210,7 @@ fn first_excluded_stages(windows: &BTreeMap<TopicPartition, Window>, cut: &Cut) 
 fn is_ahead_of_cut(
     partition: &TopicPartition,
     offset: Offset,
-    windows: &BTreeMap<TopicPartition, Window>,
+    windows: &SortedMap<TopicPartition, Window>,
     cut: &Cut,
     isolation_level: IsolationLevel,
 ) -> bool {

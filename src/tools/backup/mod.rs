@@ -26,7 +26,6 @@ mod options;
 mod partition_copy;
 mod staging;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -41,6 +40,7 @@ use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
 use crate::storage::directory::parent_of;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
 use cut::{Cut, Window, find_cut};
 use partition_copy::PartitionCopy;
@@ -79,11 +79,11 @@ pub(crate) fn backup(
     let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;
     dir.restrict_access(&log.source.directory.join(METADATA_DIR))?;
-    let mut previous: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut previous: SortedMap<_, Vec<_>> = SortedMap::new();
     for file in previous_files {
         previous.entry(file.directory.clone()).or_default().push(file);
     }
-    let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: BTreeMap::new() };
+    let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: SortedMap::new() };
     let result = backup.run().and_then(|(files, report)| {
         dir.commit(&FileList { cluster_id, created: now, files })?;
         Ok(report)
@@ -124,9 +124,9 @@ struct Backup<'a> {
     log: &'a StoredLog,
     node: Option<&'a Node>,
     /// The files of the previous backup, by directory.
-    previous: BTreeMap<String, Vec<BackupFile>>,
+    previous: SortedMap<String, Vec<BackupFile>>,
     staging: Staging<'a>,
-    copies: BTreeMap<TopicPartition, PartitionCopy>,
+    copies: SortedMap<TopicPartition, PartitionCopy>,
 }
 
 impl Backup<'_> {
@@ -170,7 +170,7 @@ impl Backup<'_> {
         if self.log.is_cluster_node {
             return Ok(Some(self.copies.iter().map(|(name, copy)| (name.clone(), copy.end())).collect()));
         }
-        let mut windows: BTreeMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
+        let mut windows: SortedMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
         for pass in 0..3 {
             for (copy, window) in self.copies.values_mut().zip(windows.values_mut()) {
                 copy.extend(window, &mut budget, &mut self.staging)?;
@@ -218,8 +218,8 @@ impl Backup<'_> {
     /// Stages the metadata, and returns all files of the backup.
     fn list_files(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
         let mut files = Vec::new();
-        let mut start_offsets = BTreeMap::new();
-        let mut end_offsets = BTreeMap::new();
+        let mut start_offsets = SortedMap::new();
+        let mut end_offsets = SortedMap::new();
         for (copy, (name, end)) in self.copies.values().zip(cut) {
             files.extend(copy.files(*end, &mut self.staging)?);
             start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
@@ -235,7 +235,7 @@ impl Backup<'_> {
         }
         self.staging.flush()?;
         let report = BackupReport {
-            end_offsets,
+            end_offsets: end_offsets.into_iter().collect(),
             missing_partitions: all_partitions(image)
                 .map(|(_, name)| name)
                 .filter(|name| !cut.contains_key(name))

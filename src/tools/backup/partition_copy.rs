@@ -1,6 +1,5 @@
 //! Keeps a backup's copy of one partition up to date with the source partition in the log.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -12,6 +11,7 @@ use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, man
 use crate::segment::IndexEntry;
 use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::types::{LeaderEpoch, Offset, TopicId};
+use crate::util::collections::SortedMap;
 
 /// The segments of a partition in the new backup. Each one is a prefix of the source's segment with the same name.
 pub(super) struct PartitionCopy {
@@ -19,7 +19,7 @@ pub(super) struct PartitionCopy {
     pub(super) topic_id: TopicId,
     pub(super) log_start: Offset,
     /// Keyed by base offset.
-    segments: BTreeMap<Offset, FileCopy>,
+    segments: SortedMap<Offset, FileCopy>,
     /// Whether to compare whole segments with the previous backup, instead of only their last batches. A compacted
     /// topic needs this, because compaction can change a segment without moving its last batch.
     needs_full_comparison: bool,
@@ -39,7 +39,7 @@ impl PartitionCopy {
         previous: &[BackupFile],
         staging: &mut Staging<'_>,
     ) -> Self {
-        let mut segments = BTreeMap::new();
+        let mut segments = SortedMap::new();
         for file in previous {
             if let Some(base) = parse_segment_name(&file.name) {
                 segments.insert(base, staging.continue_file(file.copy));

@@ -3,8 +3,6 @@
 //! Kafka gets the current committed offsets and transactional ids, without their history. Group members are omitted,
 //! because they would delay the first rebalance until their sessions expire.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::partition::{Maxima, OpenTransactions};
@@ -23,15 +21,16 @@ use crate::log::transaction::state_machine::{
 use crate::partition::PartitionSource;
 use crate::record::{Batches, TransactionResult};
 use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The state of all groups and transactional ids.
 #[derive(Default)]
 pub(super) struct Coordinators {
     /// The partitions of the offsets topic.
     groups: Vec<OffsetsPartition>,
-    transactions: BTreeMap<String, TransactionMetadata>,
+    transactions: SortedMap<String, TransactionMetadata>,
     /// The transactional id of each current or just replaced producer id.
-    ids: BTreeMap<ProducerId, String>,
+    ids: SortedMap<ProducerId, String>,
 }
 
 /// A replayed partition of the offsets topic.

@@ -18,7 +18,6 @@ mod partition;
 mod settings;
 mod target;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -40,6 +39,7 @@ use crate::storage::LockMode;
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
 
 /// The highest producer id that an exported log may have used. Leaves Kafka 2^40 ids to assign.
@@ -221,8 +221,8 @@ impl<'a> Export<'a> {
         let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
         let mut progress = ExportProgress { copied_bytes: 0, total_bytes };
         on_progress(progress);
-        let mut start_offsets = BTreeMap::new();
-        let mut end_offsets = BTreeMap::new();
+        let mut start_offsets = SortedMap::new();
+        let mut end_offsets = SortedMap::new();
         for (topic, partition) in &self.copies {
             let name = &partition.source.name;
             let to_marker = |producer: ProducerIdentity| EndTxnMarker {
@@ -243,7 +243,7 @@ impl<'a> Export<'a> {
             start_offsets.insert(name.clone(), partition.log_start);
             end_offsets.insert(name.clone(), partition.log_end.plus(markers.len() as u64));
         }
-        self.report.end_offsets = end_offsets.clone();
+        self.report.end_offsets.extend(end_offsets.clone());
         for (topic, partitions) in &self.state_topics {
             for (partition, records) in (0..).zip(partitions) {
                 let name = TopicPartition { topic: topic.name.clone(), partition };

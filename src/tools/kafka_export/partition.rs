@@ -1,6 +1,5 @@
 //! Verifies and copies the batches of one partition.
 
-use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::ops::Range;
 
@@ -16,6 +15,7 @@ use crate::record::{
 };
 use crate::storage::checkpoint::write_atomically;
 use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId};
+use crate::util::collections::SortedMap;
 
 const COPY_CHUNK_BYTES: usize = 1 << 20;
 const MAX_CONTROL_BATCH_BYTES: usize = 1 << 20;
@@ -43,7 +43,7 @@ impl Maxima {
 #[derive(Debug, Default)]
 pub(super) struct OpenTransactions {
     /// The epoch and the first offset of each producer's current transaction.
-    current: BTreeMap<ProducerId, (ProducerEpoch, Offset)>,
+    current: SortedMap<ProducerId, (ProducerEpoch, Offset)>,
     /// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as
     /// aborted, but Kafka would give them the result of the producer's next marker.
     abandoned: Vec<(ProducerId, Range<Offset>)>,
@@ -111,7 +111,7 @@ impl ScannedPartition {
         source.with_files(|files| {
             files.check_no_loss()?;
             let mut open_transactions = OpenTransactions::default();
-            let mut segments = BTreeMap::<Offset, SegmentSize>::new();
+            let mut segments = SortedMap::<Offset, SegmentSize>::new();
             maxima.include(None, files.latest_epoch());
             let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
                 let header = &batch.header;

@@ -2,16 +2,16 @@
 //!
 //! Default values are included, because the broker's `server.properties` may have other defaults.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::config::{Durability, HighWatermarkMode};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::TopicImage;
 use crate::tools::kafka_import::SkippedSetting;
+use crate::util::collections::SortedMap;
 
 /// Maps the names of Kafka's topic settings to their values.
-pub(super) type Settings = BTreeMap<&'static str, String>;
+pub(super) type Settings = SortedMap<&'static str, String>;
 
 const MAX_INT: u64 = i32::MAX as u64;
 const MAX_LONG: u64 = i64::MAX as u64;

@@ -1,6 +1,5 @@
 //! The directory of a Kafka broker that was formatted but has never started.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +13,7 @@ use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, propertie
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
 use crate::storage::{LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The name of `meta.properties` during an export.
 const MARKER_FILE: &str = "meta.properties.taffrail";
@@ -98,7 +98,7 @@ impl<'a> Target<'a> {
     pub(super) fn write_checkpoint(
         &self,
         kind: CheckpointKind,
-        offsets: &BTreeMap<TopicPartition, Offset>,
+        offsets: &SortedMap<TopicPartition, Offset>,
     ) -> Result<()> {
         let text = OffsetCheckpoint::render(offsets);
         write_atomically(self.storage, &self.directory.join(kind.file_name()), text.as_bytes())

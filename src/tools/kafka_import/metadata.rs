@@ -2,7 +2,6 @@
 //!
 //! Only the record types and leading fields that an import needs are decoded.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::config::MAX_PARTITIONS;
@@ -16,11 +15,12 @@ use crate::tools::kafka_metadata::{
     PARTITION_CHANGE, PRODUCER_IDS, REMOVE_TOPIC, TOPIC, TOPIC_RESOURCE,
 };
 use crate::types::{NodeId, Offset, TopicId};
+use crate::util::collections::SortedMap;
 
 type DecodeResult<T> = std::result::Result<T, String>;
 
 /// Maps the names of settings to their values.
-pub(super) type Settings = BTreeMap<String, String>;
+pub(super) type Settings = SortedMap<String, String>;
 
 /// The tag of the ISR field in a `PartitionChangeRecord`.
 const ISR_TAG: u32 = 0;
@@ -28,11 +28,11 @@ const ISR_TAG: u32 = 0;
 /// The part of a Kafka cluster's metadata that an import needs.
 #[derive(Clone, Default)]
 pub(super) struct BrokerMetadata {
-    pub(super) topics: BTreeMap<TopicId, BrokerTopic>,
+    pub(super) topics: SortedMap<TopicId, BrokerTopic>,
     /// The settings by topic name.
-    pub(super) topic_settings: BTreeMap<String, Settings>,
+    pub(super) topic_settings: SortedMap<String, Settings>,
     /// The dynamic settings by broker id. Those for all brokers have an empty key.
-    pub(super) broker_settings: BTreeMap<String, Settings>,
+    pub(super) broker_settings: SortedMap<String, Settings>,
     pub(super) next_producer_id: i64,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct BrokerTopic {
     pub(super) name: String,
     /// The last non-empty ISR of each partition. A change to an empty ISR is ignored, because the last broker to leave
     /// the ISR still has all records.
-    pub(super) isrs: BTreeMap<u32, Vec<NodeId>>,
+    pub(super) isrs: SortedMap<u32, Vec<NodeId>>,
 }
 
 impl BrokerMetadata {
@@ -176,7 +176,7 @@ impl Replay {
             (TOPIC, 0) => {
                 let name = reader.string("the topic name")?.to_owned();
                 let id = TopicId(reader.uuid("the topic id")?);
-                metadata.topics.insert(id, BrokerTopic { name, isrs: BTreeMap::new() });
+                metadata.topics.insert(id, BrokerTopic { name, isrs: SortedMap::new() });
             }
             (PARTITION | PARTITION_CHANGE, 0..=2) => metadata.apply_partition(record_type, &mut reader)?,
             (CONFIG, 0) => metadata.apply_config(&mut reader)?,

@@ -1,6 +1,5 @@
 //! Reads a broker's directory and decides what to copy from it. Nothing here writes or locks.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::metadata::BrokerMetadata;
@@ -16,6 +15,7 @@ use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
 use crate::storage::directory::{file_exists, list};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{ProducerId, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The log directory of a stopped broker.
 pub(super) struct Source<'a> {
@@ -26,7 +26,7 @@ pub(super) struct Source<'a> {
     pub(super) was_clean: bool,
     metadata_files: Vec<DirEntry>,
     /// The partitions to copy, with the entries of their directories.
-    pub(super) partitions: BTreeMap<TopicPartition, Vec<DirEntry>>,
+    pub(super) partitions: SortedMap<TopicPartition, Vec<DirEntry>>,
 }
 
 impl<'a> Source<'a> {
@@ -49,10 +49,10 @@ impl<'a> Source<'a> {
         let metadata_dir = directory.join(KAFKA_METADATA_DIR);
         let metadata_files = list(storage, &metadata_dir)?;
         let metadata = BrokerMetadata::read(storage, &metadata_dir, &metadata_files, was_clean)?;
-        let topics: BTreeMap<_, _> = metadata.topics.iter().map(|(id, topic)| (&topic.name, (*id, topic))).collect();
+        let topics: SortedMap<_, _> = metadata.topics.iter().map(|(id, topic)| (&topic.name, (*id, topic))).collect();
 
         let mut report = ImportReport { clean_shutdown: was_clean, ..ImportReport::default() };
-        let mut partitions = BTreeMap::new();
+        let mut partitions = SortedMap::new();
         for entry in directories.into_iter().filter(|entry| entry.name != KAFKA_METADATA_DIR) {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
             let path = directory.join(&entry.name);

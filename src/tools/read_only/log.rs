@@ -1,6 +1,5 @@
 //! [`ReadOnlyLog`], which reads a log directory that another process may have open.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use crate::tools::backup::{BackupOptions, BackupReport, backup};
 use crate::tools::backup_dir::{BackupInfo, backup_info};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{Offset, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
 /// A log that was opened with [`Log::open_read_only`](crate::Log::open_read_only).
@@ -148,14 +148,14 @@ impl ReadOnlyLog {
         let description = self.describe_group(group)?;
         let topics = self.log.topics(None)?;
         let assigned = description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.target));
-        let partitions: BTreeSet<_> =
+        let partitions: SortedSet<_> =
             description.offsets.iter().map(|offset| &offset.partition).chain(assigned).collect();
         // The groups for which retention keeps a partition's unread records (`Retention::hold_for_groups`).
         let holders = |name: &TopicPartition| {
             topics.get(&name.topic).into_iter().flat_map(|topic| &topic.config.partition.retention.held_groups)
         };
-        let mut holder_offsets = BTreeMap::new();
-        let all_holders: BTreeSet<_> = partitions.iter().copied().flat_map(holders).collect();
+        let mut holder_offsets = SortedMap::new();
+        let all_holders: SortedSet<_> = partitions.iter().copied().flat_map(holders).collect();
         for holder in all_holders {
             let offsets = match self.find_group(&topics, holder)? {
                 Some(found) => found.offsets,
@@ -208,7 +208,7 @@ impl ReadOnlyLog {
         backup_info(&*self.log.source.storage, &self.log.source.directory)
     }
 
-    fn find_group(&self, topics: &BTreeMap<String, StoredTopic>, name: &str) -> Result<Option<GroupDescription>> {
+    fn find_group(&self, topics: &SortedMap<String, StoredTopic>, name: &str) -> Result<Option<GroupDescription>> {
         let Some(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(None) };
         // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
         // directories and can be too low, so search every partition.

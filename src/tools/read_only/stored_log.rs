@@ -1,7 +1,5 @@
 //! Loads the topics and groups of a log directory without locking or changing it.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,6 +20,7 @@ use crate::storage::Storage;
 use crate::storage::directory::list;
 use crate::tools::backup_dir;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
+use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{self, Mutex};
 
 /// A topic in a [`ReadOnlyLog`](crate::admin::ReadOnlyLog).
@@ -55,7 +54,7 @@ pub(crate) struct StoredLog {
     pub(crate) is_cluster_node: bool,
     metadata: Mutex<CachedMetadata>,
     /// The replayed partitions of the offsets topic, each with the reader that continues the replay.
-    shards: Mutex<BTreeMap<u32, (ReadOnlyPartition, LoadedShard<GroupCoordinatorShard>)>>,
+    shards: Mutex<SortedMap<u32, (ReadOnlyPartition, LoadedShard<GroupCoordinatorShard>)>>,
 }
 
 #[derive(Debug)]
@@ -96,7 +95,7 @@ impl StoredLog {
     }
 
     /// Returns the topics by name. If `only` is given, omits all others.
-    pub(crate) fn topics(&self, only: Option<&str>) -> Result<BTreeMap<String, StoredTopic>> {
+    pub(crate) fn topics(&self, only: Option<&str>) -> Result<SortedMap<String, StoredTopic>> {
         let image = self.image()?;
         let is_wanted = |name: &str| match only {
             Some(only) => only == name,
@@ -105,7 +104,7 @@ impl StoredLog {
         // A standalone log has every partition that its metadata lists. For a cluster node or a broker, only the
         // directory listing shows which partitions are present.
         let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
-        let mut topics = BTreeMap::new();
+        let mut topics = SortedMap::new();
         for TopicImage { name, id, config, imported, .. } in image.topics().filter(|topic| is_wanted(&topic.name)) {
             let mut topic = StoredTopic::new(name, *id, config.clone(), *imported);
             if is_authoritative {

@@ -1,6 +1,5 @@
 //! Recovers what is readable of a metadata log, and reconstructs the rest from the partition directories.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
@@ -25,6 +24,7 @@ use crate::segment::{FileScan, ReadBounds, Region};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
+use crate::util::collections::SortedMap;
 use crate::util::random::Random;
 
 /// The size of the largest batch to search for a flipped bit. The search takes quadratic time.
@@ -40,7 +40,7 @@ pub(super) struct RecoveredMetadata {
     pub(super) snapshot: Option<Snapshot>,
     pub(super) image: MetadataImage,
     /// The last readable config of each topic. Unlike `image`, this includes topics whose creation event was lost.
-    configs: BTreeMap<TopicId, KnownConfig>,
+    configs: SortedMap<TopicId, KnownConfig>,
     /// The number of records that the log has ever had.
     record_count: u64,
 }
@@ -323,8 +323,8 @@ impl Records {
         loader.finish()
     }
 
-    fn entries(&self) -> std::result::Result<BTreeMap<Offset, Entry>, String> {
-        let mut entries = BTreeMap::new();
+    fn entries(&self) -> std::result::Result<SortedMap<Offset, Entry>, String> {
+        let mut entries = SortedMap::new();
         for value in &self.values {
             if let RaftRecord::Entry(entry) = RaftRecord::decode(value)? {
                 entries.insert(entry.index, entry);

@@ -3,7 +3,6 @@
 //! No lock is taken, so a running log can delete or replace a file during a check. Unless the log is closed, a problem
 //! therefore counts only if repeated checks find it.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::metadata::RecoveredMetadata;
@@ -22,6 +21,7 @@ use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::tools::backup_dir;
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 
 /// The number of times that a check is repeated after it has found problems in a log that may be running.
 const MAX_REPEATED_CHECKS: usize = 2;
@@ -167,7 +167,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Returns the partitions that exist or should exist, each with the total size of its segments in bytes.
-    fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<BTreeMap<TopicPartition, u64>> {
+    fn list_partitions(&self, metadata: Option<&RecoveredMetadata>) -> Result<SortedMap<TopicPartition, u64>> {
         let is_log = |entry: &&DirEntry| Path::new(&entry.name).extension().is_some_and(|name| name == "log");
         let size = |entries: &[DirEntry]| entries.iter().filter(is_log).map(|entry| entry.len).sum::<u64>();
         let entries = list(self.storage, &self.path)?;
@@ -176,7 +176,7 @@ impl<'a> Scanner<'a> {
                 TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
             return Ok([(name, size(&entries))].into());
         }
-        let mut sizes = BTreeMap::new();
+        let mut sizes = SortedMap::new();
         if self.layout != Layout::WithoutMetadata {
             for name in self.checkpoints.partitions() {
                 sizes.insert(name.clone(), 0);

@@ -18,12 +18,12 @@
 //! registration is a *listener*, and costs the publisher as much as a waiter. A listener can have a *token*: a number
 //! that tells the owner of the signal which of the events fired.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use super::atomic::{AtomicUsize, Ordering};
 use super::{Arc, Condvar, Mutex, MutexGuard, wait_for};
+use crate::util::collections::SortedSet;
 
 /// The delay between attempts to acquire the publisher's lock.
 const HANDSHAKE_BACKOFF: Duration = Duration::from_millis(1);
@@ -54,7 +54,7 @@ pub(crate) struct Signal {
     /// The handshakes from [`Event::listen`] that have not succeeded yet.
     pending_handshakes: Mutex<Vec<PendingHandshake>>,
     /// The tokens of the listeners whose events may have fired since the last [`Self::take_tokens`].
-    tokens: Mutex<BTreeSet<usize>>,
+    tokens: Mutex<SortedSet<usize>>,
     changed: Condvar,
 }
 
@@ -69,7 +69,7 @@ impl Signal {
         Self {
             raised: Mutex::new(false),
             pending_handshakes: Mutex::new(Vec::new()),
-            tokens: Mutex::new(BTreeSet::new()),
+            tokens: Mutex::new(SortedSet::new()),
             changed: Condvar::new(),
         }
     }
@@ -100,7 +100,7 @@ impl Signal {
     }
 
     /// Returns the tokens of the events whose state must be checked again, and forgets them.
-    pub(crate) fn take_tokens(&self) -> BTreeSet<usize> {
+    pub(crate) fn take_tokens(&self) -> SortedSet<usize> {
         self.retry_handshakes();
         std::mem::take(&mut self.tokens.lock())
     }

@@ -1,11 +1,11 @@
 //! Wakes futures that wait for a condition.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
 
 use super::{Mutex, Signal};
+use crate::util::collections::SortedMap;
 
 /// A condition variable for futures. Clones share their waiters.
 #[derive(Clone, Debug, Default)]
@@ -16,7 +16,7 @@ pub(crate) struct Notify {
 #[derive(Debug, Default)]
 struct Waiters {
     next_key: u64,
-    wakers: BTreeMap<u64, Waker>,
+    wakers: SortedMap<u64, Waker>,
 }
 
 impl Notify {

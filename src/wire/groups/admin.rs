@@ -1,7 +1,5 @@
 //! `ListGroups`, `DescribeGroups`, `ConsumerGroupDescribe` and `DeleteGroups`.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
 use super::{check_group, distinct, execute, execute_classic, to_code};
@@ -15,6 +13,7 @@ use crate::protocol::{
     DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse, DescribedAssignment, DescribedClassicGroup,
     DescribedClassicMember, DescribedGroup, ListGroupsRequest, ListGroupsResponse,
 };
+use crate::util::collections::SortedSet;
 use crate::wire::admin::concurrently;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
@@ -52,7 +51,7 @@ pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListG
 }
 
 /// A case-insensitive set of names. An empty filter matches every name.
-struct NameFilter(BTreeSet<String>);
+struct NameFilter(SortedSet<String>);
 
 impl NameFilter {
     fn new(names: &[String]) -> Self {

@@ -10,13 +10,12 @@ pub(super) use classic::{heartbeat, join_group, leave_group, sync_group};
 pub(super) use consumer::consumer_group_heartbeat;
 pub(super) use offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit};
 
-use std::collections::BTreeSet;
-
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, Reply, check_group_id};
+use crate::util::collections::SortedSet;
 use crate::util::random::Random;
 
 /// The maximum number of groups or partitions that one request can name. An entry of the response is much larger than
@@ -47,7 +46,7 @@ fn to_code(error: &Error) -> Error {
 
 /// Drops repeated group ids, which could multiply the size of a response.
 fn distinct(groups: Vec<String>) -> Vec<String> {
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut distinct = Vec::new();
     for group in groups {
         if distinct.len() == MAX_ENTRIES {

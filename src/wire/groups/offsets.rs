@@ -1,6 +1,5 @@
 //! `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, to_code};
@@ -17,6 +16,7 @@ use crate::protocol::{
     TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
 use crate::types::{TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::outcome::Outcome;
@@ -173,7 +173,7 @@ pub(in crate::wire) async fn offset_fetch(context: RequestContext, request: Offs
         groups = vec![OffsetFetchRequestGroup { group_id, topics, ..OffsetFetchRequestGroup::default() }];
     }
     let mut response = OffsetFetchResponse::default();
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut requested_partitions = 0;
     for group in groups {
         let is_new = seen.insert(group.group_id.clone());
@@ -223,7 +223,7 @@ async fn fetch_group(
 }
 
 /// The entries for a response, by topic name and partition index.
-type FetchedOffsets = BTreeMap<String, BTreeMap<u32, OffsetFetchResponsePartition>>;
+type FetchedOffsets = SortedMap<String, SortedMap<u32, OffsetFetchResponsePartition>>;
 
 /// Fetches the offsets of one group, for all topics that the client may see if `topics` is `None`.
 async fn fetch(
@@ -247,7 +247,7 @@ async fn fetch(
 
 /// Returns the requested partitions that exist and that the client may see, without duplicates.
 fn existing_partitions(context: &RequestContext, topics: &[OffsetFetchRequestTopic]) -> Vec<TopicPartition> {
-    let mut partitions = BTreeSet::new();
+    let mut partitions = SortedSet::new();
     for requested in topics {
         let topic = context.topic(Operation::Describe, &requested.name);
         for &index in &requested.partition_indexes {
@@ -314,7 +314,7 @@ fn requested_topics(
     offsets: &FetchedOffsets,
 ) -> Vec<OffsetFetchResponseTopic> {
     // A partition that is requested twice is returned once, because its metadata can be large.
-    let mut seen: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+    let mut seen: SortedMap<String, SortedSet<u32>> = SortedMap::new();
     let mut topics = Vec::with_capacity(requested.len());
     for topic in requested {
         let topic_offsets = offsets.get(&topic.name);

@@ -3,7 +3,6 @@
 //! A rejected command is reported in the result for its topic or partition. If the controller itself is unavailable,
 //! the whole request fails, which makes the sender retry it.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
@@ -31,6 +30,7 @@ use crate::protocol::{
     ReportReplicasResponse, Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
+use crate::util::collections::SortedMap;
 
 const UNEXPECTED_REPLY: Error = Error::Internal("the controller's reply does not match the command");
 
@@ -177,7 +177,7 @@ impl Handler {
     }
 
     async fn elect_by_logs(self, request: ElectByLogsRequest) -> Result<ElectByLogsResponse> {
-        let mut logs_by_partition: BTreeMap<_, Vec<ReplicaLog>> = BTreeMap::new();
+        let mut logs_by_partition: SortedMap<_, Vec<ReplicaLog>> = SortedMap::new();
         for info in request.logs {
             let log = ReplicaLog {
                 node: info.node,
@@ -234,7 +234,7 @@ impl Handler {
         self,
         request: AlterPartitionReassignmentsRequest,
     ) -> Result<AlterPartitionReassignmentsResponse> {
-        let mut targets = BTreeMap::new();
+        let mut targets = SortedMap::new();
         for topic in request.topics {
             // The name is copied for each partition, so its length must be bounded.
             if check_topic_name(&topic.name).is_err() {

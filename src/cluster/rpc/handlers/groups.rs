@@ -1,6 +1,5 @@
 //! Handles the requests for the group coordinator.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::cluster::rpc::router::Router;
@@ -16,6 +15,7 @@ use crate::protocol::{
     OffsetFetchResponse, OffsetFetchResponseGroup, Request, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
 };
 use crate::types::{TopicPartition, check_topic_name};
+use crate::util::collections::SortedSet;
 
 type Coordinator = Arc<GroupCoordinator>;
 
@@ -121,7 +121,7 @@ fn member(epoch: Option<u32>, member_id: String, instance_id: Option<String>) ->
 /// because each partition gets a copy of its topic name: a small request with an overlong name could use a lot of
 /// memory.
 fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPartition> {
-    let mut partitions = BTreeSet::new();
+    let mut partitions = SortedSet::new();
     for (name, indexes) in topics.filter(|(name, _)| check_topic_name(name).is_ok()) {
         partitions.extend(indexes.into_iter().map(|index| TopicPartition::from((&*name, index))));
     }

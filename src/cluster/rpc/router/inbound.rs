@@ -3,13 +3,13 @@
 //! A *session* holds the state of one caller's outstanding calls. Each request carries a [`Window`], which lists the
 //! calls that the caller still waits for. A *probe* asks for the state of one call.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::envelope::{CallId, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window, payload_len, response_len};
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::MAX_FRAME_BYTES;
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 
 /// The maximum number of sessions. Opening another one evicts the least recently used session.
 pub(super) const MAX_SESSIONS: usize = 1024;
@@ -29,9 +29,9 @@ pub(super) const SMALL_RESPONSE_BYTES: usize = 1024;
 pub(super) struct Inbound {
     last_session_id: u64,
     /// The sessions by caller and its incarnation.
-    sessions: BTreeMap<(NodeId, u64), Session>,
+    sessions: SortedMap<(NodeId, u64), Session>,
     /// The running handlers by API key.
-    running: BTreeMap<i16, Running>,
+    running: SortedMap<i16, Running>,
 }
 
 #[derive(Default)]
@@ -62,7 +62,7 @@ impl Inbound {
     /// Creates an empty state. Session ids count up from `incarnation`, a random id for this run of the node, so they
     /// do not repeat after a restart.
     pub(super) const fn new(incarnation: u64) -> Self {
-        Self { last_session_id: incarnation, sessions: BTreeMap::new(), running: BTreeMap::new() }
+        Self { last_session_id: incarnation, sessions: SortedMap::new(), running: SortedMap::new() }
     }
 
     pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
@@ -139,7 +139,7 @@ impl Inbound {
         }
         let id = self.last_session_id.wrapping_add(1).max(NO_SESSION + 1);
         self.last_session_id = id;
-        self.sessions.insert(key, Session { id, last_used: now, next_id: 0, calls: BTreeMap::new() });
+        self.sessions.insert(key, Session { id, last_used: now, next_id: 0, calls: SortedMap::new() });
         id
     }
 }
@@ -151,7 +151,7 @@ struct Session {
     /// its request is ignored.
     next_id: u64,
     /// The calls by correlation id. Only calls in the newest [`Window`] are kept, which bounds the size of the map.
-    calls: BTreeMap<u64, CallState>,
+    calls: SortedMap<u64, CallState>,
 }
 
 enum CallState {

@@ -32,7 +32,6 @@ mod outbound;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -53,6 +52,7 @@ use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::NetworkPoller;
 use crate::protocol::{Encoded, Message, Request, decode_error, encode_error};
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
 
 pub(crate) use backoff::Backoff;
@@ -70,14 +70,14 @@ pub(crate) struct Router {
     transport: Option<Arc<dyn Transport>>,
     incarnation: u64,
     /// The handlers by API key and version.
-    handlers: Mutex<BTreeMap<(i16, i16), Handler>>,
+    handlers: Mutex<SortedMap<(i16, i16), Handler>>,
     /// The API keys whose handlers run as control tasks.
-    control_apis: Mutex<BTreeSet<i16>>,
+    control_apis: Mutex<SortedSet<i16>>,
     /// Increases before and after [`NetworkPoller::poll`] dispatches a frame, so it is odd while a dispatch is in
     /// progress.
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
-    outbound: Mutex<BTreeMap<NodeId, Outbound>>,
+    outbound: Mutex<SortedMap<NodeId, Outbound>>,
     call_ended: Notify,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,

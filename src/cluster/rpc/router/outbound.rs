@@ -3,7 +3,6 @@
 //! A request is sent only within a *session*, whose id the peer assigns in its first reply. While a call is
 //! outstanding, the caller sends *probes*, small frames that ask whether the request or its response was lost.
 
-use std::collections::BTreeMap;
 use std::task::{Poll, Waker};
 
 use super::envelope::{
@@ -11,6 +10,7 @@ use super::envelope::{
 };
 use crate::clock::MonotonicTime;
 use crate::protocol::is_bulk;
+use crate::util::collections::SortedMap;
 
 /// The maximum number of outstanding calls to one peer, per API key. Separate limits keep clients from starving
 /// heartbeats or replication. They also prevent a deadlock: some request handlers make calls themselves. With one
@@ -23,7 +23,7 @@ pub(super) struct Outbound {
     incarnation: u64,
     session: u64,
     next_id: u64,
-    calls: BTreeMap<u64, Call>,
+    calls: SortedMap<u64, Call>,
 }
 
 struct Call {
@@ -57,7 +57,7 @@ pub(super) struct Effects {
 
 impl Outbound {
     pub(super) const fn new(incarnation: u64) -> Self {
-        Self { incarnation, session: NO_SESSION, next_id: 0, calls: BTreeMap::new() }
+        Self { incarnation, session: NO_SESSION, next_id: 0, calls: SortedMap::new() }
     }
 
     /// Starts a call and returns its first envelope, or `None` if too many calls are outstanding.

@@ -22,7 +22,6 @@ mod status;
 #[cfg(feature = "tls")]
 mod tls;
 
-use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +34,7 @@ use self::queue::Priority;
 use self::settings::{Settings, with_context};
 use super::{Frame, Transport};
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 use crate::util::sync::ProcessLocal;
 
 pub use status::{PeerStatus, TcpStatus};
@@ -72,7 +72,7 @@ pub struct TcpTransport {
 impl TcpTransport {
     /// Returns a builder for the transport of `node`, which must be the id that the log is opened with.
     pub fn builder(node: NodeId) -> TcpTransportBuilder {
-        TcpTransportBuilder { settings: Settings::new(node), peers: BTreeMap::new() }
+        TcpTransportBuilder { settings: Settings::new(node), peers: SortedMap::new() }
     }
 
     /// Returns the address that the transport listens on.
@@ -141,7 +141,7 @@ impl fmt::Debug for TcpTransport {
 #[must_use]
 pub struct TcpTransportBuilder {
     settings: Settings,
-    peers: BTreeMap<NodeId, String>,
+    peers: SortedMap<NodeId, String>,
 }
 
 impl TcpTransportBuilder {

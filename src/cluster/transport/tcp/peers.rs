@@ -14,6 +14,7 @@ use super::status::PeerStatus;
 use crate::clock::{Clock, SystemClock};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 use crate::util::sync::RwLock;
 
 /// The time that a closing node has to send its last responses.
@@ -26,7 +27,7 @@ pub(super) struct Peers {
 
 #[derive(Default)]
 struct State {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: SortedMap<NodeId, Peer>,
     is_closed: bool,
 }
 

@@ -2,7 +2,6 @@
 
 mod messages;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race, yield_now};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
+use crate::util::collections::SortedMap;
 
 /// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -174,14 +174,14 @@ impl PartitionClient {
             return attempt(self.env.node_id(), queries.to_vec()).await;
         }
         // The queries for each leader are retried separately, so that a node that is down does not delay the others.
-        let mut by_initial_leader: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut by_initial_leader: SortedMap<_, Vec<_>> = SortedMap::new();
         for (index, query) in queries.iter().enumerate() {
             let leader = self.leader(query).ok().map(|(node, _)| node);
             by_initial_leader.entry(leader).or_default().push(PendingQuery { index, query: *query });
         }
         let chunks = by_initial_leader.values().flat_map(|entries| entries.chunks(MAX_PARTITIONS_PER_REQUEST));
         let calls: Vec<_> = chunks.map(|chunk| self.retry(chunk.to_vec(), policy, attempt)).collect();
-        let results: BTreeMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
+        let results: SortedMap<_, _> = join_all(calls).await.into_iter().flatten().collect();
         results.into_values().collect()
     }
 
@@ -192,12 +192,12 @@ impl PartitionClient {
         mut pending: Vec<PendingQuery<T>>,
         policy: RetryPolicy,
         attempt: &Attempt<'_, T, R>,
-    ) -> BTreeMap<usize, Result<R>> {
+    ) -> SortedMap<usize, Result<R>> {
         let deadline = self.deadline(policy);
         let mut backoff = self.router.backoff();
-        let mut results = BTreeMap::new();
+        let mut results = SortedMap::new();
         loop {
-            let mut by_leader: BTreeMap<NodeId, Vec<PendingQuery<T>>> = BTreeMap::new();
+            let mut by_leader: SortedMap<NodeId, Vec<PendingQuery<T>>> = SortedMap::new();
             for PendingQuery { index, mut query } in std::mem::take(&mut pending) {
                 match self.leader(&query) {
                     Ok((node, epoch)) => {

@@ -1,7 +1,6 @@
 //! Reads batches for consumers on other nodes, and *parks* a fetch while there is nothing to return: it delays the
 //! response until records arrive.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::executor::current_waker;
 use crate::partition::{RawFetch, ReadOptions};
 use crate::types::{IsolationLevel, NodeId};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// The size limit of a response, which its last batch can exceed. Kafka: `fetch.max.bytes`.
@@ -80,7 +80,7 @@ pub(super) struct ParkedFetches(Mutex<ParkedState>);
 #[derive(Default)]
 struct ParkedState {
     next_id: u64,
-    wakers: BTreeMap<(NodeId, u64), Waker>,
+    wakers: SortedMap<(NodeId, u64), Waker>,
 }
 
 impl ParkedFetches {

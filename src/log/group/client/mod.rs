@@ -10,7 +10,6 @@
 
 mod remote;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
@@ -33,6 +32,7 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Notify, Signal};
 
 /// Offsets to commit, and the expected topic id of each.
@@ -260,13 +260,13 @@ impl GroupClient {
     pub(crate) fn committed_offsets_with_metadata(
         &self,
         group: &str,
-    ) -> Result<BTreeMap<TopicPartition, OffsetAndMetadata>> {
+    ) -> Result<SortedMap<TopicPartition, OffsetAndMetadata>> {
         let offsets = self.fetch_offsets(group, None, /* require stable */ false)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value)).collect())
     }
 
     /// Returns all committed offsets of a group.
-    pub(crate) fn committed_offsets(&self, group: &str) -> Result<BTreeMap<TopicPartition, Offset>> {
+    pub(crate) fn committed_offsets(&self, group: &str) -> Result<SortedMap<TopicPartition, Offset>> {
         let offsets = self.committed_offsets_with_metadata(group)?;
         Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.offset)).collect())
     }

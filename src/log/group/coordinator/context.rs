@@ -4,7 +4,7 @@
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
 //! topics again whenever they change.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::clock::{ClockReading, MonotonicTime};
@@ -19,6 +19,7 @@ use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicIm
 use crate::log::state_machine::StateMachine;
 use crate::partition::Partition;
 use crate::types::ProducerId;
+use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex};
 
 /// The number of markers whose producers a shard remembers.
@@ -171,7 +172,7 @@ impl GroupContext {
         has_wake_up || was_reloaded
     }
 
-    pub(super) fn take_changed_groups(&mut self) -> BTreeSet<String> {
+    pub(super) fn take_changed_groups(&mut self) -> SortedSet<String> {
         self.inner.driver.shard_mut().map(GroupCoordinatorShard::take_changed_groups).unwrap_or_default()
     }
 

@@ -3,13 +3,13 @@
 //! When a group changes, its local members heartbeat early. A rebalance then takes only as long as the polls and syncs
 //! involved, rather than several heartbeat intervals.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::log::group::state_machine::HeartbeatRequest;
 use crate::log::runtime::scheduler::Scheduler;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
 /// The minimum delay between a group change and the early heartbeats that it triggers.
@@ -49,11 +49,11 @@ pub(crate) struct LocalMembers {
 #[derive(Default)]
 struct State {
     next_id: LocalMemberId,
-    members: BTreeMap<LocalMemberId, Entry>,
-    by_group: BTreeSet<(String, LocalMemberId)>,
-    by_deadline: BTreeSet<(MonotonicTime, LocalMemberId)>,
+    members: SortedMap<LocalMemberId, Entry>,
+    by_group: SortedSet<(String, LocalMemberId)>,
+    by_deadline: SortedSet<(MonotonicTime, LocalMemberId)>,
     /// The members with a heartbeat in flight.
-    awaiting: BTreeSet<LocalMemberId>,
+    awaiting: SortedSet<LocalMemberId>,
     /// Whether a response has arrived since the scheduler last ran.
     has_response: bool,
 }
@@ -180,10 +180,13 @@ impl LocalMembers {
     /// Sends the heartbeats of the members whose deadline has passed.
     pub(crate) fn send_heartbeats(&self, now: MonotonicTime) {
         let mut state = self.state.lock();
-        let expired = state.by_deadline.extract_if(..=(now, LocalMemberId(u64::MAX)), |_| true);
-        let ids: BTreeSet<_> = expired.map(|(_, id)| id).collect();
-        for id in &ids {
-            if let Some(entry) = state.members.get_mut(id) {
+        let mut ids = SortedSet::new();
+        while let Some(&(deadline, id)) = state.by_deadline.first()
+            && deadline <= now
+        {
+            state.by_deadline.pop_first();
+            ids.insert(id);
+            if let Some(entry) = state.members.get_mut(&id) {
                 entry.deadline = None;
             }
         }
@@ -206,7 +209,7 @@ impl LocalMembers {
     }
 
     /// Makes the local members of `groups` heartbeat early, so that they pick up assignment changes quickly.
-    pub(super) fn expedite_heartbeats(&self, groups: &BTreeSet<String>, now: MonotonicTime) {
+    pub(super) fn expedite_heartbeats(&self, groups: &SortedSet<String>, now: MonotonicTime) {
         if groups.is_empty() {
             return;
         }

@@ -1,6 +1,5 @@
 //! Tests for the group coordinator on a node: membership, offset commits, transactions and crashes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
 use crate::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use crate::types::{LeaderEpoch, Timestamp};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{self, Signal};
 
 /// A byte position within a batch that is after its 61-byte header.
@@ -48,7 +48,7 @@ impl Fixture {
     }
 
     fn join(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<MembershipManager> {
-        let subscription = Subscription { topics: BTreeSet::from([topic.to_owned()]), pattern: None };
+        let subscription = Subscription { topics: SortedSet::from([topic.to_owned()]), pattern: None };
         let instance_id = instance.map(str::to_owned);
         let details = MemberDetails { instance_id, subscription, ..MemberDetails::default() };
         let settings = MemberConfig::new(group.to_owned(), details);
@@ -63,7 +63,7 @@ impl Fixture {
             self.node.scheduler().tick();
             members.iter_mut().for_each(TestMember::poll);
             let owned = members.iter().map(|member| member.owned.len()).sum::<usize>();
-            let distinct: BTreeSet<_> = members.iter().flat_map(|member| &member.owned).collect();
+            let distinct: SortedSet<_> = members.iter().flat_map(|member| &member.owned).collect();
             assert_eq!(distinct.len(), owned, "a partition has two owners");
         }
     }
@@ -76,12 +76,12 @@ impl Fixture {
 
 struct TestMember {
     membership: Arc<MembershipManager>,
-    owned: BTreeSet<u32>,
+    owned: SortedSet<u32>,
 }
 
 impl TestMember {
     fn new(membership: Arc<MembershipManager>) -> Self {
-        Self { membership, owned: BTreeSet::new() }
+        Self { membership, owned: SortedSet::new() }
     }
 
     fn poll(&mut self) {
@@ -163,7 +163,7 @@ fn restart_evicts_previous_members() {
     let fixture = Fixture::open(fixture.storage.crash(5));
     let mut other = TestMember::new(fixture.join("h", "orders", None));
     other.poll();
-    assert!(other.owned.is_disjoint(&static_partitions), "{:?}", other.owned);
+    assert!(other.owned.intersection(&static_partitions).next().is_none(), "{:?}", other.owned);
     let mut static_member = TestMember::new(fixture.join("h", "orders", Some("a")));
     static_member.poll();
     assert_eq!(static_member.owned, static_partitions);
@@ -212,7 +212,7 @@ fn committed_offsets_survive_crash() {
     let last = &offsets[1].1.offset;
     assert_eq!(offsets[0], (0, offset_entry(20)));
     assert!([Offset(5), Offset(6)].contains(last), "{last:?}");
-    assert_eq!(fixture.node.groups().committed_offsets("nobody").unwrap(), BTreeMap::new());
+    assert_eq!(fixture.node.groups().committed_offsets("nobody").unwrap(), SortedMap::new());
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //!
 //! A group has the records of only one protocol. Writing the first record of the other protocol deletes them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::classic::{
@@ -16,6 +15,7 @@ use super::validation::{check_group_id, check_name_length};
 use super::{CommandResult, Event, PartitionSet, Reply};
 use crate::error::{Error, Result};
 use crate::types::Timestamp;
+use crate::util::collections::SortedSet;
 
 pub(super) fn decide(
     state: &mut GroupCoordinatorShard,
@@ -117,7 +117,7 @@ fn describe_member(
     generation: Epoch,
     is_consumer: bool,
 ) -> MemberDescription {
-    let topics = if is_consumer { member.subscribed_topics().unwrap_or_default() } else { BTreeSet::new() };
+    let topics = if is_consumer { member.subscribed_topics().unwrap_or_default() } else { SortedSet::new() };
     let assigned = match &state.transient.resolver {
         Some(resolver) if is_consumer => member.assigned_partitions(resolver.topics()).unwrap_or_default(),
         _ => PartitionSet::default(),

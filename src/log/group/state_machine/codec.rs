@@ -36,7 +36,6 @@
 //! assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and pending
 //! revocation.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,6 +47,7 @@ use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
 use crate::log::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::SortedSet;
 
 type DecodeResult<T> = Result<T, String>;
 
@@ -259,7 +259,7 @@ fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
     let rack = reader.nullable_string("the rack")?.map(ToOwned::to_owned);
     let client_id = reader.string("the client id")?.to_owned();
     let client_host = reader.string("the client host")?.to_owned();
-    let mut topics = BTreeSet::new();
+    let mut topics = SortedSet::new();
     for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
         topics.insert(reader.string("the topic name")?.to_owned());
     }

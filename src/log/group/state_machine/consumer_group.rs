@@ -1,6 +1,5 @@
 //! A group's members with their target and current assignments, as replayed from the log.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Event;
@@ -9,6 +8,7 @@ use super::protocol::{Assignor, Epoch, GroupState, MemberDetails, Reconciliation
 use super::reconcile::{CurrentAssignment, Presence, TargetAssignment};
 use super::topics::TopicResolver;
 use crate::types::{Offset, Timestamp};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The persisted state of a group, excluding its offsets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,10 +19,10 @@ pub(super) struct ConsumerGroup {
     epoch_timestamp: Option<Timestamp>,
     /// The group epoch that the target assignment was computed for.
     target_epoch: Option<Epoch>,
-    members: BTreeMap<String, ConsumerGroupMember>,
+    members: SortedMap<String, ConsumerGroupMember>,
     /// Maps each instance id to the member id of its owner. If several members have the same instance id, the owner is
     /// the one with the latest metadata record.
-    static_members: BTreeMap<String, String>,
+    static_members: SortedMap<String, String>,
 }
 
 /// The persisted state of a member.
@@ -181,8 +181,8 @@ impl ConsumerGroup {
     }
 
     /// Returns the names of the topics that any member subscribes to.
-    pub(super) fn subscribed_topics(&self, resolver: Option<&mut TopicResolver>) -> BTreeSet<String> {
-        let mut names: BTreeSet<String> = BTreeSet::new();
+    pub(super) fn subscribed_topics(&self, resolver: Option<&mut TopicResolver>) -> SortedSet<String> {
+        let mut names: SortedSet<String> = SortedSet::new();
         for (.., details) in self.assignable_members() {
             names.extend(details.subscription.topics.iter().cloned());
         }

@@ -1,8 +1,6 @@
 //! Turns a command to the group coordinator into events and a response, or an error. Only state that is not persisted,
 //! such as timers, is modified here.
 
-use std::collections::BTreeSet;
-
 use super::classic::{CONSUMER_PROTOCOL_TYPE, ClassicRequest, MemberName};
 use super::protocol::{
     GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest, MemberDescription,
@@ -12,6 +10,7 @@ use super::{Command, CommandResult, Reply, classic_commands, commits, expire, he
 use crate::clock::ClockReading;
 use crate::config::GroupConfig;
 use crate::error::Error;
+use crate::util::collections::SortedSet;
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
@@ -106,7 +105,7 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
 
 fn list(state: &GroupCoordinatorShard) -> Reply {
     // A classic group has no record until its first rebalance ends.
-    let ids: BTreeSet<_> = state.groups().map(|(id, _)| id).chain(state.transient.classic.ids()).collect();
+    let ids: SortedSet<_> = state.groups().map(|(id, _)| id).chain(state.transient.classic.ids()).collect();
     Reply::Groups(ids.into_iter().filter_map(|group| summarize(state, group)).collect())
 }
 

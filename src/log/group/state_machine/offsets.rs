@@ -3,11 +3,10 @@
 //! A transactional offset takes effect when its transaction commits, unless the partition already has a committed
 //! offset whose record comes later in the log. If the transaction aborts, its offsets are discarded.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::log::state_machine::EventContext;
 use crate::record::control::TransactionResult;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// An offset to commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,8 +70,8 @@ struct OffsetEntry {
 /// The committed and pending offsets of one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OffsetStore {
-    committed: BTreeMap<TopicPartition, OffsetEntry>,
-    pending: BTreeMap<ProducerId, BTreeMap<TopicPartition, OffsetEntry>>,
+    committed: SortedMap<TopicPartition, OffsetEntry>,
+    pending: SortedMap<ProducerId, SortedMap<TopicPartition, OffsetEntry>>,
 }
 
 impl OffsetStore {
@@ -90,14 +89,14 @@ impl OffsetStore {
 
     /// Returns the partitions that have a committed or pending offset.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
-        let pending = self.pending.values().flat_map(BTreeMap::keys);
-        let partitions: BTreeSet<_> = self.committed.keys().chain(pending).collect();
+        let pending = self.pending.values().flat_map(SortedMap::keys);
+        let partitions: SortedSet<_> = self.committed.keys().chain(pending).collect();
         partitions.into_iter()
     }
 
     /// Returns the partitions that have a pending offset.
     pub(super) fn pending_partitions(&self) -> Vec<TopicPartition> {
-        let partitions: BTreeSet<_> = self.pending.values().flat_map(BTreeMap::keys).collect();
+        let partitions: SortedSet<_> = self.pending.values().flat_map(SortedMap::keys).collect();
         partitions.into_iter().cloned().collect()
     }
 
@@ -143,7 +142,7 @@ impl OffsetStore {
     /// Commits or discards the producer's pending offsets that were written before `marker_offset`.
     pub(super) fn end_transaction(&mut self, producer: ProducerId, marker_offset: Offset, result: TransactionResult) {
         let Some(offsets) = self.pending.get_mut(&producer) else { return };
-        let (completed, still_pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (completed, still_pending): (SortedMap<_, _>, SortedMap<_, _>) =
             std::mem::take(offsets).into_iter().partition(|(_, entry)| entry.record_offset < marker_offset);
         *offsets = still_pending;
         if offsets.is_empty() {

@@ -1,12 +1,11 @@
 //! A set of partitions keyed by topic id, so that a recreated topic is distinct from its predecessor.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::types::TopicId;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// A set of partitions. A topic is in the map only if it has at least one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PartitionSet(BTreeMap<TopicId, BTreeSet<u32>>);
+pub(crate) struct PartitionSet(SortedMap<TopicId, SortedSet<u32>>);
 
 impl PartitionSet {
     pub(crate) fn is_empty(&self) -> bool {
@@ -15,7 +14,7 @@ impl PartitionSet {
 
     /// Returns the number of partitions across all topics.
     pub(crate) fn count(&self) -> usize {
-        self.0.values().map(BTreeSet::len).sum()
+        self.0.values().map(SortedSet::len).sum()
     }
 
     pub(crate) fn contains(&self, topic: TopicId, partition: u32) -> bool {
@@ -32,7 +31,7 @@ impl PartitionSet {
     }
 
     /// Iterates over the partitions grouped by topic.
-    pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicId, &BTreeSet<u32>)> {
+    pub(crate) fn topics(&self) -> impl Iterator<Item = (TopicId, &SortedSet<u32>)> {
         self.0.iter().map(|(topic, indexes)| (*topic, indexes))
     }
 

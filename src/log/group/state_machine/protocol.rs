@@ -1,6 +1,5 @@
 //! Messages between members and the coordinator, and descriptions of groups.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -11,6 +10,7 @@ use super::partition_set::PartitionSet;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::Error;
 use crate::types::{TopicId, TopicPartition, named_variants};
+use crate::util::collections::SortedSet;
 
 /// A group, target assignment or member epoch. The initial value is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,7 @@ pub(crate) struct ClientHeartbeat {
     pub(crate) instance_id: Option<String>,
     pub(crate) rack: Option<String>,
     pub(crate) rebalance_timeout: Option<Duration>,
-    pub(crate) topics: Option<BTreeSet<String>>,
+    pub(crate) topics: Option<SortedSet<String>>,
     /// An empty pattern removes the previous one.
     pub(crate) pattern: Option<String>,
     pub(crate) assignor: Option<Assignor>,
@@ -100,7 +100,7 @@ pub(crate) struct MemberDetails {
 /// topics whose entire name matches `pattern`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subscription {
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     pub(crate) pattern: Option<String>,
 }
 

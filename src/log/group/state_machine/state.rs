@@ -3,7 +3,6 @@
 //! persisted.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +18,14 @@ use crate::config::GroupConfig;
 use crate::log::state_machine::{EventContext, ProducerIdentity};
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerId, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Coordinates the groups of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCoordinatorShard {
-    groups: BTreeMap<String, GroupEntry>,
+    groups: SortedMap<String, GroupEntry>,
     /// The groups in which each producer has pending transactional offsets.
-    open_transactions: BTreeMap<ProducerId, BTreeSet<String>>,
+    open_transactions: SortedMap<ProducerId, SortedSet<String>>,
     pub(super) transient: TransientState,
 }
 
@@ -76,22 +76,22 @@ pub(super) struct TransientState {
     /// Identifies this coordinator instance. Each load of the partition starts a new incarnation.
     pub(super) incarnation: Incarnation,
     /// Keyed by group id, then member id.
-    pub(super) timers: BTreeMap<String, BTreeMap<String, MemberTimers>>,
+    pub(super) timers: SortedMap<String, SortedMap<String, MemberTimers>>,
     pub(super) classic: ClassicGroups,
     /// Members that recently left or were removed, with the time on `clock` until which their delayed joins are
     /// rejected. The key combines the group id and the member id.
-    pub(super) departed: BTreeMap<String, Duration>,
+    pub(super) departed: SortedMap<String, Duration>,
     /// The topic metadata, or `None` until the first `Command::UpdateTopics`.
     pub(super) resolver: Option<TopicResolver>,
     /// Whether offsets are stored with their topic ids and checked against them.
     pub(super) uses_topic_ids: bool,
     /// Deleted topics whose offsets have yet to be removed.
-    pub(super) deleted_topics: BTreeSet<String>,
+    pub(super) deleted_topics: SortedSet<String>,
     /// Whether a sweep is unfinished. A sweep updates the groups and their offsets after a change of the topic
     /// metadata.
     pub(super) needs_sweep: bool,
     /// Groups whose membership or assignments changed since the last call to `take_changed_groups`.
-    changed_groups: BTreeSet<String>,
+    changed_groups: SortedSet<String>,
     /// Time of the next check for expired members.
     pub(super) next_tick: MonotonicTime,
     /// Time of the next check for expired offsets.
@@ -179,7 +179,7 @@ impl GroupCoordinatorShard {
     }
 
     /// Returns the groups that changed since the last call, so that the caller can expedite their members' heartbeats.
-    pub(crate) fn take_changed_groups(&mut self) -> BTreeSet<String> {
+    pub(crate) fn take_changed_groups(&mut self) -> SortedSet<String> {
         std::mem::take(&mut self.transient.changed_groups)
     }
 

@@ -1,7 +1,6 @@
 //! Background work: removes expired members, and updates groups and offsets after topic changes. Such an update is
 //! called a *sweep*, and may be spread over several commands.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use super::topics::{TopicResolver, TopicsSnapshot};
 use super::{Action, EXPIRY_CHECK_INTERVAL, Event, MAX_RECORDS_PER_COMMAND, classic_commands};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::types::{Timestamp, TopicPartition};
+use crate::util::collections::SortedSet;
 
 /// Limits the rate of ticks, because each visits all members.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(20);
@@ -45,8 +45,8 @@ pub(super) fn update_topics(
 }
 
 /// Returns the names of the topics that `topics` shows to have been deleted or recreated since the last update.
-fn newly_deleted_topics(state: &GroupCoordinatorShard, topics: &TopicsSnapshot) -> BTreeSet<String> {
-    let mut deleted = BTreeSet::new();
+fn newly_deleted_topics(state: &GroupCoordinatorShard, topics: &TopicsSnapshot) -> SortedSet<String> {
+    let mut deleted = SortedSet::new();
     if let Some(previous) = &state.transient.resolver {
         for (name, topic) in &previous.topics().0 {
             if topics.id(name) != Some(topic.id) {
@@ -193,7 +193,7 @@ fn is_of_deleted_topic(
 
 /// Returns whether the target assigns exactly the subscribed partitions, each to one of its subscribers.
 fn is_target_valid(consumer_group: &ConsumerGroup, resolver: &mut TopicResolver) -> bool {
-    let mut topics = BTreeSet::new();
+    let mut topics = SortedSet::new();
     let mut targeted = PartitionSet::default();
     for (_, member, details) in consumer_group.assignable_members() {
         let subscribed = resolver.resolve(&details.subscription);

@@ -1,6 +1,5 @@
 //! The coordinator's view of topic metadata, and resolution of subscriptions against it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use regex_lite::Regex;
@@ -9,13 +8,14 @@ use super::partition_set::PartitionSet;
 use super::protocol::Subscription;
 use crate::error::{Error, Result};
 use crate::types::TopicId;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Bounds the pattern cache, since members can change their patterns arbitrarily often.
 const MAX_CACHED_PATTERNS: usize = 1000;
 
 /// All topics by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TopicsSnapshot(pub(crate) BTreeMap<String, AssignableTopic>);
+pub(crate) struct TopicsSnapshot(pub(crate) SortedMap<String, AssignableTopic>);
 
 impl TopicsSnapshot {
     pub(crate) fn id(&self, name: &str) -> Option<TopicId> {
@@ -30,7 +30,7 @@ pub(crate) struct AssignableTopic {
     /// The partition count.
     pub(crate) partitions: u32,
     /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
-    pub(crate) racks: Vec<BTreeSet<String>>,
+    pub(crate) racks: Vec<SortedSet<String>>,
     /// Whether this is an internal topic. Internal topics never match a pattern.
     pub(crate) is_internal: bool,
 }
@@ -39,14 +39,14 @@ pub(crate) struct AssignableTopic {
 #[derive(Clone, Debug)]
 pub(super) struct TopicResolver {
     topics: Arc<TopicsSnapshot>,
-    names_by_id: BTreeMap<TopicId, String>,
-    pattern_cache: BTreeMap<String, BTreeSet<TopicId>>,
+    names_by_id: SortedMap<TopicId, String>,
+    pattern_cache: SortedMap<String, SortedSet<TopicId>>,
 }
 
 impl TopicResolver {
     pub(super) fn new(topics: Arc<TopicsSnapshot>) -> Self {
         let names_by_id = topics.0.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
-        Self { topics, names_by_id, pattern_cache: BTreeMap::new() }
+        Self { topics, names_by_id, pattern_cache: SortedMap::new() }
     }
 
     pub(super) fn topics(&self) -> &Arc<TopicsSnapshot> {
@@ -67,9 +67,9 @@ impl TopicResolver {
     }
 
     /// Returns the existing topics that `subscription` selects. An invalid pattern matches nothing.
-    pub(super) fn resolve(&mut self, subscription: &Subscription) -> BTreeSet<TopicId> {
+    pub(super) fn resolve(&mut self, subscription: &Subscription) -> SortedSet<TopicId> {
         let named = subscription.topics.iter().filter_map(|name| self.topics.0.get(name));
-        let mut topic_ids: BTreeSet<_> = named.map(|topic| topic.id).collect();
+        let mut topic_ids: SortedSet<_> = named.map(|topic| topic.id).collect();
         if let Some(pattern) = &subscription.pattern {
             if !self.pattern_cache.contains_key(pattern) {
                 if self.pattern_cache.len() >= MAX_CACHED_PATTERNS {
@@ -85,14 +85,14 @@ impl TopicResolver {
         topic_ids
     }
 
-    fn match_pattern(&self, pattern: &str) -> BTreeSet<TopicId> {
-        let Ok(regex) = compile_pattern(pattern) else { return BTreeSet::new() };
+    fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {
+        let Ok(regex) = compile_pattern(pattern) else { return SortedSet::new() };
         let topics = self.topics.0.iter().filter(|(_, topic)| !topic.is_internal);
         topics.filter(|(name, _)| regex.is_match(name)).map(|(_, topic)| topic.id).collect()
     }
 
     /// Returns all partitions of `topics`.
-    pub(super) fn partitions(&self, topics: &BTreeSet<TopicId>) -> PartitionSet {
+    pub(super) fn partitions(&self, topics: &SortedSet<TopicId>) -> PartitionSet {
         let mut partitions = PartitionSet::default();
         for id in topics {
             let Some(topic) = self.topic(*id) else { continue };

@@ -60,7 +60,6 @@
 //! Decoding validates names, ids, the partition count and the replication factor. The rest of the configuration is
 //! validated when partitions are opened, so a release with stricter checks can still read older events.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,6 +68,7 @@ use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
 use super::{Event, LossReport, NodeStatus, PartitionImage, Reassignment, Registration};
 use crate::config::TopicConfig;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::field_reader::{FieldReader, put_string};
 
 type DecodeResult<T> = Result<T, String>;
@@ -478,7 +478,7 @@ fn put_reassignment(reassignment: &Reassignment, into: &mut Vec<u8>) {
 fn read_reassignment(reader: &mut FieldReader<'_>, replicas: &[NodeId]) -> DecodeResult<Arc<Reassignment>> {
     let throttle = NonZeroU64::new(reader.u64("the throttle")?);
     let target = read_array(reader, "the target replica count", read_replica_id)?;
-    let mut added = BTreeMap::new();
+    let mut added = SortedMap::new();
     let added_count = reader.u32("the added replica count")?;
     for _ in 0..added_count {
         let node = read_replica_id(reader)?;
@@ -486,8 +486,8 @@ fn read_reassignment(reader: &mut FieldReader<'_>, replicas: &[NodeId]) -> Decod
         added.insert(node, version);
     }
 
-    let distinct_targets: BTreeSet<_> = target.iter().collect();
-    let all_replicas: BTreeSet<_> = replicas.iter().collect();
+    let distinct_targets: SortedSet<_> = target.iter().collect();
+    let all_replicas: SortedSet<_> = replicas.iter().collect();
     let has_duplicates = distinct_targets.len() < target.len();
     if target.is_empty() || has_duplicates || !distinct_targets.is_subset(&all_replicas) {
         return Err("the target of a reassignment must be a non-empty subset of the replicas".to_owned());
@@ -519,7 +519,7 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
     let mut offline_replicas = Vec::new();
     let mut untrusted_replicas = Vec::new();
     let mut suspect_replicas = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for _ in 0..replica_count {
         let node = read_replica_id(reader)?;
         let is_first_occurrence = seen.insert(node);

@@ -1,6 +1,5 @@
 //! Requests to the controller, and their results.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::Error;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// A request to the controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub(crate) enum Command {
     FenceExpiredNodes,
     /// Moves each partition to its target replicas, or cancels its reassignment if the target is `None`. `throttle` is
     /// in bytes per second.
-    AlterReassignments { targets: BTreeMap<TopicPartition, Option<Vec<NodeId>>>, throttle: Option<NonZeroU64> },
+    AlterReassignments { targets: SortedMap<TopicPartition, Option<Vec<NodeId>>>, throttle: Option<NonZeroU64> },
     /// Sets whether a node is excluded from receiving new replicas.
     CordonNode { node: NodeId, is_cordoned: bool },
     /// Removes a node that is not active and has no replicas. A retry succeeds.
@@ -88,7 +88,7 @@ pub(crate) enum Command {
     /// Moves the leadership of every partition to its first replica, if that replica is in sync.
     ElectPreferredLeaders,
     /// Like `ElectPreferredLeaders`, for the given partition indexes of each topic.
-    ElectPreferredLeadersOf { partitions: BTreeMap<String, BTreeSet<u32>> },
+    ElectPreferredLeadersOf { partitions: SortedMap<String, SortedSet<u32>> },
 }
 
 /// The result of a successful [`Command`].

@@ -3,7 +3,7 @@
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::Error;
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The number of deleted topic ids that a cluster remembers.
 const MAX_RECENTLY_DELETED: usize = 256;
@@ -25,13 +26,13 @@ const MAX_UNREGISTERED_NODES: usize = 10_000;
 pub(crate) struct MetadataImage {
     cluster_id: Option<String>,
     log_id: Option<[u8; 16]>,
-    nodes: BTreeMap<NodeId, NodeImage>,
-    cordoned_nodes: BTreeSet<NodeId>,
+    nodes: SortedMap<NodeId, NodeImage>,
+    cordoned_nodes: SortedSet<NodeId>,
     /// The last directory id of each node that was unregistered.
-    unregistered_nodes: BTreeMap<NodeId, [u8; 16]>,
-    topics: BTreeMap<TopicId, Arc<TopicImage>>,
-    topic_ids: BTreeMap<String, TopicId>,
-    pending_deletions: BTreeMap<TopicId, PendingDeletion>,
+    unregistered_nodes: SortedMap<NodeId, [u8; 16]>,
+    topics: SortedMap<TopicId, Arc<TopicImage>>,
+    topic_ids: SortedMap<String, TopicId>,
+    pending_deletions: SortedMap<TopicId, PendingDeletion>,
     recently_deleted: VecDeque<TopicId>,
     /// The first unallocated producer id.
     next_producer_id: i64,
@@ -59,12 +60,20 @@ pub(crate) struct TopicImage {
     /// loses its unsynced writes still has all committed records. Always `false` in a standalone log.
     pub(super) always_synced: bool,
     /// The loss reports of the partitions that may have lost committed records, by partition index.
-    loss_reports: BTreeMap<u32, LossReport>,
+    loss_reports: SortedMap<u32, LossReport>,
 }
 
 impl TopicImage {
     pub(super) const fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
-        Self { name, id, config, imported, partitions: Vec::new(), always_synced: false, loss_reports: BTreeMap::new() }
+        Self {
+            name,
+            id,
+            config,
+            imported,
+            partitions: Vec::new(),
+            always_synced: false,
+            loss_reports: SortedMap::new(),
+        }
     }
 
     pub(crate) fn replication_factor(&self) -> u32 {
@@ -209,7 +218,7 @@ impl MetadataImage {
     }
 
     /// Returns the nodes that were unregistered, with their directory ids.
-    pub(super) const fn unregistered_nodes(&self) -> &BTreeMap<NodeId, [u8; 16]> {
+    pub(super) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, [u8; 16]> {
         &self.unregistered_nodes
     }
 
@@ -293,7 +302,7 @@ impl MetadataImage {
         self.topic_ids.values().filter_map(|id| self.topic_by_id(*id))
     }
 
-    pub(crate) const fn pending_deletions(&self) -> &BTreeMap<TopicId, PendingDeletion> {
+    pub(crate) const fn pending_deletions(&self) -> &SortedMap<TopicId, PendingDeletion> {
         &self.pending_deletions
     }
 

@@ -1,13 +1,12 @@
 //! Handles changes to the leaders and ISRs of existing partitions.
 
-use std::collections::BTreeMap;
-
 use super::partition::PartitionChange;
 use super::{
     ControllerResult, Event, IsrChange, IsrRejection, MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport,
     Reply, TopicImage,
 };
 use crate::types::{NodeId, PartitionState, TopicId};
+use crate::util::collections::SortedMap;
 use crate::util::mutants;
 
 /// The partitions that one command changes. If the command changes a partition twice, the second change starts from the
@@ -15,12 +14,12 @@ use crate::util::mutants;
 struct Changes<'a> {
     image: &'a MetadataImage,
     active_nodes: Vec<NodeId>,
-    topics: BTreeMap<TopicId, BTreeMap<u32, PartitionImage>>,
+    topics: SortedMap<TopicId, SortedMap<u32, PartitionImage>>,
 }
 
 impl<'a> Changes<'a> {
     fn new(image: &'a MetadataImage) -> Self {
-        Self { image, active_nodes: image.active_nodes(), topics: BTreeMap::new() }
+        Self { image, active_nodes: image.active_nodes(), topics: SortedMap::new() }
     }
 
     fn get(&self, id: TopicId, index: u32) -> Option<&PartitionImage> {

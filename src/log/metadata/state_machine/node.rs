@@ -1,10 +1,9 @@
 //! Registered nodes and their heartbeat sessions.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::Registration;
 use crate::clock::MonotonicTime;
 use crate::types::NodeId;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The metadata of a registered node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,9 +36,9 @@ pub(crate) enum NodeStatus {
 /// The time at which each node's session expires. Sessions exist only in the memory of the active controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sessions {
-    deadlines: BTreeMap<NodeId, MonotonicTime>,
+    deadlines: SortedMap<NodeId, MonotonicTime>,
     /// The nodes that are only presumed to be running, because they have not contacted this controller yet.
-    presumed: BTreeSet<NodeId>,
+    presumed: SortedSet<NodeId>,
 }
 
 impl Sessions {

@@ -15,11 +15,11 @@
 //! - The untrusted replicas are in neither the ISR nor the ELR. The suspect replicas are a subset of them.
 //! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::types::{LeaderEpoch, NodeId, PartitionState};
+use crate::util::collections::SortedMap;
 use crate::util::mutants;
 
 /// The metadata of a partition in a cluster.
@@ -45,7 +45,7 @@ pub(crate) struct PartitionImage {
 pub(crate) struct Reassignment {
     pub(crate) target: Vec<NodeId>,
     /// The new replicas, each with the version of the first image that lists it.
-    pub(crate) added: BTreeMap<NodeId, u64>,
+    pub(crate) added: SortedMap<NodeId, u64>,
     /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
     pub(crate) throttle: Option<NonZeroU64>,
 }
@@ -169,7 +169,7 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn reassign(&mut self, target: &[NodeId], throttle: Option<NonZeroU64>, version: u64) {
         let mut added = match &self.next.reassignment {
             Some(running) => running.added.clone(),
-            None => BTreeMap::new(),
+            None => SortedMap::new(),
         };
         // Drop the added replicas that only the previous target needed. As an exception, electable replicas stay until
         // the reassignment is complete, because they may have to become the leader.

@@ -5,10 +5,9 @@
 //! fewest replicas overall. As in Kafka, a fenced node is used only if it is needed to reach the replication factor or
 //! to spread the replicas over the racks.
 
-use std::collections::BTreeMap;
-
 use super::MetadataImage;
 use crate::types::{NodeId, TopicId};
+use crate::util::collections::SortedMap;
 
 /// A node that can hold replicas, with its current load.
 #[derive(Default)]
@@ -66,8 +65,8 @@ pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replicati
 
 /// Returns the assignable nodes in an order that alternates between racks.
 fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
-    let mut nodes = BTreeMap::new();
-    let mut racks = BTreeMap::new();
+    let mut nodes = SortedMap::new();
+    let mut racks = SortedMap::new();
     for node in image.assignable_nodes() {
         let id = node.registration.id;
         let mut candidate = Candidate { id, rack: id, is_fenced: !node.is_active(), ..Candidate::default() };

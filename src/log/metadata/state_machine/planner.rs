@@ -5,12 +5,13 @@
 //! leaders per node. A fenced node gets a replica only if no other node can take it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::replicated_topics::default_replication_factor;
 use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The new replicas of the partitions that change.
 pub(crate) type Targets = BTreeMap<TopicPartition, Vec<NodeId>>;
@@ -87,7 +88,7 @@ struct Planner<'a> {
     /// The nodes that may receive replicas.
     assignable: Vec<NodeId>,
     partitions: Vec<PlannedPartition<'a>>,
-    loads: BTreeMap<(Role, NodeId), Load>,
+    loads: SortedMap<(Role, NodeId), Load>,
 }
 
 struct PlannedPartition<'a> {
@@ -115,7 +116,7 @@ enum Role {
 struct Load {
     total: usize,
     /// The partitions of each topic, as indexes into `Planner::partitions`.
-    by_topic: BTreeMap<TopicId, BTreeSet<usize>>,
+    by_topic: SortedMap<TopicId, SortedSet<usize>>,
 }
 
 impl Load {
@@ -152,7 +153,7 @@ struct Move {
 impl<'a> Planner<'a> {
     fn new(image: &'a MetadataImage) -> Self {
         let assignable = image.assignable_nodes().map(|node| node.registration.id).collect();
-        let mut planner = Self { image, assignable, partitions: Vec::new(), loads: BTreeMap::new() };
+        let mut planner = Self { image, assignable, partitions: Vec::new(), loads: SortedMap::new() };
         for topic in image.topics() {
             for (index, current) in (0..).zip(&topic.partitions) {
                 let partition = planner.partitions.len();
@@ -229,7 +230,7 @@ impl<'a> Planner<'a> {
         nodes.retain(|node| self.is_active(*node));
         // `exhausted` holds the pairs of nodes for which no move was found. Later moves can change that, so these pairs
         // are searched again once no other pair is left.
-        let mut exhausted = BTreeSet::new();
+        let mut exhausted = SortedSet::new();
         let mut has_moved = false;
         loop {
             nodes.sort_by_key(|node| (self.load(role, *node), *node));
@@ -258,7 +259,7 @@ impl<'a> Planner<'a> {
         &self,
         role: Role,
         nodes: &[NodeId],
-        exhausted: &BTreeSet<(NodeId, NodeId)>,
+        exhausted: &SortedSet<(NodeId, NodeId)>,
     ) -> Option<(NodeId, NodeId)> {
         for &from in nodes.iter().rev() {
             for &to in nodes {
@@ -366,7 +367,7 @@ impl<'a> Planner<'a> {
 
     fn load_in_topic(&self, role: Role, node: NodeId, topic: TopicId) -> usize {
         let Some(load) = self.loads.get(&(role, node)) else { return 0 };
-        load.by_topic.get(&topic).map_or(0, BTreeSet::len)
+        load.by_topic.get(&topic).map_or(0, SortedSet::len)
     }
 
     /// Puts `to` in the position of `from`. If `to` is already a replica, the two swap positions.

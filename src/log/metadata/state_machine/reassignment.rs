@@ -4,7 +4,6 @@
 //! A reassignment first adds the new replicas. As soon as all of them are in the ISR, it removes the old replicas. Its
 //! whole state is part of the partition's metadata, so it continues after a controller failover.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use super::partition::PartitionChange;
@@ -15,15 +14,16 @@ use super::{
 };
 use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// For each partition in `targets`, starts or replaces its reassignment, or cancels it if the target is `None`.
 pub(super) fn alter(
     image: &MetadataImage,
-    targets: &BTreeMap<TopicPartition, Option<Vec<NodeId>>>,
+    targets: &SortedMap<TopicPartition, Option<Vec<NodeId>>>,
     throttle: Option<NonZeroU64>,
 ) -> ControllerResult {
     let active_nodes = image.active_nodes();
-    let mut topics: BTreeMap<TopicId, Vec<(u32, PartitionImage)>> = BTreeMap::new();
+    let mut topics: SortedMap<TopicId, Vec<(u32, PartitionImage)>> = SortedMap::new();
     let mut added_bytes = 0;
     for (name, target) in targets {
         let (topic, current) = find_partition(image, name)?;
@@ -70,7 +70,7 @@ fn check_target(
     partition: &PartitionImage,
     target: &[NodeId],
 ) -> std::result::Result<(), String> {
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for &id in target {
         let Some(node) = image.node(id) else { return Err(format!("node {id} is not registered")) };
         if node.registration.client_only {
@@ -150,8 +150,8 @@ pub(super) fn update_resized_topics(image: &MetadataImage, events: &mut Vec<Even
 }
 
 /// Returns the topics in which `events` change the replica count of an existing partition.
-fn resized_topics(image: &MetadataImage, events: &[Event]) -> BTreeSet<TopicId> {
-    let mut resized = BTreeSet::new();
+fn resized_topics(image: &MetadataImage, events: &[Event]) -> SortedSet<TopicId> {
+    let mut resized = SortedSet::new();
     for event in events {
         let Event::PartitionsChanged { id, partitions } = event else { continue };
         for (index, new) in partitions {

@@ -5,8 +5,6 @@
 //! Each prepared transaction has a task that sends its markers and then completes it. The tasks are cancelled when the
 //! shard is unloaded, and the next coordinator starts them again.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +25,7 @@ use crate::log::transaction::state_machine::{
 };
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{LeaderEpoch, TopicPartition};
+use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
 
@@ -206,7 +205,7 @@ impl ClusterCoordinator {
 pub(super) struct ClusterContext {
     inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The task of each prepared transaction, by the identity in its markers.
-    marker_tasks: BTreeMap<ProducerIdentity, Task<()>>,
+    marker_tasks: SortedMap<ProducerIdentity, Task<()>>,
     /// The shard's load count when `marker_tasks` were started. The tasks are cancelled when it changes.
     load_count: Option<u64>,
     /// Fires when a transaction completes or the shard is unloaded.
@@ -238,7 +237,7 @@ impl CoordinatorKind for ClusterContext {
     }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
-        Self { inner, marker_tasks: BTreeMap::new(), load_count: None, completed: Notify::default() }
+        Self { inner, marker_tasks: SortedMap::new(), load_count: None, completed: Notify::default() }
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {

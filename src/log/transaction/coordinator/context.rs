@@ -2,7 +2,6 @@
 //!
 //! A *shard* is the coordinator state for one partition of `__transaction_state`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::pending_markers::{MarkerTargets, PendingTxnMarkers};
@@ -14,13 +13,14 @@ use crate::log::runtime::completion::Completion;
 use crate::log::transaction::state_machine::{
     Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
 };
+use crate::util::collections::SortedMap;
 
 /// The runtime state for one partition of `__transaction_state`.
 #[derive(Debug)]
 pub(super) struct TransactionContext {
     pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The markers being written, by transactional id.
-    pub(super) pending_markers: BTreeMap<String, PendingTxnMarkers>,
+    pub(super) pending_markers: SortedMap<String, PendingTxnMarkers>,
     /// The markers for hanging transactions: those found open in a partition at startup that no shard would end.
     pub(super) hanging_markers: Vec<PendingTxnMarkers>,
 }
@@ -36,7 +36,7 @@ impl CoordinatorKind for TransactionContext {
     }
 
     fn new(inner: CoordinatorContext<TransactionCoordinatorShard, Reply>) -> Self {
-        Self { inner, pending_markers: BTreeMap::new(), hanging_markers: Vec::new() }
+        Self { inner, pending_markers: SortedMap::new(), hanging_markers: Vec::new() }
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {

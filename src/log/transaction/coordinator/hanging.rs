@@ -6,7 +6,6 @@
 //! The partition's leader therefore asks the coordinators about the transactions that were open after the election,
 //! until each has ended. If no coordinator is going to write the marker, the leader writes it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +25,7 @@ use crate::partition::{OpenTransaction, Partition};
 use crate::protocol::ResolveTransactionRequest;
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{LeaderEpoch, ProducerEpoch, TopicId};
+use crate::util::collections::SortedMap;
 use crate::util::trace;
 
 /// The delay before each check. Most transactions end normally in this time, and then need no request.
@@ -50,7 +50,7 @@ struct Suspects {
 
 impl HangingTransactions {
     pub(super) async fn run(self) {
-        let mut suspects = BTreeMap::new();
+        let mut suspects = SortedMap::new();
         let mut state_topic_unclean_epochs = Vec::new();
         loop {
             let version = self.topics.version();
@@ -84,9 +84,9 @@ impl HangingTransactions {
         &self,
         image: &MetadataImage,
         state_topic_had_unclean_election: bool,
-        mut previous: BTreeMap<PartitionId, Suspects>,
-    ) -> BTreeMap<PartitionId, Suspects> {
-        let mut suspects = BTreeMap::new();
+        mut previous: SortedMap<PartitionId, Suspects>,
+    ) -> SortedMap<PartitionId, Suspects> {
+        let mut suspects = SortedMap::new();
         // Skip topics that were found on disk and have not been configured since (`imported`). Also skip producer ids
         // that the controller did not allocate. The application is responsible for ending those transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {

@@ -4,7 +4,6 @@
 //! deleted. An unknown-topic error from another node does not prove a deletion, because that node's metadata may be
 //! older.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
@@ -21,10 +20,11 @@ use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
 use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{mutants, trace};
 
 /// Partitions, by their current leader.
-type Destinations = BTreeMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
+type Destinations = SortedMap<Option<NodeId>, Vec<(TopicId, TopicPartition)>>;
 type MarkerResults = Vec<(TopicPartition, Result<()>)>;
 
 /// Sends the markers of this node's coordinator. Also writes markers from any coordinator to the partitions that this
@@ -51,7 +51,7 @@ impl MarkerChannel {
     /// Retries until the marker is committed in every partition that still exists. Fails only with
     /// [`Error::CoordinatorFenced`].
     pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
-        let mut remaining: BTreeSet<_> = partitions.into_iter().collect();
+        let mut remaining: SortedSet<_> = partitions.into_iter().collect();
         let mut backoff = self.router.backoff();
         let mut has_warned = false;
         loop {
@@ -78,7 +78,7 @@ impl MarkerChannel {
     }
 
     /// Finds the leaders of `partitions`, omitting deleted partitions.
-    fn destinations(&self, partitions: &BTreeSet<TopicPartition>) -> Destinations {
+    fn destinations(&self, partitions: &SortedSet<TopicPartition>) -> Destinations {
         let topics = self.topics.snapshot();
         let mut destinations = Destinations::new();
         for name in partitions {
@@ -95,7 +95,7 @@ impl MarkerChannel {
     async fn send_once(
         self: &Arc<Self>,
         marker: TxnMarkerEntry,
-        partitions: &BTreeSet<TopicPartition>,
+        partitions: &SortedSet<TopicPartition>,
     ) -> MarkerResults {
         let destinations = self.destinations(partitions);
         let deadline = self.env.request_deadline();

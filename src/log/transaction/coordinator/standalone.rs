@@ -8,7 +8,6 @@
 //! - in [`StandaloneCoordinator::wait_for_markers`], which does wait for syncs;
 //! - in the scheduler, and at startup.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::TransactionContext;
@@ -32,6 +31,7 @@ use crate::log::transaction::state_machine::{Command, Reply};
 use crate::partition::{OpenTransaction, Partition};
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -222,7 +222,7 @@ impl StandaloneCoordinator {
             return;
         }
         let is_empty = |partition: &Partition| partition.log_end_offset() == partition.log_start_offset();
-        let mut by_producer = BTreeMap::new();
+        let mut by_producer = SortedMap::new();
         let mut has_all_shards = true;
         for context in contexts {
             let context = context.lock();

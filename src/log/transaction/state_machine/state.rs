@@ -3,7 +3,6 @@
 //! [`TransactionMetadata`] mirrors the latest record for an id. [`BumpReason`] is used to tell a producer why it was
 //! fenced. It is not persisted, so it is lost on reload.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Event;
@@ -11,6 +10,7 @@ use crate::clock::{JumpDetector, MonotonicTime};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The state of a transactional id (Kafka: `TransactionState`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl TransactionState {
 }
 
 /// Partition indexes, keyed by topic name.
-pub(crate) type PartitionsByTopic = BTreeMap<String, BTreeSet<u32>>;
+pub(crate) type PartitionsByTopic = SortedMap<String, SortedSet<u32>>;
 
 /// The persisted state of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,11 +93,11 @@ pub(crate) enum BumpReason {
 /// The state of all transactional ids in one partition of `__transaction_state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TransactionCoordinatorShard {
-    transactions: BTreeMap<String, TransactionEntry>,
+    transactions: SortedMap<String, TransactionEntry>,
     /// The ids in the `Prepared` state, whose markers are pending.
-    prepared: BTreeSet<String>,
+    prepared: SortedSet<String>,
     /// The time at which each ongoing transaction times out.
-    pub(super) deadlines: BTreeMap<String, MonotonicTime>,
+    pub(super) deadlines: SortedMap<String, MonotonicTime>,
     /// The time of the next scan for expired ids.
     pub(super) next_expiry: MonotonicTime,
     /// Detects jumps of the wall clock, so that they do not make ids expire early.

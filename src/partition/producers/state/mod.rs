@@ -19,7 +19,6 @@
 //!
 //! This module performs no I/O. Each producer uses less than 512 bytes.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -32,14 +31,15 @@ use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, Tra
 use crate::record::header::BatchHeader;
 use crate::segment::AbortedTransaction;
 use crate::types::{Offset, ProducerEpoch, ProducerId, Sequence, Timestamp};
+use crate::util::collections::SortedMap;
 
 /// Tracks the producers and transactions of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerState {
-    entries: BTreeMap<ProducerId, ProducerStateEntry>,
+    entries: SortedMap<ProducerId, ProducerStateEntry>,
     transactions: UnstableTransactions,
     /// The epoch with which each verified producer may open a transaction.
-    verification_guards: BTreeMap<ProducerId, ProducerEpoch>,
+    verification_guards: SortedMap<ProducerId, ProducerEpoch>,
 }
 
 /// The state of one producer id.
@@ -347,7 +347,7 @@ impl ProducerState {
         self.entries.iter().map(|(id, producer)| (*id, producer))
     }
 
-    pub(crate) fn last_records(&self) -> BTreeMap<ProducerId, LastRecord> {
+    pub(crate) fn last_records(&self) -> SortedMap<ProducerId, LastRecord> {
         let last_record = |producer: &ProducerStateEntry| LastRecord {
             epoch: producer.epoch,
             last_data_offset: producer.recent_batches.last().map(|metadata| metadata.last_offset),

@@ -97,8 +97,8 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
     let mut random = Random::seeded(seed);
     let mut clients: [Option<(u64, Task<Result<EchoResponse>>)>; 4] = Default::default();
     // Maps each request's tag to its sender: the calling router's incarnation and the index of the client.
-    let mut senders = BTreeMap::new();
-    let mut delayed = BTreeMap::<u64, Vec<_>>::new();
+    let mut senders = SortedMap::new();
+    let mut delayed = SortedMap::<u64, Vec<_>>::new();
     let mut successes = 0;
     for step in 0..600 {
         for (index, client) in clients.iter_mut().enumerate() {
@@ -140,7 +140,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
         }
     }
     assert!(successes >= 20, "seed {seed}: only {successes} calls succeeded");
-    let mut latest = BTreeMap::new();
+    let mut latest = SortedMap::new();
     for &tag in pair.started.lock().iter() {
         assert!(latest.insert(senders[&tag], tag) < Some(tag), "seed {seed}: call {tag} ran twice or too late");
     }

@@ -63,7 +63,7 @@ impl Transport for Wire {
 struct Pair {
     clock: Arc<ManualClock>,
     wire: Arc<Wire>,
-    routers: BTreeMap<NodeId, Arc<Router>>,
+    routers: SortedMap<NodeId, Arc<Router>>,
     /// The tags of the requests whose handlers have started.
     started: Arc<Mutex<Vec<u64>>>,
 }

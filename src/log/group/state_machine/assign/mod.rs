@@ -6,12 +6,11 @@
 mod range;
 mod uniform;
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::partition_set::PartitionSet;
 use super::protocol::Assignor;
 use super::topics::{AssignableTopic, TopicResolver};
 use crate::types::TopicId;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The assignor's input for one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,13 +18,13 @@ pub(super) struct MemberSubscription {
     pub(super) member_id: String,
     pub(super) instance_id: Option<String>,
     pub(super) rack: Option<String>,
-    pub(super) topics: BTreeSet<TopicId>,
+    pub(super) topics: SortedSet<TopicId>,
     /// The member's previous target assignment.
     pub(super) previous_target: PartitionSet,
 }
 
 /// Metadata of the existing topics that have at least one subscriber.
-pub(super) type SubscribedTopics<'a> = BTreeMap<TopicId, &'a AssignableTopic>;
+pub(super) type SubscribedTopics<'a> = SortedMap<TopicId, &'a AssignableTopic>;
 
 /// Computes each member's target assignment, in the order of `subscriptions`.
 pub(super) fn assign(
@@ -41,7 +40,7 @@ pub(super) fn assign(
 }
 
 fn subscribed_topics<'a>(subscriptions: &[MemberSubscription], resolver: &'a TopicResolver) -> SubscribedTopics<'a> {
-    let ids: BTreeSet<_> = subscriptions.iter().flat_map(|subscription| &subscription.topics).collect();
+    let ids: SortedSet<_> = subscriptions.iter().flat_map(|subscription| &subscription.topics).collect();
     ids.into_iter().filter_map(|id| Some((*id, resolver.topic(*id)?))).collect()
 }
 

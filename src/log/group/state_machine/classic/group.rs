@@ -1,7 +1,6 @@
 //! The members and the rebalances of one classic group. All times are on the coordinator's stepped clock.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +12,7 @@ use super::record::{CONSUMER_PROTOCOL_TYPE, ClassicGroupRecord, ClassicMemberRec
 use crate::config::GroupConfig;
 use crate::error::{Error, MembershipProblem, Result};
 use crate::log::group::state_machine::{Epoch, GroupState, MemberIdentity};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const MIN_SESSION_TIMEOUT: Duration = Duration::from_secs(6);
@@ -34,9 +34,9 @@ pub(crate) struct ClassicGroup {
     protocol_type: String,
     protocol: Option<String>,
     leader: Option<String>,
-    members: BTreeMap<String, Member>,
+    members: SortedMap<String, Member>,
     /// The ids that were issued to new members that have not joined with them yet, and when each expires.
-    pending: BTreeMap<String, Duration>,
+    pending: SortedMap<String, Duration>,
     /// The number of the latest ticket.
     last_ticket: u64,
     effects: Effects,
@@ -90,7 +90,7 @@ pub(super) struct Effects {
 impl ClassicGroup {
     /// Restores a group from its record, and starts the sessions of its members at `now`.
     pub(crate) fn new(id: &str, record: &ClassicGroupRecord, now: Duration) -> Self {
-        let mut members = BTreeMap::new();
+        let mut members = SortedMap::new();
         for member in &record.members {
             let name = record.protocol.clone().unwrap_or_default();
             let restored = Member {
@@ -114,7 +114,7 @@ impl ClassicGroup {
             protocol: record.protocol.clone(),
             leader: record.leader.clone(),
             members,
-            pending: BTreeMap::new(),
+            pending: SortedMap::new(),
             last_ticket: 0,
             effects: Effects::default(),
         }
@@ -164,11 +164,11 @@ impl ClassicGroup {
     }
 
     /// Returns the topics that the members subscribe to, or `None` if these are unknown.
-    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+    pub(crate) fn subscribed_topics(&self) -> Option<SortedSet<String>> {
         if self.has_members() && self.protocol_type != CONSUMER_PROTOCOL_TYPE {
             return None;
         }
-        let mut topics = BTreeSet::new();
+        let mut topics = SortedSet::new();
         for member in self.members.values() {
             let metadata = member.protocols.first()?.metadata.clone();
             let record = ClassicMemberRecord { metadata, ..ClassicMemberRecord::default() };
@@ -396,7 +396,7 @@ impl ClassicGroup {
     }
 
     /// Installs the leader's assignment. Members that it omits get an empty one.
-    fn assign(&mut self, mut assignments: BTreeMap<String, Bytes>, free_bytes: usize, now: Duration) -> Result<()> {
+    fn assign(&mut self, mut assignments: SortedMap<String, Bytes>, free_bytes: usize, now: Duration) -> Result<()> {
         let added = self.members.keys().filter_map(|id| assignments.get(id)).map(Bytes::len).sum();
         if let Err(error) = self.check_growth(added, 0, free_bytes) {
             self.start_rebalance(now);

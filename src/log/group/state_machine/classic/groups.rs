@@ -1,6 +1,5 @@
 //! The classic groups of one coordinator that have members, and the limit on their memory.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::group::{ClassicGroup, Effects};
@@ -9,6 +8,7 @@ use super::record::ClassicGroupRecord;
 use crate::config::GroupConfig;
 use crate::error::Result;
 use crate::types::Timestamp;
+use crate::util::collections::SortedMap;
 
 /// The maximum size of all groups of a coordinator. Joins and assignments that would exceed it are rejected.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
@@ -16,7 +16,7 @@ const MAX_TOTAL_BYTES: usize = 64 << 20;
 /// The groups that have members or have issued member ids. Any other group consists only of its record.
 #[derive(Debug, Default)]
 pub(crate) struct ClassicGroups {
-    groups: BTreeMap<String, ClassicGroup>,
+    groups: SortedMap<String, ClassicGroup>,
     total_bytes: usize,
     wakes_waiters: bool,
 }
@@ -25,7 +25,7 @@ impl ClassicGroups {
     /// Restores the groups that have members, and starts their sessions.
     pub(crate) fn load<'a>(records: impl Iterator<Item = (&'a String, &'a ClassicGroupRecord)>) -> Self {
         let records = records.filter(|(_, record)| !record.members.is_empty());
-        let groups: BTreeMap<_, _> =
+        let groups: SortedMap<_, _> =
             records.map(|(id, record)| (id.clone(), ClassicGroup::new(id, record, Duration::ZERO))).collect();
         let total_bytes = groups.values().map(ClassicGroup::size).sum();
         Self { groups, total_bytes, wakes_waiters: false }

@@ -14,7 +14,6 @@
 //!  assignment   i16 version, [string topic, [i32] partitions]
 //! ```
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +21,7 @@ use bytes::Bytes;
 use crate::log::group::state_machine::{Epoch, PartitionSet, TopicsSnapshot};
 use crate::log::state_machine::kafka_codec::{Encoding, MessageReader, put_non_flexible_string};
 use crate::types::Timestamp;
+use crate::util::collections::SortedSet;
 
 /// The protocol type of consumers and of Kafka Streams.
 pub(crate) const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
@@ -124,9 +124,9 @@ impl ClassicMemberRecord {
     }
 
     /// Parses the topics that a consumer subscribes to. Returns `None` if the metadata is malformed.
-    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+    pub(crate) fn subscribed_topics(&self) -> Option<SortedSet<String>> {
         let mut reader = MessageReader::new(self.metadata.get(2..)?, Encoding::NonFlexible);
-        let mut topics = BTreeSet::new();
+        let mut topics = SortedSet::new();
         for _ in 0..read_array_len(&mut reader)? {
             let topic = reader.string("the topic name").ok()?;
             topics.insert(topic.to_owned());

@@ -493,7 +493,7 @@ fn random_schedules_keep_assignments_exclusive_and_converge() {
                 _ => step(client, &mut harness),
             }
             let is_woken = harness.coordinator.take_wake_up() || action == 0;
-            let mut owners = BTreeSet::new();
+            let mut owners = SortedSet::new();
             for (other, (client, was_waiting)) in clients.iter().zip(waiting).enumerate() {
                 assert!(is_woken || !was_waiting || other == index || client.is_waiting(&harness), "seed {seed}");
                 let Some(assignment) = client.assignment.as_ref().filter(|bytes| !bytes.is_empty()) else { continue };
@@ -510,7 +510,7 @@ fn random_schedules_keep_assignments_exclusive_and_converge() {
             }
             harness.run_for(SECOND);
         }
-        let assignments: BTreeSet<_> = clients.iter().filter_map(|client| client.assignment.clone()).collect();
+        let assignments: SortedSet<_> = clients.iter().filter_map(|client| client.assignment.clone()).collect();
         let group = harness.describe();
         assert_eq!((group.state, group.members.len(), assignments.len()), (GroupState::Stable, 4, 4), "seed {seed}");
         harness.run_for(2 * REBALANCE_TIMEOUT);

@@ -211,7 +211,7 @@ pub(super) fn any_details() -> impl Strategy<Value = MemberDetails> {
             rack: strings.1,
             client_id: strings.2,
             client_host: strings.3,
-            subscription: Subscription { topics, pattern },
+            subscription: Subscription { topics: topics.into_iter().collect(), pattern },
             assignor,
             rebalance_timeout: Duration::from_millis(millis.into()),
             session_timeout: None,

@@ -1,12 +1,11 @@
 //! Shared fixtures for testing the group coordinator and the member state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::protocol::Incarnation;
 use super::reconcile::Presence;
 use super::*;
 use crate::error::{CloseReason, Error};
 use crate::types::{LeaderEpoch, ProducerEpoch, ProducerId, Timestamp, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
 
 mod classic;
 mod client_side;
@@ -213,7 +212,7 @@ fn details(topics: &[&str]) -> MemberDetails {
 /// Asserts that no partition is in two current assignments of a group.
 fn assert_exclusive_ownership(coordinator: &GroupCoordinatorShard) {
     for (_, group) in coordinator.groups() {
-        let mut held = BTreeSet::new();
+        let mut held = SortedSet::new();
         for (member_id, member) in group.consumer_group.members() {
             let Some(current) = &member.current else { continue };
             for partition in current.assigned.iter().chain(current.revoking.iter()) {
@@ -242,7 +241,7 @@ fn replay(log: &[LogEntry]) -> GroupCoordinatorShard {
 
 /// Simulates compaction: keeps markers and the latest record of each key, and drops tombstones.
 fn compact(log: &[LogEntry]) -> Vec<LogEntry> {
-    let mut latest: BTreeMap<&[u8], usize> = BTreeMap::new();
+    let mut latest: SortedMap<&[u8], usize> = SortedMap::new();
     for (index, entry) in log.iter().enumerate() {
         if let LogEntry::Record(record, _) = entry {
             latest.insert(&record.key, index);

@@ -9,13 +9,13 @@
 //! voter that has not received any entries yet both have empty logs, so together they could create a second quorum. The
 //! founder also asks in two rounds. Identical responses in both prove that all the logs were empty at the same time.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::message::{DiscoveryRequest, require};
 use crate::clock::MonotonicTime;
 use crate::log::metadata::quorum::{QuorumContext, ReplicaKey, VoterSet};
 use crate::types::NodeId;
+use crate::util::collections::SortedMap;
 
 /// The state of an initial voter whose log does not belong to a quorum yet.
 pub(super) struct Discovery {
@@ -23,8 +23,8 @@ pub(super) struct Discovery {
     voters: Vec<NodeId>,
     request: DiscoveryRequest,
     next_request_at: MonotonicTime,
-    responses: BTreeMap<NodeId, ReplicaKey>,
-    previous_responses: BTreeMap<NodeId, ReplicaKey>,
+    responses: SortedMap<NodeId, ReplicaKey>,
+    previous_responses: SortedMap<NodeId, ReplicaKey>,
 }
 
 impl Discovery {
@@ -45,8 +45,8 @@ impl Discovery {
             voters,
             request: DiscoveryRequest { round: context.seed, voters_checksum: crc32fast::hash(&encoded), has_entries },
             next_request_at: MonotonicTime::default(),
-            responses: BTreeMap::new(),
-            previous_responses: BTreeMap::new(),
+            responses: SortedMap::new(),
+            previous_responses: SortedMap::new(),
         })
     }
 

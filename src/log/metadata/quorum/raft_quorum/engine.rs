@@ -5,8 +5,6 @@
 //! sets differ in at most one voter, and a leader proposes a set only after it has committed both the previous set and
 //! an entry of its own epoch.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
@@ -20,6 +18,7 @@ use super::vote_guard::LogEnd;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, HardState, QuorumContext, RaftLog, ReplicaKey, Role, VoterSet};
 use crate::types::Offset;
+use crate::util::collections::SortedSet;
 use crate::util::mutants;
 use crate::util::random::Random;
 
@@ -490,7 +489,7 @@ impl Engine {
             voters.insert(2);
         }
         let known = self.node.raft.prs().iter().map(|(id, _)| *id);
-        let removed: BTreeSet<_> = known.filter(|id| !voters.contains(id) && !learners.contains(id)).collect();
+        let removed: SortedSet<_> = known.filter(|id| !voters.contains(id) && !learners.contains(id)).collect();
 
         for &id in &voters {
             self.change_member(ConfChangeType::AddNode, id)?;
@@ -533,6 +532,6 @@ fn random_election_ticks(random: &mut Random) -> usize {
     usize::from(ELECTION_TICKS) + usize::try_from(extra_ticks).unwrap_or(0)
 }
 
-fn to_raft_ids(keys: &[ReplicaKey]) -> BTreeSet<u64> {
+fn to_raft_ids(keys: &[ReplicaKey]) -> SortedSet<u64> {
     keys.iter().copied().map(to_raft_id).collect()
 }

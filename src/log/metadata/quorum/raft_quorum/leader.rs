@@ -1,12 +1,12 @@
 //! The leader's decisions about members: which voter changes are safe, when to promote a learner, and who succeeds it.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::engine::Engine;
 use crate::clock::MonotonicTime;
 use crate::log::metadata::quorum::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};
 use crate::types::{NodeId, Offset};
+use crate::util::collections::SortedMap;
 
 /// The state that exists only while this node leads the quorum.
 pub(super) struct LeaderState {
@@ -15,7 +15,7 @@ pub(super) struct LeaderState {
     elected_at: MonotonicTime,
     now: MonotonicTime,
     /// The time of each member's latest response. A removed member stays here until it is notified of its removal.
-    last_contact: BTreeMap<ReplicaKey, MonotonicTime>,
+    last_contact: SortedMap<ReplicaKey, MonotonicTime>,
     /// The index that a learner must reach to become a voter: the end of the leader's log at the latest heartbeat. The
     /// current end would be unsuitable, because under load it can stay ahead of a learner forever.
     catch_up_target: Offset,
@@ -28,7 +28,7 @@ impl LeaderState {
         now: MonotonicTime,
         log_end: Offset,
     ) -> Self {
-        Self { local, election_timeout, elected_at: now, now, last_contact: BTreeMap::new(), catch_up_target: log_end }
+        Self { local, election_timeout, elected_at: now, now, last_contact: SortedMap::new(), catch_up_target: log_end }
     }
 
     pub(super) const fn set_time(&mut self, now: MonotonicTime) {
@@ -49,8 +49,12 @@ impl LeaderState {
 
     /// Forgets and returns the former members, that is, those that have responded but are no longer in `voter_set`.
     pub(super) fn take_removed(&mut self, voter_set: &VoterSet) -> Vec<ReplicaKey> {
-        let removed = self.last_contact.extract_if(.., |key, _| voter_set.members().all(|member| member != *key));
-        removed.map(|(key, _)| key).collect()
+        let is_removed = |key: &ReplicaKey| voter_set.members().all(|member| member != *key);
+        let removed: Vec<_> = self.last_contact.keys().copied().filter(is_removed).collect();
+        for key in &removed {
+            self.last_contact.remove(key);
+        }
+        removed
     }
 
     /// Returns the voter set that results from `change`. Fails if that set is invalid, or if it has different voters

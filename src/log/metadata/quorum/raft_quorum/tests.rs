@@ -1,6 +1,5 @@
 //! Tests the behavior of [`RaftQuorum`] that the generic quorum test suites in `testkit` do not cover.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft::eraftpb::{self, Message, MessageType};
@@ -9,6 +8,7 @@ use super::message::{Body, Chunk, Header};
 use super::*;
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, HardState, RaftLog, ReplicaKey, SingleNodeQuorum};
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// One simulated node.
 struct Host {
@@ -21,8 +21,8 @@ struct Host {
 /// Nodes with instant disks and an instant network. The election timeout is 100 ms.
 #[derive(Default)]
 struct Cluster {
-    hosts: BTreeMap<u32, Host>,
-    isolated: BTreeSet<u32>,
+    hosts: SortedMap<u32, Host>,
+    isolated: SortedSet<u32>,
     now: MonotonicTime,
     seed: u64,
     errors: Vec<String>,

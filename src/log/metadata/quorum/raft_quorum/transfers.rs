@@ -1,12 +1,11 @@
 //! Sends snapshots and large entries in chunks. The leader sends a member the next chunk only after the previous one is
 //! acknowledged.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::message::{Chunk, require};
 use crate::log::metadata::quorum::ReplicaKey;
+use crate::util::collections::SortedMap;
 
 /// Enough for the largest snapshot that a node stores (256 MiB), and its voter set.
 const MAX_TRANSFER_BYTES: usize = 257 << 20;
@@ -17,7 +16,7 @@ const MAX_SILENT_HEARTBEATS: u32 = 10;
 pub(super) struct OutgoingTransfers {
     chunk_bytes: usize,
     last_id: u64,
-    transfers: BTreeMap<ReplicaKey, Transfer>,
+    transfers: SortedMap<ReplicaKey, Transfer>,
 }
 
 struct Transfer {
@@ -38,7 +37,7 @@ impl Transfer {
 impl OutgoingTransfers {
     /// Transfer ids start at `seed`, so that they differ from those of earlier leaders.
     pub(super) const fn new(chunk_bytes: usize, seed: u64) -> Self {
-        Self { chunk_bytes, last_id: seed, transfers: BTreeMap::new() }
+        Self { chunk_bytes, last_id: seed, transfers: SortedMap::new() }
     }
 
     pub(super) fn is_sending_to(&self, member: ReplicaKey) -> bool {

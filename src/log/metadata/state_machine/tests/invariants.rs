@@ -1,11 +1,10 @@
 //! Checks a cluster's metadata under random commands and corrupt input.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::cluster::{Cluster, raw_ids, registration};
 use super::*;
 use crate::storage::checkpoint::framed;
 use crate::types::PartitionState;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
 const NODES: u32 = 4;
@@ -15,16 +14,21 @@ struct Model {
     cluster: Cluster,
     random: Random,
     /// The partition state and the minimum ISR size that each node last saw.
-    views: BTreeMap<u32, (PartitionState, u32)>,
+    views: SortedMap<u32, (PartitionState, u32)>,
     /// The replicas that have every committed record.
-    complete_replicas: BTreeSet<u32>,
+    complete_replicas: SortedSet<u32>,
 }
 
 impl Model {
     fn new(seed: u64) -> Self {
         let mut cluster = Cluster::new(NODES);
         cluster.run(create("t", 1, TopicConfig::new().replication_factor(NODES))).unwrap();
-        Self { cluster, random: Random::seeded(seed), views: BTreeMap::new(), complete_replicas: (1..=NODES).collect() }
+        Self {
+            cluster,
+            random: Random::seeded(seed),
+            views: SortedMap::new(),
+            complete_replicas: (1..=NODES).collect(),
+        }
     }
 
     /// Performs one random action. The width of each range is the action's weight.
@@ -137,7 +141,7 @@ fn clean_elections_never_lose_committed_records() {
             let new = &after.state;
             if after.unclean_leader_epoch != before.unclean_leader_epoch {
                 assert!(old.isr.len() + old.eligible_leaders.len() <= 1, "seed {seed}: {before:?}");
-                model.complete_replicas = BTreeSet::from([after.last_known_leader.0]);
+                model.complete_replicas = SortedSet::from([after.last_known_leader.0]);
                 model.views.clear();
             }
             model.complete_replicas.retain(|node| new.replicas.contains(&NodeId(*node)));

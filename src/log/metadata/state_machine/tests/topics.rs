@@ -1,10 +1,9 @@
 //! Tests for the placement and configuration of topics in a cluster.
 
-use std::collections::BTreeSet;
-
 use super::cluster::{Cluster, enable_cluster, registration};
 use super::*;
 use crate::config::HighWatermarkMode;
+use crate::util::collections::SortedSet;
 
 /// Returns, for each node, the number of partitions that list it among their first `positions` replicas. Pass 1 to
 /// count preferred leaders, or the replication factor to count all replicas.
@@ -30,7 +29,7 @@ fn twenty_nodes_share_two_hundred_partitions_equally() {
         assert_eq!((load(&cluster, 1), load(&cluster, 3)), (vec![10; 20], vec![30; 20]));
         cluster.fence(&[1]);
         let moved = cluster.topic().partitions.iter().filter(|partition| partition.state.replicas[0] == NodeId(1));
-        let successors: BTreeSet<_> = moved.map(|partition| partition.state.leader).collect();
+        let successors: SortedSet<_> = moved.map(|partition| partition.state.leader).collect();
         assert!(successors.len() >= 8, "{successors:?}");
     }
 }
@@ -57,7 +56,7 @@ fn replicas_cover_as_many_racks_as_possible() {
         let mut cluster = with_racks(racks);
         cluster.run(create("t", 1, TopicConfig::new().partitions(17))).unwrap();
         for PartitionImage { state, .. } in &cluster.topic().partitions {
-            let used: BTreeSet<_> = state.replicas.iter().map(|id| &cluster.node(id.0).registration.rack).collect();
+            let used: SortedSet<_> = state.replicas.iter().map(|id| &cluster.node(id.0).registration.rack).collect();
             assert_eq!((state.replicas.len(), used.len()), (3, expected), "{racks}");
         }
     }

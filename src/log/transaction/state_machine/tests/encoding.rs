@@ -5,6 +5,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 use super::*;
+use crate::util::collections::{SortedMap, SortedSet};
 
 fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
@@ -156,9 +157,10 @@ pub(super) fn any_metadata() -> impl Strategy<Value = TransactionMetadata> {
         TransactionState::Complete(TransactionResult::Aborted),
     ];
     let producer = (0..=i64::MAX, 0..=i16::MAX, option::of(0..=i64::MAX), option::of(0..=i64::MAX));
-    let indexes = btree_set(0..=i32::MAX.unsigned_abs(), 0..5);
+    let indexes = btree_set(0..=i32::MAX.unsigned_abs(), 0..5).prop_map(SortedSet::from_iter);
+    let partitions = btree_map("[a-zé]{0,200}", indexes, 0..4).prop_map(SortedMap::from_iter);
     let rest = (0..=i32::MAX.unsigned_abs(), proptest::sample::select(states.to_vec()), any::<i64>(), any::<i16>());
-    (producer, btree_map("[a-zé]{0,200}", indexes, 0..4), rest, option::of(0..=i64::MAX)).prop_map(
+    (producer, partitions, rest, option::of(0..=i64::MAX)).prop_map(
         |((id, epoch, previous, next), partitions, (timeout_ms, state, updated, version), started)| {
             TransactionMetadata {
                 producer_id: ProducerId(id),

@@ -1,10 +1,9 @@
 //! Tests of the transaction coordinator's command handling.
 
-use std::collections::BTreeMap;
-
 use super::*;
 use crate::error::Error;
 use crate::types::{Offset, ProducerEpoch, Timestamp};
+use crate::util::collections::SortedMap;
 
 mod encoding;
 mod model;
@@ -133,7 +132,7 @@ fn producer(id: i64, epoch: i16) -> ProducerIdentity {
     ProducerIdentity { id: ProducerId(id), epoch: ProducerEpoch(epoch) }
 }
 
-fn persisted_state(coordinator: &TransactionCoordinatorShard) -> BTreeMap<String, TransactionMetadata> {
+fn persisted_state(coordinator: &TransactionCoordinatorShard) -> SortedMap<String, TransactionMetadata> {
     coordinator.transactions().map(|(id, transaction)| (id.clone(), transaction.metadata.clone())).collect()
 }
 

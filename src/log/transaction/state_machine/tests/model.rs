@@ -1,9 +1,8 @@
 //! A randomized model test of the transaction coordinator. It checks that epochs increase, that each transaction has
 //! one result, and that replay restores the state.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::*;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
 const IDS: [&str; 3] = ["a", "b", "c"];
@@ -11,19 +10,19 @@ const IDS: [&str; 3] = ["a", "b", "c"];
 /// The observed history of one transactional id. An *identity* is a producer id and epoch.
 #[derive(Default)]
 struct IdHistory {
-    issued: BTreeSet<ProducerIdentity>,
+    issued: SortedSet<ProducerIdentity>,
     /// The most recently issued identity.
     owner: Option<ProducerIdentity>,
     /// The result acknowledged for each identity's transaction.
-    acknowledged: BTreeMap<ProducerIdentity, TransactionResult>,
+    acknowledged: SortedMap<ProducerIdentity, TransactionResult>,
     /// The markers written at least once, keyed by the identity that they carry.
-    markers: BTreeMap<ProducerIdentity, TransactionResult>,
+    markers: SortedMap<ProducerIdentity, TransactionResult>,
 }
 
 struct Model {
     fixture: Fixture,
     random: Random,
-    histories: BTreeMap<&'static str, IdHistory>,
+    histories: SortedMap<&'static str, IdHistory>,
     /// All records written, in encoded form.
     log: Vec<CoordinatorRecord>,
 }
@@ -225,7 +224,7 @@ impl Model {
 
     /// Reloads the coordinator, and checks that the full log and the compacted log yield the same state.
     fn restart(&mut self) {
-        let mut latest = BTreeMap::new();
+        let mut latest = SortedMap::new();
         for (index, record) in self.log.iter().enumerate() {
             latest.insert(&record.key, index);
         }

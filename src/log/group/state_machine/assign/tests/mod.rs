@@ -12,7 +12,7 @@ mod uniform;
 /// The topics and subscriptions of a synthetic group.
 #[derive(Clone, Debug)]
 struct TestGroup {
-    topics: BTreeMap<TopicId, AssignableTopic>,
+    topics: SortedMap<TopicId, AssignableTopic>,
     members: Vec<MemberSubscription>,
 }
 
@@ -72,14 +72,14 @@ impl TestGroup {
 
     /// Asserts that every subscribed partition is assigned to exactly one subscriber.
     fn assert_valid(&self, targets: &[PartitionSet]) {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         for (member, target) in self.members.iter().zip(targets) {
             for (topic, index) in target.iter() {
                 assert!(member.topics.contains(&topic) && index < self.topics[&topic].partitions);
                 assert!(seen.insert((topic, index)), "{topic}-{index} is assigned twice");
             }
         }
-        let subscribed: BTreeSet<_> = self.members.iter().flat_map(|member| &member.topics).collect();
+        let subscribed: SortedSet<_> = self.members.iter().flat_map(|member| &member.topics).collect();
         let total = subscribed.iter().map(|topic| self.topics[topic].partitions as usize).sum::<usize>();
         assert_eq!(seen.len(), total);
     }
@@ -101,12 +101,12 @@ fn load_spread(targets: &[PartitionSet]) -> usize {
 }
 
 /// Counts the partitions whose owner changed.
-fn count_moves(before: &BTreeMap<(TopicId, u32), String>, after: &BTreeMap<(TopicId, u32), String>) -> usize {
+fn count_moves(before: &SortedMap<(TopicId, u32), String>, after: &SortedMap<(TopicId, u32), String>) -> usize {
     after.iter().filter(|(partition, member)| before.get(partition).is_some_and(|owner| owner != *member)).count()
 }
 
 /// Maps each partition to the id of the member that has it in `previous_target`.
-fn owners(members: &[MemberSubscription]) -> BTreeMap<(TopicId, u32), String> {
+fn owners(members: &[MemberSubscription]) -> SortedMap<(TopicId, u32), String> {
     let owned_by = |member: &MemberSubscription| {
         member.previous_target.iter().map(|partition| (partition, member.member_id.clone())).collect::<Vec<_>>()
     };

@@ -53,7 +53,7 @@ fn reference_range(group: &TestGroup) -> Vec<PartitionSet> {
                 base_share
             })
         };
-        let retained: BTreeSet<u32> =
+        let retained: SortedSet<u32> =
             (0..count).flat_map(|index| previous[index][..retained_count(index)].to_vec()).collect();
         let mut free = (0..topic.partitions).filter(|partition| !retained.contains(partition));
         for index in 0..count {

@@ -144,7 +144,7 @@ fn is_as_balanced_as_subscriptions_allow() {
         let loads = loads(&targets);
         let count = targets.len();
         for from in 0..count {
-            let mut reached = BTreeSet::from([from]);
+            let mut reached = SortedSet::from([from]);
             loop {
                 let next = (0..count).find(|to| {
                     let can_transfer = |index: &usize| {
@@ -163,7 +163,7 @@ fn is_as_balanced_as_subscriptions_allow() {
 /// The most and least loaded members share no topic, so balancing needs an intermediate member.
 #[test]
 fn balances_through_intermediate_member() {
-    let topics = BTreeMap::from([(id(0), topic(0, 2)), (id(1), topic(1, 1))]);
+    let topics = SortedMap::from([(id(0), topic(0, 2)), (id(1), topic(1, 1))]);
     let mut members = vec![subscriber(0, [0]), subscriber(1, [0, 1]), subscriber(2, [1])];
     members[0].previous_target = [(id(0), 0), (id(0), 1)].into_iter().collect();
     members[1].previous_target = [(id(1), 0)].into_iter().collect();
@@ -178,7 +178,7 @@ fn prefers_replica_racks_and_stays_balanced() {
     for (index, member) in group.members.iter_mut().enumerate() {
         member.rack = Some(rack(index));
     }
-    let racks = (0..12).map(|partition| BTreeSet::from([rack(partition / 4)])).collect();
+    let racks = (0..12).map(|partition| SortedSet::from([rack(partition / 4)])).collect();
     group.topics.get_mut(&id(0)).unwrap().racks = racks;
     let targets = group.assign(Assignor::Uniform);
     let is_rack_local = |(index, partition): (usize, u32)| rack(index) == rack(partition as usize / 4);

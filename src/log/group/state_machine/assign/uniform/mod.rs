@@ -15,11 +15,11 @@
 mod minimize_moves;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::partition_set::PartitionSet;
 use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
+use crate::util::collections::{SortedMap, SortedSet};
 
 pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Vec<PartitionSet> {
     let mut plan = Plan::new(subscriptions, topics);
@@ -49,7 +49,7 @@ pub(super) struct Plan {
     /// The sorted subscribers of each topic class.
     classes: Vec<Vec<usize>>,
     /// The partitions assigned to each member, by topic class.
-    assigned: Vec<BTreeMap<usize, BTreeSet<usize>>>,
+    assigned: Vec<SortedMap<usize, SortedSet<usize>>>,
     /// The number of partitions assigned to each member.
     load: Vec<usize>,
     /// The rack of each member.
@@ -76,7 +76,7 @@ enum PathSearch {
 
 impl Plan {
     pub(super) fn new(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Self {
-        let mut rack_indexes: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut rack_indexes: SortedMap<&str, usize> = SortedMap::new();
         for rack in subscriptions.iter().filter_map(|subscription| subscription.rack.as_deref()) {
             let next = rack_indexes.len();
             rack_indexes.entry(rack).or_insert(next);
@@ -86,15 +86,15 @@ impl Plan {
             let rack = subscription.rack.as_deref();
             racks.push(rack.and_then(|rack| rack_indexes.get(rack).copied()));
         }
-        let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
+        let mut subscribers: SortedMap<TopicId, Vec<usize>> = SortedMap::new();
         for (index, subscription) in subscriptions.iter().enumerate() {
             for topic in subscription.topics.iter().filter(|topic| topics.contains_key(topic)) {
                 subscribers.entry(*topic).or_default().push(index);
             }
         }
-        let mut class_by_subscribers: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
+        let mut class_by_subscribers: SortedMap<Vec<usize>, usize> = SortedMap::new();
         let mut partitions = Vec::new();
-        let mut first_index: BTreeMap<TopicId, usize> = BTreeMap::new();
+        let mut first_index: SortedMap<TopicId, usize> = SortedMap::new();
         for (topic, members) in subscribers {
             let next = class_by_subscribers.len();
             let class = *class_by_subscribers.entry(members).or_insert(next);
@@ -109,7 +109,7 @@ impl Plan {
         for (members, class) in class_by_subscribers {
             classes[class] = members;
         }
-        let assigned = vec![BTreeMap::new(); subscriptions.len()];
+        let assigned = vec![SortedMap::new(); subscriptions.len()];
         let load = vec![0; subscriptions.len()];
         let mut plan = Self { partitions, classes, assigned, load, racks, visits: 0 };
         for (member, subscription) in subscriptions.iter().enumerate() {
@@ -145,7 +145,7 @@ impl Plan {
             if unassigned.is_empty() {
                 continue;
             }
-            let mut by_load: BTreeSet<_> =
+            let mut by_load: SortedSet<_> =
                 self.classes[class].iter().map(|member| (self.load[*member], *member)).collect();
             self.visits += by_load.len() + unassigned.len();
             for partition in unassigned {
@@ -192,7 +192,7 @@ impl Plan {
         let mut is_visited = is_settled.to_vec();
         let mut visited = vec![from];
         is_visited[from] = true;
-        let mut visited_classes = BTreeSet::new();
+        let mut visited_classes = SortedSet::new();
         let mut level = vec![from];
         while !level.is_empty() {
             let mut next = Vec::new();

@@ -62,7 +62,7 @@ impl Simulation {
             );
         }
         self.harness.log.truncate(end);
-        self.batch_boundaries.split_off(&(end + 1));
+        self.batch_boundaries.retain(|boundary| *boundary <= end);
         self.deferred_responses.clear();
         self.advance_high_watermark(end);
         let reloaded = replay(&self.harness.log);

@@ -35,7 +35,7 @@ pub(super) const REQUIRED_SCENARIOS: [&str; 26] = [
 
 impl Simulation {
     /// Asserts that the coordinator released only partitions that the consumer no longer owns.
-    pub(super) fn check_released(&self, before: &BTreeMap<String, PartitionSet>) {
+    pub(super) fn check_released(&self, before: &SortedMap<String, PartitionSet>) {
         let after = held_partitions(&self.harness.coordinator);
         for client in &self.clients {
             // A member that has left or is rejoining reads nothing.
@@ -86,7 +86,7 @@ impl Simulation {
 
     /// Asserts that no partition is readable by two clients.
     pub(super) fn check_exclusive_readers(&self) {
-        let mut read = BTreeMap::new();
+        let mut read = SortedMap::new();
         for (index, client) in self.clients.iter().enumerate() {
             let readable = client.member.as_ref().and_then(|member| member.readable(self.now()));
             for partition in readable.into_iter().flat_map(PartitionSet::iter) {
@@ -100,7 +100,7 @@ impl Simulation {
     pub(super) fn check_converged(&mut self) {
         let mut resolver = self.resolver();
         let members = self.describe_members();
-        let mut subscriptions = BTreeMap::new();
+        let mut subscriptions = SortedMap::new();
         let mut subscribed = PartitionSet::default();
         let mut read = PartitionSet::default();
         for member in &members {
@@ -136,7 +136,7 @@ impl Simulation {
     }
 
     /// Maps each partition to the live client that reads it.
-    fn readers(&self) -> BTreeMap<(TopicId, u32), usize> {
+    fn readers(&self) -> SortedMap<(TopicId, u32), usize> {
         let readable_by = |index: usize| {
             let readable = self.clients[index].member.as_ref().and_then(|member| member.readable(self.now()));
             readable.into_iter().flat_map(PartitionSet::iter).map(move |partition| (partition, index))
@@ -242,7 +242,7 @@ impl Simulation {
     }
 
     /// Records which timeouts caused a tick to remove members.
-    pub(super) fn record_timeout_coverage(&mut self, before: &BTreeMap<String, state::MemberTimers>) {
+    pub(super) fn record_timeout_coverage(&mut self, before: &SortedMap<String, state::MemberTimers>) {
         let elapsed = self.harness.coordinator.transient.clock.elapsed();
         for (member, timers) in before {
             let is_member = self.harness.coordinator.transient.member_timers(GROUP, member).is_some();
@@ -257,10 +257,10 @@ impl Simulation {
 
 /// Asserts that no chain of possible partition transfers leads from a member to one with at least two partitions fewer.
 /// `shares` holds each member's subscribed topics and readable partitions.
-fn check_uniform(shares: &[(BTreeSet<TopicId>, PartitionSet)], is_homogeneous: bool) {
+fn check_uniform(shares: &[(SortedSet<TopicId>, PartitionSet)], is_homogeneous: bool) {
     let load = |index: usize| shares[index].1.count();
     for from in 0..shares.len() {
-        let mut reached = BTreeSet::from([from]);
+        let mut reached = SortedSet::from([from]);
         loop {
             let is_reachable = |to: usize| {
                 let mut topics = reached.iter().flat_map(|index| shares[*index].1.topics());
@@ -277,7 +277,7 @@ fn check_uniform(shares: &[(BTreeSet<TopicId>, PartitionSet)], is_homogeneous: b
 }
 
 /// Asserts that the subscribers' shares of each topic differ by at most one.
-fn check_range(shares: &[(BTreeSet<TopicId>, PartitionSet)]) {
+fn check_range(shares: &[(SortedSet<TopicId>, PartitionSet)]) {
     for topic in shares.iter().flat_map(|(topics, _)| topics) {
         let subscribers = shares.iter().filter(|(topics, _)| topics.contains(topic));
         let counts: Vec<_> = subscribers.map(|(_, held)| held.for_topic(*topic).count()).collect();
@@ -292,8 +292,8 @@ impl Harness {
 }
 
 /// Returns each member's partitions, including those pending revocation.
-pub(super) fn held_partitions(coordinator: &GroupCoordinatorShard) -> BTreeMap<String, PartitionSet> {
-    let mut held = BTreeMap::new();
+pub(super) fn held_partitions(coordinator: &GroupCoordinatorShard) -> SortedMap<String, PartitionSet> {
+    let mut held = SortedMap::new();
     for (_, group) in coordinator.groups() {
         for (member_id, member) in group.consumer_group.members() {
             if let Some(current) = &member.current {

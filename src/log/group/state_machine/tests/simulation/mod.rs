@@ -57,12 +57,12 @@ struct Simulation {
     /// Log entries below this index are committed.
     high_watermark: usize,
     /// The log index at which the records of each command end.
-    batch_boundaries: BTreeSet<usize>,
+    batch_boundaries: SortedSet<usize>,
     /// Responses waiting for their records to commit, each with the log index at which those records end.
     deferred_responses: Vec<(usize, Packet)>,
     /// When the high watermark next advances to the end of the log.
     next_commit: MonotonicTime,
-    topics: BTreeMap<String, AssignableTopic>,
+    topics: SortedMap<String, AssignableTopic>,
     topics_created: u8,
     config: GroupConfig,
     max_poll_interval: Duration,
@@ -72,7 +72,7 @@ struct Simulation {
     /// Whether this run includes transactional commits.
     has_transactions: bool,
     /// The producers whose transactions are open.
-    open_transactions: BTreeSet<i64>,
+    open_transactions: SortedSet<i64>,
     /// If set, all members use this subscription.
     shared_subscription: Option<Subscription>,
     /// Whether the coordinator has restarted and not yet received topic metadata.
@@ -81,7 +81,7 @@ struct Simulation {
     coverage: Coverage,
 }
 
-type Coverage = BTreeMap<&'static str, u64>;
+type Coverage = SortedMap<&'static str, u64>;
 
 impl Simulation {
     fn new(seed: u64) -> Self {
@@ -102,17 +102,17 @@ impl Simulation {
             network: Vec::new(),
             packets_sent: 0,
             high_watermark: 0,
-            batch_boundaries: BTreeSet::from([0]),
+            batch_boundaries: SortedSet::from([0]),
             deferred_responses: Vec::new(),
             next_commit: MonotonicTime(0),
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             topics_created: 0,
             config,
             max_poll_interval,
             faults_stopped: false,
             committed_epoch: Epoch(0),
             has_transactions: seed.is_multiple_of(2),
-            open_transactions: BTreeSet::new(),
+            open_transactions: SortedSet::new(),
         }
     }
 
