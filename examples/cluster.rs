@@ -41,7 +41,7 @@ fn run() -> AppResult<()> {
     let root = tempfile::tempdir()?;
     let network = InProcessNetwork::new();
     let nodes = start_cluster(root.path(), &network)?;
-    let controller = nodes[0].describe_cluster()?.controller;
+    let controller = nodes[0].cluster()?.describe()?.controller;
     println!("started 3 nodes; node {controller} is the active controller");
 
     // The clients run on a node that survives.
@@ -66,7 +66,7 @@ fn run() -> AppResult<()> {
         pause = pause.max(started.elapsed());
     }
     producer.close()?;
-    println!("node {} is the new active controller", log.describe_cluster()?.controller);
+    println!("node {} is the new active controller", log.cluster()?.describe()?.controller);
     println!("pause {pause:.2?} (session timeout {SESSION_TIMEOUT:?}, election timeout {ELECTION_TIMEOUT:?})");
 
     let numbers = read_all(log)?;
@@ -99,7 +99,7 @@ fn start_cluster(directory: &Path, network: &InProcessNetwork) -> AppResult<Vec<
         nodes.push(node);
     }
     for node in &nodes {
-        node.wait_for_nodes(NODES.len(), TIMEOUT)?;
+        node.cluster()?.wait_for_nodes(NODES.len(), TIMEOUT)?;
     }
     Ok(nodes)
 }

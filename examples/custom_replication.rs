@@ -129,7 +129,7 @@ pub(crate) fn run() -> AppResult<()> {
     let first = start(1)?;
     let second = start(2)?;
     let third = start(3)?;
-    first.wait_for_nodes(3, TIMEOUT)?;
+    first.cluster()?.wait_for_nodes(3, TIMEOUT)?;
     first.create_topic("orders", TopicConfig::new().partitions(1).replication_factor(3))?;
 
     // The producer does not wait for commits, and the reader sees only committed records.

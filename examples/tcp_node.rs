@@ -130,7 +130,7 @@ impl<'a> Node<'a> {
 }
 
 fn wait_for_nodes(log: &Log, transport: &TcpTransport, count: usize) -> taffrail::Result<()> {
-    let result = log.wait_for_nodes(count, Duration::from_secs(120));
+    let result = log.cluster()?.wait_for_nodes(count, Duration::from_secs(120));
     if result.is_err() {
         // The status shows which connections are failing, and why.
         eprintln!("{}", transport.status());

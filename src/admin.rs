@@ -1,8 +1,5 @@
 //! Arguments and results of the administrative methods of [`Log`](crate::Log).
 
-pub use crate::cluster::admin::description::{ClusterDescription, DataLoss, NodeDescription};
-pub use crate::cluster::admin::quorum::{QuorumDescription, QuorumMember};
-pub use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
 pub use crate::log::admin::groups::{
     GroupDescription, GroupListing, GroupMember, GroupOffset, MemberState, OffsetResetTarget,
 };

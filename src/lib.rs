@@ -43,7 +43,7 @@
 //! | Read without a group | [`Reader`] |
 //! | Use futures or delivery callbacks | [Async services](guide::async_services) |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
-//! | Run a cluster | [`LogBuilder::cluster`], [`config::ClusterConfig`], [`Transport`] |
+//! | Run a cluster | [`LogBuilder::cluster`], [`config::ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
 //! | Replace the replication protocol | [`Replication`] |
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |

@@ -87,8 +87,12 @@ impl Source {
     }
 
     /// Returns `true` if the module only declares other modules, to group them by subject.
+    ///
+    /// `cluster` may also export types for applications. The library itself must not import them from there.
     fn is_plain_folder(&self) -> bool {
-        self.code.lines().all(|line| line.is_empty() || line.starts_with("#[") || contains_word(line, "mod"))
+        let is_export = |line: &str| self.path == "cluster/mod.rs" && line.starts_with("pub use admin::");
+        let mut lines = self.code.lines().filter(|line| !is_export(line));
+        lines.all(|line| line.is_empty() || line.starts_with("#[") || contains_word(line, "mod"))
     }
 
     /// Returns the paths that start with `crate` or `super`, rewritten to start at the crate root.
@@ -267,6 +271,11 @@ fn modules_import_only_from_lower_layers() {
         }
         for import in imports {
             let imported = import.join("::");
+            if matches!(import[..], ["cluster", name, ..] if name.starts_with(char::is_uppercase))
+                && module != ["guide"]
+            {
+                violations.push(format!("{path} imports crate::{imported}; import it from its module"));
+            }
             match layer(&import) {
                 Some((index, entry)) if index < own_layer || entry == own_entry => {}
                 Some((index, _)) if index == own_layer && LAYERS[index] == NODE => {}

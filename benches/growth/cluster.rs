@@ -25,7 +25,7 @@ pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
     Log::format(path(LEADER), LEADER, &config)?;
     let leader = open(LEADER)?;
     let follower = open(FOLLOWER)?;
-    leader.wait_for_nodes(2, TIMEOUT)?;
+    leader.cluster()?.wait_for_nodes(2, TIMEOUT)?;
     leader.create_topic(TOPIC, TopicConfig::new().replication_factor(2).min_insync_replicas(1))?;
     follower.close()?;
     let producer = leader.producer().open()?;

@@ -45,7 +45,11 @@ impl Cluster {
         Log::format(path(VOTER), VOTER, &config).expect("failed to format the voter");
         let open = |id| Log::builder(path(id)).cluster(id, config.clone(), network.join(id)).open();
         let nodes = NODES.map(|id| open(id).expect("failed to open a node"));
-        nodes[0].wait_for_nodes(NODES.len(), config.api_timeout).expect("failed to form the cluster");
+        nodes[0]
+            .cluster()
+            .expect("the log is standalone")
+            .wait_for_nodes(NODES.len(), config.api_timeout)
+            .expect("failed to form the cluster");
         let topic = TopicConfig::new().partitions(partitions).replication_factor(3);
         nodes[0].create_topic(TOPIC, topic).expect("failed to create the topic");
         let producer = nodes[0].producer().open().expect("failed to open the producer");
@@ -64,7 +68,8 @@ impl Cluster {
     }
 
     fn assert_fully_replicated(&self) {
-        let description = self.nodes[0].describe_cluster().expect("failed to describe the cluster");
+        let description =
+            self.nodes[0].cluster().expect("the log is standalone").describe().expect("failed to describe the cluster");
         assert_eq!(description.under_replicated, [], "a replica left the ISR during the measurement");
     }
 }

@@ -1,4 +1,6 @@
 //! Several logs as one replicated [cluster](crate::guide::clusters).
+//!
+//! [`LogBuilder::cluster`](crate::LogBuilder::cluster) starts a node, and [`Cluster`] administers a running cluster.
 
 pub(crate) mod admin;
 pub(crate) mod conversion;
@@ -11,3 +13,8 @@ pub(crate) mod replica_manager;
 pub mod replication;
 pub(crate) mod rpc;
 pub mod transport;
+
+pub use admin::description::{ClusterDescription, DataLoss, NodeDescription};
+pub use admin::handle::Cluster;
+pub use admin::quorum::{QuorumDescription, QuorumMember};
+pub use admin::reassignment::{ReassignmentPlan, ReassignmentProgress};

@@ -69,7 +69,7 @@ impl Cluster {
             Log::format(cluster.directory(node), NodeId(node), &node::cluster_config()).unwrap();
             cluster.spawn(node);
         }
-        cluster.log.wait_for_nodes(4, WATCHDOG).unwrap();
+        cluster.log.cluster().unwrap().wait_for_nodes(4, WATCHDOG).unwrap();
         let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).segment_bytes(32 << 10);
         cluster.log.create_topic(INPUT, config.clone()).unwrap();
         cluster.log.create_topic(OUTPUT, config.durability(Durability::Sync)).unwrap();
@@ -103,7 +103,7 @@ impl Cluster {
         self.history.recorder().record(Event::CommandFinished);
         let is_last = |node, event| (node, event) == (CLIENT, Event::CommandFinished);
         self.wait_for_event("the history is complete", started, is_last);
-        assert_eq!(self.log.describe_cluster().unwrap().possible_loss, []);
+        assert_eq!(self.log.cluster().unwrap().describe().unwrap().possible_loss, []);
         checker::check(&self.history.events())
     }
 
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     pub(crate) fn controller(&self) -> u32 {
-        self.log.describe_cluster().unwrap().controller.0
+        self.log.cluster().unwrap().describe().unwrap().controller.0
     }
 
     pub(crate) fn spawn(&mut self, node: u32) {
@@ -254,7 +254,7 @@ impl Cluster {
         self.wait_for_writes(&NODES);
         let log = self.log.clone();
         let is_healthy = || {
-            let description = log.describe_cluster().unwrap();
+            let description = log.cluster().unwrap().describe().unwrap();
             description.nodes.iter().all(|node| node.is_active)
                 && description.under_replicated.is_empty()
                 && description.quorum.voters.iter().map(|voter| voter.lag).eq(SERVERS.map(|_| Some(0)))
@@ -262,7 +262,8 @@ impl Cluster {
         };
         // `elect_preferred_leaders` also brings this node's metadata up to date, so the second check cannot see a stale
         // state.
-        let is_ready = |_: &History| is_healthy() && log.elect_preferred_leaders().is_ok() && is_healthy();
+        let is_ready =
+            |_: &History| is_healthy() && log.cluster().unwrap().elect_preferred_leaders().is_ok() && is_healthy();
         self.wait_until("all replicas and voters are in sync", is_ready);
     }
 
@@ -293,7 +294,7 @@ impl Cluster {
         let notes: Vec<_> =
             history.lines().filter(|line| line.contains(" # ") && !line.contains("# opened partition")).collect();
         println!("{}", notes[notes.len().saturating_sub(40)..].join("\n"));
-        println!("{:?}", self.log.describe_cluster());
+        println!("{:?}", self.log.cluster().unwrap().describe());
         for topic in TOPICS {
             println!("{topic}: {:?}", self.log.partition_states(topic));
         }

@@ -29,14 +29,14 @@ impl Actor for Admin {
         }
         let log = &process.log;
         if !world.is_fault_phase() {
-            let result = log.elect_preferred_leaders();
+            let result = log.cluster().unwrap().elect_preferred_leaders();
             self.has_recovered =
                 world.success(&process, format_args!("admin elects preferred leaders"), result).is_some();
             return millis(100);
         }
         match rng.below(8) {
             0..3 => {
-                let result = log.elect_preferred_leaders();
+                let result = log.cluster().unwrap().elect_preferred_leaders();
                 world.success(&process, format_args!("admin elects preferred leaders"), result);
             }
             3 => {
@@ -62,7 +62,7 @@ impl Actor for Admin {
         self.has_recovered
             && world.plan.nodes().all(|node| topics(node) == topics(0))
             && (self.is_in_doubt || topics(0).iter().any(|topic| topic == TEMPORARY) == self.topic_exists)
-            && world.cluster.log(0).describe_cluster().unwrap().under_replicated.is_empty()
+            && world.cluster.log(0).cluster().unwrap().describe().unwrap().under_replicated.is_empty()
     }
 }
 

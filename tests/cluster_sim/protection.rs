@@ -27,7 +27,7 @@ pub(crate) fn mark_damaged_if_safe(model: &mut Model, plan: &Plan, node: u32, da
         && model.metadata.is_fully_committed()
         && let Some(process) = model.processes.get(&controller)
     {
-        process.log.describe_cluster().ok()
+        process.log.cluster().unwrap().describe().ok()
     } else {
         None
     };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use taffrail::Result;
-use taffrail::admin::ReassignmentPlan;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::types::NodeId;
 
 use crate::model::Process;
@@ -27,8 +27,11 @@ impl Actor for ReassignmentAdmin {
             return millis(100);
         }
         if !world.is_fault_phase() {
-            let running =
-                world.success(&process, format_args!("admin lists reassignments"), process.log.reassignments());
+            let running = world.success(
+                &process,
+                format_args!("admin lists reassignments"),
+                process.log.cluster().unwrap().reassignments(),
+            );
             self.has_recovered = running.is_some_and(|running| running.is_empty());
             return millis(100);
         }
@@ -54,31 +57,39 @@ impl ReassignmentAdmin {
         };
         match (rng.below(10), self.drained) {
             (0..3, _) => {
-                let running = world.success(process, format_args!("admin lists reassignments"), log.reassignments())?;
+                let running = world.success(
+                    process,
+                    format_args!("admin lists reassignments"),
+                    log.cluster().unwrap().reassignments(),
+                )?;
                 let partition = running.get(rng.index(running.len()))?.partition.clone();
-                call("reassignments cancelled", log.cancel_reassignments([partition]))
+                call("reassignments cancelled", log.cluster().unwrap().cancel_reassignments([partition]))
             }
             (3, _) => {
-                world.success(process, format_args!("admin: rebalances"), log.rebalance())?;
+                world.success(process, format_args!("admin: rebalances"), log.cluster().unwrap().rebalance())?;
                 world.count("rebalances");
                 Some(())
             }
             (4 | 5, Some(node)) => {
-                call("nodes uncordoned", log.uncordon_node(node))?;
+                call("nodes uncordoned", log.cluster().unwrap().uncordon_node(node))?;
                 self.drained = None;
                 Some(())
             }
             (4, None) if plan.data_node_count > plan.replication_factor.max(3) => {
                 let node = random_nodes(plan, rng, 1)[0];
                 self.drained = Some(node);
-                world.success(process, format_args!("admin: nodes drained"), log.drain_node(node))?;
+                world.success(
+                    process,
+                    format_args!("admin: nodes drained"),
+                    log.cluster().unwrap().drain_node(node),
+                )?;
                 world.count("nodes drained");
                 Some(())
             }
             _ => {
                 let moves = random_moves(plan, rng);
                 world.log(format_args!("admin starts {moves:?}"));
-                call("reassignments started", log.reassign(&moves))
+                call("reassignments started", log.cluster().unwrap().reassign(&moves))
             }
         }
     }

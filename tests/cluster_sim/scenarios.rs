@@ -84,7 +84,7 @@ fn roll_back_one_replica(cluster: &TestCluster, rng: &mut Rng) {
             "lost records: node {node} after a rollback of {damaged}"
         );
     }
-    assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
 }
 
 fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
@@ -114,7 +114,7 @@ fn roll_back_two_replicas(cluster: &TestCluster, rng: &mut Rng) {
     cluster.run_for(SETTLE_TIME);
 
     let expected: Vec<_> = (0..acknowledged).map(value).collect();
-    let is_reported = !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty();
+    let is_reported = !cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty();
     let leader_has_records = cluster.values(cluster.leader(EVENTS, 0), EVENTS, 0).starts_with(&expected);
     assert!(leader_has_records || is_reported, "lost records: the leader lacks some, and no loss is reported");
     // After an unclean election, the intact replica truncates its log, but keeps the old segments.
@@ -150,7 +150,7 @@ fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
     }
     cluster.run_for(SETTLE_TIME);
     for node in 1..=3 {
-        let result = cluster.log(node).wait_for_nodes(1, SETTLE_TIME);
+        let result = cluster.log(node).cluster().unwrap().wait_for_nodes(1, SETTLE_TIME);
         let has_refused =
             matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::MetadataLogRolledBack, .. }));
         assert!(has_refused, "node {node} follows a rolled-back voter: {result:?}");

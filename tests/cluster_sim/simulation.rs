@@ -74,7 +74,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
             }
             world.log(format_args!("{:?}", world.cluster.log(0).describe_group(groups::GROUP)));
             for node in plan.nodes() {
-                let quorum = world.cluster.log(node).describe_cluster().map(|cluster| cluster.quorum);
+                let quorum = world.cluster.log(node).cluster().unwrap().describe().map(|cluster| cluster.quorum);
                 world.log(format_args!("node {node} sees {quorum:?}"));
                 world.log(format_args!("node {node} has the files {:?}", world.cluster.storage(node).paths()));
             }
@@ -172,7 +172,7 @@ fn check_partitions(world: &World) {
     for partition in model.partitions.values_mut() {
         partition.check_contents(&mut model.history, &mut model.trace);
     }
-    for loss in world.cluster.log(0).describe_cluster().unwrap().possible_loss {
+    for loss in world.cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss {
         let name = loss.partition;
         let epoch = loss.leader_epoch;
         let is_protected = model.partitions.iter().any(|(&(topic, index), partition)| {

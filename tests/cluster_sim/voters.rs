@@ -27,7 +27,7 @@ impl Actor for VoterAdmin {
             remove_voter(world, &process, node);
         } else {
             world.log(format_args!("admin starts to add voter {node}"));
-            let result = process.log.add_voter(NodeId(node));
+            let result = process.log.cluster().unwrap().add_voter(NodeId(node));
             let is_added = world.success(&process, format_args!("admin adds voter {node}"), result).is_some();
             self.has_recovered = is_added && !is_fault_phase;
         }
@@ -47,7 +47,7 @@ fn remove_voter(world: &World, process: &Process, node: u32) {
     let is_safe = world.model.lock().metadata.keeps_majority(None);
     if is_safe {
         world.log(format_args!("admin starts to remove voter {node}"));
-        let result = process.log.remove_voter(NodeId(node));
+        let result = process.log.cluster().unwrap().remove_voter(NodeId(node));
         // A failed request may still take effect, so its removal stays pending.
         if world.success(process, format_args!("admin removes voter {node}"), result).is_none() {
             return;

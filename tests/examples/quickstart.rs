@@ -193,14 +193,16 @@ fn start_cluster(root: &Path, network: &InProcessNetwork) -> [Log; 3] {
         Log::builder(directory).cluster(id, cluster_config(), network.join(id)).open().unwrap()
     });
     for node in &nodes {
-        node.wait_for_nodes(3, WATCHDOG).unwrap();
+        node.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     }
     let log = &nodes[0];
     let config = TopicConfig::new().partitions(PARTITIONS).replication_factor(3).retention(Retention::forever());
     let differences = log.ensure_topic(TOPIC, config).unwrap().differences;
     assert!(differences.is_empty(), "{differences:?}");
-    wait_until("the replicas have caught up", || log.describe_cluster().unwrap().under_replicated.is_empty());
-    log.elect_preferred_leaders().unwrap();
+    wait_until("the replicas have caught up", || {
+        log.cluster().unwrap().describe().unwrap().under_replicated.is_empty()
+    });
+    log.cluster().unwrap().elect_preferred_leaders().unwrap();
     nodes
 }
 

@@ -82,14 +82,14 @@ fn metrics_follow_failures_and_elections() {
         values.assert(&[("elections_total 1 unclean", 1), ("isr_changes_total 1 expand", 1)]);
         values.assert(&[("partitions 0 offline", 0), ("partitions 0 possible_loss", 1)]);
 
-        cluster.log(0).set_replication_factor("t", 1).unwrap();
+        cluster.log(0).cluster().unwrap().set_replication_factor("t", 1).unwrap();
         values.assert(&[("partitions 0 reassigning", 0)]);
-        cluster.log(0).set_replication_factor("t", 2).unwrap();
+        cluster.log(0).cluster().unwrap().set_replication_factor("t", 2).unwrap();
         values.assert(&[("partitions 0 reassigning", 1), ("partitions 0 under_replicated", 0)]);
 
-        cluster.log(0).add_voter(NodeId(1)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(1)).unwrap();
         values.assert(&[("quorum_voters 0", 2), ("quorum_leader 1", 0)]);
-        cluster.log(0).remove_voter(NodeId(0)).unwrap();
+        cluster.log(0).cluster().unwrap().remove_voter(NodeId(0)).unwrap();
         values.assert(&[("quorum_voters 0", 1), ("quorum_leader 0", 1), ("quorum_max_lag 0", 0)]);
     });
     for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(PREFIX)) {

@@ -43,7 +43,9 @@ fn assert_writes_continue(is_controller: bool) {
             log.create_topic("u", TopicConfig::new()).unwrap();
 
             BrokenDisk::repair(&cluster.storage(node));
-            cluster.run_until("the node has recovered", || log.describe_cluster().unwrap().under_replicated.is_empty());
+            cluster.run_until("the node has recovered", || {
+                log.cluster().unwrap().describe().unwrap().under_replicated.is_empty()
+            });
             assert_eq!(cluster.values(node, "t", 0).len(), 6);
             // The quorum needs the repaired voter now.
             cluster.kill(node % 3 + 1);
@@ -80,19 +82,19 @@ fn cluster_continues_when_the_disk_of_the_active_controller_freezes() {
         builder().client_only(id == 0).cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
     });
     let client = &logs[0];
-    client.wait_for_nodes(4, WATCHDOG).unwrap();
+    client.cluster().unwrap().wait_for_nodes(4, WATCHDOG).unwrap();
     client.create_topic("t", TopicConfig::new().partitions(3)).unwrap();
     write_to_all_partitions(client);
 
-    let controller = client.describe_cluster().unwrap().controller;
+    let controller = client.cluster().unwrap().describe().unwrap().controller;
     let frozen = disks[controller.0 as usize].freeze();
     client.create_topic("u", TopicConfig::new()).unwrap();
     write_to_all_partitions(client);
-    assert_ne!(client.describe_cluster().unwrap().controller, controller);
+    assert_ne!(client.cluster().unwrap().describe().unwrap().controller, controller);
     wait_until("only the frozen node is fenced", || {
         active_nodes(client).into_iter().eq((0..4).filter(|id| *id != controller.0))
     });
 
     drop(frozen);
-    wait_until("the node has recovered", || client.describe_cluster().unwrap().under_replicated.is_empty());
+    wait_until("the node has recovered", || client.cluster().unwrap().describe().unwrap().under_replicated.is_empty());
 }

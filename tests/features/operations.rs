@@ -37,10 +37,10 @@ fn converted_log_grows_to_three_voters_and_survives_the_loss_of_its_disk() {
 
     (1..=3).for_each(|id| cluster.try_restart(id, config.clone()).unwrap());
     let log = cluster.log(2);
-    log.wait_for_nodes(3, MINUTE).unwrap();
-    (2..=3).for_each(|id| log.add_voter(NodeId(id)).unwrap());
-    log.set_replication_factor("t", 3).unwrap();
-    log.wait_for_reassignments(MINUTE).unwrap();
+    log.cluster().unwrap().wait_for_nodes(3, MINUTE).unwrap();
+    (2..=3).for_each(|id| log.cluster().unwrap().add_voter(NodeId(id)).unwrap());
+    log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
+    log.cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
     cluster.run_until("the offsets are replicated", || cluster.isr("__consumer_offsets", 0).len() == 3);
     cluster.wipe(1);
     assert_eq!(send(&log, "b"), Offset(1));
@@ -70,7 +70,7 @@ fn new_controller_runs_the_unclean_election_and_reports_the_lost_offsets() {
     cluster.wait_for_new_leader("t", index, controller);
     cluster.restart(controller);
     cluster.run_for(MINUTE / 10);
-    let losses = log.describe_cluster().unwrap().possible_loss;
+    let losses = log.cluster().unwrap().describe().unwrap().possible_loss;
     let offsets: Vec<_> = losses.iter().map(|loss| (loss.first_offset, loss.end_offset)).collect();
     assert_eq!(offsets, [(Some(Offset(0)), Some(Offset(1)))]);
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use taffrail::admin::ReassignmentPlan;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::producer::TransactionalProducer;
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Log, Producer, Record, TopicConfig};
@@ -77,7 +77,11 @@ impl Workload {
     }
 
     fn run_until_reassigned(&mut self, log: &Log) {
-        assert!((0..500).any(|_| self.during(|| log.reassignments().unwrap().is_empty())), "{:?}", log.reassignments());
+        assert!(
+            (0..500).any(|_| self.during(|| log.cluster().unwrap().reassignments().unwrap().is_empty())),
+            "{:?}",
+            log.cluster().unwrap().reassignments()
+        );
     }
 
     /// Copies the remaining records, and returns the number of records per partition.
@@ -141,36 +145,38 @@ fn grow_and_drain(seed: u64, faults: Faults) {
     let mut workload = Workload::open(&first, written);
 
     (1..=2).for_each(|node| cluster.restart(node));
-    workload.during(|| first.wait_for_nodes(3, MINUTE)).unwrap();
+    workload.during(|| first.cluster().unwrap().wait_for_nodes(3, MINUTE)).unwrap();
     for node in 1..=2 {
-        workload.during(|| first.add_voter(NodeId(node))).unwrap();
+        workload.during(|| first.cluster().unwrap().add_voter(NodeId(node))).unwrap();
     }
     for topic in first.list_topics() {
-        workload.during(|| first.set_replication_factor(&topic, 3)).unwrap();
+        workload.during(|| first.cluster().unwrap().set_replication_factor(&topic, 3)).unwrap();
     }
-    workload.during(|| first.rebalance()).unwrap();
+    workload.during(|| first.cluster().unwrap().rebalance()).unwrap();
     workload.run_until_reassigned(&first);
 
     cluster.restart(3);
     let last = cluster.log(3);
-    workload.during(|| last.wait_for_nodes(4, MINUTE)).unwrap();
-    workload.during(|| last.reassign(&last.plan_rebalance()?.throttle(100_000))).unwrap();
+    workload.during(|| last.cluster().unwrap().wait_for_nodes(4, MINUTE)).unwrap();
+    workload
+        .during(|| last.cluster().unwrap().reassign(&last.cluster().unwrap().plan_rebalance()?.throttle(100_000)))
+        .unwrap();
     workload.run_until_reassigned(&last);
     assert!(last.stats().unwrap().partitions.abs_diff(first.stats().unwrap().partitions) <= 1);
 
     // The clients stay on the first node while it loses its replicas and coordinators.
-    workload.during(|| last.drain_node(NodeId(0))).unwrap();
+    workload.during(|| last.cluster().unwrap().drain_node(NodeId(0))).unwrap();
     workload.run_until_reassigned(&first);
     assert_eq!(first.stats().unwrap().partitions, 0);
-    let error = last.unregister_node(NodeId(0)).unwrap_err();
+    let error = last.cluster().unwrap().unregister_node(NodeId(0)).unwrap_err();
     assert!(error.to_string().contains("remove_voter"), "{error}");
-    workload.during(|| last.add_voter(NodeId(3))).unwrap();
-    workload.during(|| last.remove_voter(NodeId(0))).unwrap();
+    workload.during(|| last.cluster().unwrap().add_voter(NodeId(3))).unwrap();
+    workload.during(|| last.cluster().unwrap().remove_voter(NodeId(0))).unwrap();
 
     let mut workload = Workload::open(&last, workload.close());
     workload.during(|| cluster.stop(0));
-    workload.during(|| last.unregister_node(NodeId(0))).unwrap();
-    let description = last.describe_cluster().unwrap();
+    workload.during(|| last.cluster().unwrap().unregister_node(NodeId(0))).unwrap();
+    let description = last.cluster().unwrap().describe().unwrap();
     assert!(description.nodes.iter().map(|node| node.id.0).eq(1..=3), "{description:?}");
     assert!(description.quorum.voters.iter().map(|voter| voter.id.0).eq(1..=3), "{description:?}");
     assert!(description.under_replicated.is_empty() && description.possible_loss.is_empty(), "{description:?}");
@@ -200,12 +206,12 @@ fn reassignment_and_cordon_survive_controller_failover() {
     log.producer().open().unwrap().send("t", Record::new("a")).unwrap().wait().unwrap();
     // Node 2 cannot fetch from node 1, so the reassignment is still in progress when the controller fails.
     cluster.block(2, 1);
-    log.cordon_node(NodeId(1)).unwrap();
-    log.reassign(&ReassignmentPlan::new().assign(("t", 0), [NodeId(2)])).unwrap();
+    log.cluster().unwrap().cordon_node(NodeId(1)).unwrap();
+    log.cluster().unwrap().reassign(&ReassignmentPlan::new().assign(("t", 0), [NodeId(2)])).unwrap();
     cluster.kill(cluster.controller());
     cluster.heal();
-    log.wait_for_reassignments(MINUTE).unwrap();
+    log.cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
     assert_eq!(cluster.state("t", 0).replicas, [NodeId(2)]);
     assert_eq!(cluster.values(2, "t", 0), ["a"]);
-    assert!(log.describe_cluster().unwrap().nodes[1].is_cordoned);
+    assert!(log.cluster().unwrap().describe().unwrap().nodes[1].is_cordoned);
 }

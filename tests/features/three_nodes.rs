@@ -4,16 +4,16 @@ use taffrail::{Log, Record, TopicConfig, config::ClusterConfig, cluster::transpo
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = tempfile::tempdir()?;
     let network = InProcessNetwork::new();
-    let cluster = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);
+    let config = ClusterConfig::new("shop", [NodeId(1), NodeId(2), NodeId(3)]);
     let start = |id: NodeId| {
         let directory = root.path().join(id.to_string());
-        Log::format(&directory, id, &cluster)?; // Only when the cluster is created.
-        Log::builder(directory).cluster(id, cluster.clone(), network.join(id)).open()
+        Log::format(&directory, id, &config)?; // Only when the cluster is created.
+        Log::builder(directory).cluster(id, config.clone(), network.join(id)).open()
     };
     let first = start(NodeId(1))?;
     let second = start(NodeId(2))?;
     let _third = start(NodeId(3))?;
-    second.wait_for_nodes(3, Duration::from_secs(30))?;
+    second.cluster()?.wait_for_nodes(3, Duration::from_secs(30))?;
     second.create_topic("orders", TopicConfig::new().replication_factor(3))?;
 
     first.close()?; // The cluster continues without any one node.

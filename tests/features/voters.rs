@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use taffrail::admin::{QuorumDescription, QuorumMember};
 use taffrail::cluster::quorum::SingleNodeQuorum;
 use taffrail::cluster::transport::InProcessNetwork;
+use taffrail::cluster::{QuorumDescription, QuorumMember};
 use taffrail::config::ClusterConfig;
 use taffrail::error::LogDirProblem;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
@@ -35,7 +35,7 @@ fn start(builder: TestClusterBuilder) -> TestCluster {
 }
 
 fn quorum(cluster: &TestCluster) -> QuorumDescription {
-    cluster.log(0).describe_cluster().unwrap().quorum
+    cluster.log(0).cluster().unwrap().describe().unwrap().quorum
 }
 
 fn ids(members: &[QuorumMember]) -> Vec<u32> {
@@ -58,10 +58,10 @@ fn write(producer: &Producer, value: &str) {
 /// Runs until the node is active, and all replicas and voters have caught up.
 #[track_caller]
 fn wait_until_healthy(cluster: &TestCluster, id: u32) {
-    cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
+    cluster.log(id).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap();
     cluster.run_for(SECOND);
     cluster.run_until("all replicas and voters have caught up", || {
-        let description = cluster.log(0).describe_cluster().unwrap();
+        let description = cluster.log(0).cluster().unwrap().describe().unwrap();
         let quorum = description.quorum;
         description.under_replicated.is_empty()
             && quorum.learners.is_empty()
@@ -131,7 +131,7 @@ fn admin_calls_succeed_if_the_controller_fails_before_it_responds() {
     let partitions = AtomicUsize::new(0);
     cluster.on_step(move || {
         let cluster = weak.upgrade().unwrap();
-        let controller = cluster.log(0).describe_cluster().unwrap().controller.0;
+        let controller = cluster.log(0).cluster().unwrap().describe().unwrap().controller.0;
         let count = cluster.log(controller).partition_states("u").map_or(0, |states| states.len());
         if partitions.swap(count, Ordering::Relaxed) != count {
             cluster.isolate(controller);
@@ -157,7 +157,9 @@ fn admin_calls_time_out_without_a_quorum_while_clients_continue() {
     let log = cluster.log(0);
     cluster.kill(second);
     cluster.kill(third);
-    for result in [log.create_topic("u", TopicConfig::new()).map(drop), log.remove_voter(NodeId(third))] {
+    for result in
+        [log.create_topic("u", TopicConfig::new()).map(drop), log.cluster().unwrap().remove_voter(NodeId(third))]
+    {
         assert!(matches!(result, Err(Error::QuorumUnavailable)), "{result:?}");
     }
     assert_eq!(quorum(&cluster).leader, None);
@@ -182,7 +184,7 @@ fn with_deposed_controller() -> (TestCluster, u32) {
         quorum(&cluster).leader.is_some_and(|id| id.0 != old)
     });
     cluster.log(0).delete_topic("t").unwrap();
-    assert_eq!(cluster.log(old).describe_cluster().unwrap().quorum.leader, Some(NodeId(old)));
+    assert_eq!(cluster.log(old).cluster().unwrap().describe().unwrap().quorum.leader, Some(NodeId(old)));
     (cluster, old)
 }
 
@@ -202,7 +204,7 @@ fn stale_metadata_of_a_deposed_controller_is_not_mistaken_for_a_rollback() {
     cluster.restart(0);
     cluster.run_for(3 * SECOND);
     cluster.heal();
-    cluster.log(0).wait_for_nodes(4, MINUTE).unwrap();
+    cluster.log(0).cluster().unwrap().wait_for_nodes(4, MINUTE).unwrap();
 }
 
 #[test]
@@ -243,7 +245,7 @@ fn losing_a_rack_loses_nothing() {
     for index in 0..12 {
         assert_eq!(cluster.values(cluster.leader("t", index), "t", index), ["a", "b"]);
     }
-    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+    assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
 }
 
 #[test]
@@ -325,8 +327,8 @@ fn voters_run_on_background_threads() {
         }
         builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
     });
-    logs[3].wait_for_nodes(4, MINUTE).unwrap();
-    logs[3].add_voter(NodeId(4)).unwrap();
+    logs[3].cluster().unwrap().wait_for_nodes(4, MINUTE).unwrap();
+    logs[3].cluster().unwrap().add_voter(NodeId(4)).unwrap();
     logs[0].create_topic("t", TopicConfig::new()).unwrap();
     for log in logs {
         log.close().unwrap();
@@ -450,12 +452,12 @@ fn voter_from_before_a_voter_change_does_not_help_an_outdated_voter_to_win() {
     for seed in 0..8 {
         let cluster = start(TestCluster::builder(5).voters([1, 4, 5]).seed(seed));
         let first_copy = cluster.storage(1).snapshot();
-        cluster.log(0).add_voter(NodeId(2)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(2)).unwrap();
         let second_copy = cluster.storage(2).snapshot();
-        cluster.log(0).add_voter(NodeId(3)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(3)).unwrap();
         let third_copy = cluster.storage(3).snapshot();
-        cluster.log(0).remove_voter(NodeId(4)).unwrap();
-        cluster.log(0).remove_voter(NodeId(5)).unwrap();
+        cluster.log(0).cluster().unwrap().remove_voter(NodeId(4)).unwrap();
+        cluster.log(0).cluster().unwrap().remove_voter(NodeId(5)).unwrap();
         assert_rolled_back_voter_elects_no_outdated_voter(&cluster, &[first_copy, second_copy, third_copy]);
     }
 }
@@ -465,10 +467,10 @@ fn former_voters_do_not_elect_one_of_them_after_a_rollback() {
     for seed in 0..4 {
         let cluster = start(TestCluster::builder(5).voters([1, 2, 3]).seed(seed));
         let copy = cluster.storage(2).snapshot();
-        cluster.log(0).remove_voter(NodeId(3)).unwrap();
-        cluster.log(0).add_voter(NodeId(4)).unwrap();
-        cluster.log(0).remove_voter(NodeId(2)).unwrap();
-        cluster.log(0).add_voter(NodeId(5)).unwrap();
+        cluster.log(0).cluster().unwrap().remove_voter(NodeId(3)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(4)).unwrap();
+        cluster.log(0).cluster().unwrap().remove_voter(NodeId(2)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(5)).unwrap();
         // The only current voter that the copy knows must not be the leader, which would tell it of its removal.
         cluster.stop(1);
         cluster.restart(1);
@@ -481,7 +483,7 @@ fn former_voters_do_not_elect_one_of_them_after_a_rollback() {
         cluster.run_for(30 * SECOND);
         for id in 1..=5 {
             wait_until_healthy(&cluster, id);
-            assert_eq!(cluster.log(id).describe_cluster().unwrap().quorum.epoch, epoch);
+            assert_eq!(cluster.log(id).cluster().unwrap().describe().unwrap().quorum.epoch, epoch);
         }
     }
 }
@@ -491,8 +493,8 @@ fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
     for seed in 0..6 {
         let cluster = start(TestCluster::builder(3).voters([1]).seed(seed));
         let copy = cluster.storage(1).snapshot();
-        cluster.log(0).add_voter(NodeId(2)).unwrap();
-        cluster.log(0).add_voter(NodeId(3)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(2)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(3)).unwrap();
         cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
         write(&cluster.log(0).producer().open().unwrap(), "a");
         cluster.run_for(SECOND);
@@ -511,7 +513,7 @@ fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
             cluster.restart(id);
         }
         cluster.run_for(30 * SECOND);
-        let result = cluster.log(1).wait_for_nodes(1, SECOND);
+        let result = cluster.log(1).cluster().unwrap().wait_for_nodes(1, SECOND);
         assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::OutdatedVoter, .. })), "{result:?}");
         write(&cluster.log(0).producer().open().unwrap(), "b");
         cluster.log(0).delete_topic("u").unwrap();
@@ -520,15 +522,15 @@ fn voter_from_when_it_was_the_only_one_stops_and_the_others_continue() {
         cluster.try_restart(1, ClusterConfig::new("test", [1, 2, 3].map(NodeId))).unwrap();
         wait_until_healthy(&cluster, 1);
         assert_eq!(cluster.values(1, "t", 0), ["a", "b"]);
-        assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+        assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
     }
 }
 
 #[test]
 fn voter_that_joined_later_does_not_pass_for_the_founder_without_its_identity() {
     let cluster = start(TestCluster::builder(2).voters([1]));
-    cluster.log(0).add_voter(NodeId(2)).unwrap();
-    cluster.log(0).remove_voter(NodeId(1)).unwrap();
+    cluster.log(0).cluster().unwrap().add_voter(NodeId(2)).unwrap();
+    cluster.log(0).cluster().unwrap().remove_voter(NodeId(1)).unwrap();
     cluster.run_for(SECOND);
     cluster.stop(2);
     let identity = Path::new(METADATA_DIR).join("voter.taffrail");
@@ -545,7 +547,7 @@ fn formatting_all_voters_again_does_not_make_nodes_delete_their_data() {
         cluster.format(id).unwrap();
         cluster.restart(id);
     }
-    let result = cluster.log(4).wait_for_nodes(6, MINUTE);
+    let result = cluster.log(4).cluster().unwrap().wait_for_nodes(6, MINUTE);
     assert!(
         matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::MetadataLogReplaced, .. })),
         "{result:?}"
@@ -557,7 +559,7 @@ fn formatting_all_voters_again_does_not_make_nodes_delete_their_data() {
 fn first_voter_that_is_formatted_as_a_new_cluster_is_ignored() {
     let cluster = start(TestCluster::builder(3).voters([1]));
     for id in [2, 3] {
-        cluster.log(0).add_voter(NodeId(id)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(id)).unwrap();
     }
     cluster.run_for(SECOND);
     cluster.wipe(1);
@@ -566,7 +568,9 @@ fn first_voter_that_is_formatted_as_a_new_cluster_is_ignored() {
     cluster.run_for(5 * SECOND);
     cluster.restart(0);
     cluster.log(0).delete_topic("t").unwrap();
-    assert!(cluster.log(2).describe_cluster().is_ok() && cluster.log(3).describe_cluster().is_ok());
+    assert!(
+        cluster.log(2).cluster().unwrap().describe().is_ok() && cluster.log(3).cluster().unwrap().describe().is_ok()
+    );
 }
 
 #[test]
@@ -583,23 +587,23 @@ fn one_voter_grows_to_three_and_shrinks_again() {
     for faults in [Faults::NONE, Faults::LOSSY] {
         let cluster = start(TestCluster::builder(3).voters([1]).faults(faults));
         for id in [2, 3, 3] {
-            cluster.log(3).add_voter(NodeId(id)).unwrap();
+            cluster.log(3).cluster().unwrap().add_voter(NodeId(id)).unwrap();
         }
-        assert_eq!(ids(&cluster.log(3).describe_cluster().unwrap().quorum.voters), [1, 2, 3]);
+        assert_eq!(ids(&cluster.log(3).cluster().unwrap().describe().unwrap().quorum.voters), [1, 2, 3]);
         cluster.kill(1);
         cluster.log(0).create_topic("u", TopicConfig::new()).unwrap();
         (0..=3).for_each(|id| cluster.restart(id));
         wait_until_healthy(&cluster, 1);
 
         for _ in 0..2 {
-            cluster.log(0).remove_voter(NodeId(cluster.controller())).unwrap();
+            cluster.log(0).cluster().unwrap().remove_voter(NodeId(cluster.controller())).unwrap();
         }
         let [last, second, third] = controller_and_followers(&cluster);
         assert_eq!(ids(&quorum(&cluster).voters), [last]);
         cluster.kill(third);
         cluster.restart(last);
         cluster.log(second).delete_topic("u").unwrap();
-        cluster.log(second).add_voter(NodeId(second)).unwrap();
+        cluster.log(second).cluster().unwrap().add_voter(NodeId(second)).unwrap();
     }
 }
 
@@ -615,10 +619,10 @@ fn new_voter_catches_up_from_a_snapshot_in_several_chunks() {
         cluster.log(0).set_topic_config("t", TopicConfig::new().segment_bytes((1 << 24) + round)).unwrap();
     }
     cluster.restart(1);
-    cluster.log(1).add_voter(NodeId(1)).unwrap();
+    cluster.log(1).cluster().unwrap().add_voter(NodeId(1)).unwrap();
     // `catalogue.taffrail` is the metadata snapshot.
     assert!(cluster.storage(1).contents(format!("{METADATA_DIR}/catalogue.taffrail")).unwrap().len() > 256 << 10);
-    cluster.log(1).remove_voter(NodeId(0)).unwrap();
+    cluster.log(1).cluster().unwrap().remove_voter(NodeId(0)).unwrap();
     cluster.wipe(0);
     cluster.power_loss(1);
     cluster.restart(1);
@@ -631,20 +635,20 @@ fn nodes_find_the_controller_after_all_initial_voters_were_replaced() {
     let cluster = start(three_voters(7));
     cluster.stop(7);
     for id in 1..=3 {
-        cluster.log(0).add_voter(NodeId(id + 3)).unwrap();
-        cluster.log(id).remove_voter(NodeId(id)).unwrap();
+        cluster.log(0).cluster().unwrap().add_voter(NodeId(id + 3)).unwrap();
+        cluster.log(id).cluster().unwrap().remove_voter(NodeId(id)).unwrap();
         cluster.wipe(id);
     }
     for id in [0, 4, 5, 6, 7] {
         cluster.restart(id);
     }
     for id in [0, 7] {
-        cluster.log(id).wait_for_nodes(1, 6 * SECOND).unwrap();
+        cluster.log(id).cluster().unwrap().wait_for_nodes(1, 6 * SECOND).unwrap();
     }
     assert_eq!(ids(&quorum(&cluster).voters), [4, 5, 6]);
     // A new node needs to know only one running node.
     cluster.try_restart(8, ClusterConfig::new("test", [NodeId(7)])).unwrap();
-    cluster.log(8).wait_for_nodes(1, SECOND).unwrap();
+    cluster.log(8).cluster().unwrap().wait_for_nodes(1, SECOND).unwrap();
 }
 
 #[test]
@@ -655,17 +659,17 @@ fn change_that_would_lose_the_majority_is_refused() {
     cluster.kill(down);
     cluster.run_for(10 * SECOND);
     assert!(quorum(&cluster).voters[down as usize - 1].lag > Some(0));
-    assert_refused(log.remove_voter(NodeId(running)), "majority");
-    assert_refused(log.remove_voter(NodeId(controller)), "majority");
-    assert_refused(log.add_voter(NodeId(9)), "not an active node");
-    assert!(log.unregister_node(NodeId(down)).unwrap_err().to_string().contains("it is a voter"));
-    log.add_voter(NodeId(down)).unwrap();
+    assert_refused(log.cluster().unwrap().remove_voter(NodeId(running)), "majority");
+    assert_refused(log.cluster().unwrap().remove_voter(NodeId(controller)), "majority");
+    assert_refused(log.cluster().unwrap().add_voter(NodeId(9)), "not an active node");
+    assert!(log.cluster().unwrap().unregister_node(NodeId(down)).unwrap_err().to_string().contains("it is a voter"));
+    log.cluster().unwrap().add_voter(NodeId(down)).unwrap();
     assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);
 
     for id in [down, down, running] {
-        log.remove_voter(NodeId(id)).unwrap();
+        log.cluster().unwrap().remove_voter(NodeId(id)).unwrap();
     }
-    assert_refused(log.remove_voter(NodeId(controller)), "voter");
+    assert_refused(log.cluster().unwrap().remove_voter(NodeId(controller)), "voter");
     cluster.restart(down);
     cluster.log(down).delete_topic("t").unwrap();
     assert_eq!(ids(&quorum(&cluster).voters), [controller]);
@@ -677,7 +681,7 @@ fn removal_is_refused_immediately_after_another_voter_fails() {
     let [_, running, down] = controller_and_followers(&cluster);
     let log = cluster.log(0);
     cluster.kill(down);
-    assert_refused(log.remove_voter(NodeId(running)), "majority");
+    assert_refused(log.cluster().unwrap().remove_voter(NodeId(running)), "majority");
     assert_eq!(ids(&quorum(&cluster).voters), [1, 2, 3]);
     log.delete_topic("t").unwrap();
 }
@@ -690,7 +694,7 @@ fn application_can_supply_the_quorum() {
             _ => Err("only one voter is supported".to_owned()),
         })
     }));
-    assert_refused(cluster.log(0).add_voter(NodeId(1)), "only one voter is supported");
+    assert_refused(cluster.log(0).cluster().unwrap().add_voter(NodeId(1)), "only one voter is supported");
     cluster.restart(1);
     cluster.log(1).delete_topic("t").unwrap();
 }
@@ -702,25 +706,26 @@ fn invalid_voters_are_rejected() {
         let result = builder().format(NodeId(1), &ClusterConfig::new("test", voters.into_iter().map(NodeId)));
         assert!(matches!(result, Err(Error::InvalidConfig { setting: "voters", .. })), "{result:?}");
     }
-    assert_refused(builder().open().unwrap().add_voter(NodeId(1)), "not part of a cluster");
+    let error = builder().open().unwrap().cluster().unwrap_err();
+    assert!(error.to_string().contains("not part of a cluster"), "{error}");
 }
 
 #[test]
 fn remove_voter_rejects_only_ids_that_were_never_used() {
     let cluster = three_voters(4).start();
-    assert_refused(cluster.log(0).remove_voter(NodeId(9)), "no node with this id");
-    cluster.log(0).remove_voter(NodeId(4)).unwrap();
+    assert_refused(cluster.log(0).cluster().unwrap().remove_voter(NodeId(9)), "no node with this id");
+    cluster.log(0).cluster().unwrap().remove_voter(NodeId(4)).unwrap();
 }
 
 #[test]
 fn wait_for_nodes_reports_what_is_missing() {
     let cluster = three_voters(3).start();
-    let error = cluster.log(1).wait_for_nodes(5, SECOND).unwrap_err();
+    let error = cluster.log(1).cluster().unwrap().wait_for_nodes(5, SECOND).unwrap_err();
     assert!(error.to_string().contains("the active nodes are [0, 1, 2, 3]"), "{error}");
     for id in 0..=3 {
         cluster.kill(id);
     }
     cluster.restart(1);
-    let error = cluster.log(1).wait_for_nodes(1, SECOND).unwrap_err();
+    let error = cluster.log(1).cluster().unwrap().wait_for_nodes(1, SECOND).unwrap_err();
     assert!(error.to_string().contains("waiting for an active controller"), "{error}");
 }

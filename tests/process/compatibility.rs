@@ -96,13 +96,13 @@ fn fixture_becomes_the_first_node_of_a_cluster() {
         let cluster = ClusterConfig::new("shop", [NodeId(1)]);
         builder().convert_to_cluster(id, &cluster).unwrap();
         let log = builder().cluster(id, cluster, InProcessNetwork::new().join(id)).open().unwrap();
-        log.wait_for_nodes(1, Duration::MAX).unwrap();
+        log.cluster().unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
         log.tick();
         log
     };
     with_fixture_opened_by(convert, |log| {
         assert_eq!(log.list_topics(), ["orders", "profiles"]);
-        assert_eq!(log.describe_cluster().unwrap().possible_loss, []);
+        assert_eq!(log.cluster().unwrap().describe().unwrap().possible_loss, []);
         assert_eq!(log.describe_topic("profiles").unwrap().config.partition.cleanup_policy, CleanupPolicy::Compact);
         assert_eq!(log.describe_group("billing").unwrap().offsets[0].committed.offset, Offset(2));
         let orders = log.partition("orders", 0).unwrap();

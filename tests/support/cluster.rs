@@ -221,7 +221,7 @@ impl TestCluster {
     #[track_caller]
     pub fn controller(&self) -> u32 {
         let epoch_and_id_if_leader = |(id, log): (u32, Log)| {
-            let quorum = log.describe_cluster().ok()?.quorum;
+            let quorum = log.cluster().ok()?.describe().ok()?.quorum;
             (quorum.leader == Some(NodeId(id))).then_some((quorum.epoch, id))
         };
         let find = || self.world.runnable(None).into_iter().filter_map(epoch_and_id_if_leader).max();
@@ -387,7 +387,7 @@ impl Drop for TestCluster {
 
 /// Returns the nodes that are active according to the metadata of `log`, sorted.
 pub fn active_nodes(log: &Log) -> Vec<u32> {
-    let nodes = log.describe_cluster().unwrap().nodes;
+    let nodes = log.cluster().unwrap().describe().unwrap().nodes;
     nodes.iter().filter(|node| node.is_active).map(|node| node.id.0).collect()
 }
 

@@ -164,7 +164,7 @@ fn open_nodes(directory: &Path, count: u32) -> Result<Vec<Log>> {
     Log::format(path(NodeId(1)), NodeId(1), &config)?;
     let open = |id| Log::builder(path(id)).cluster(id, config.clone(), network.join(id)).open();
     let nodes = (1..=count).map(NodeId).map(open).collect::<taffrail::Result<Vec<_>>>()?;
-    nodes[0].wait_for_nodes(nodes.len(), TIMEOUT)?;
+    nodes[0].cluster()?.wait_for_nodes(nodes.len(), TIMEOUT)?;
     Ok(nodes)
 }
 

@@ -1,12 +1,13 @@
 //! The description of a cluster.
 
 use super::quorum::QuorumDescription;
+use crate::cluster::membership::ClusterMember;
 use crate::log::metadata::state_machine::TopicImage;
 use crate::log::node::Node;
 use crate::types::{LeaderEpoch, NodeId, Offset, TopicId, TopicPartition};
 
 /// The nodes of a cluster and its unhealthy partitions, returned by
-/// [`Log::describe_cluster`](crate::Log::describe_cluster). Internal topics are included.
+/// [`Cluster::describe`](crate::cluster::Cluster::describe). Internal topics are included.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterDescription {
@@ -24,7 +25,8 @@ pub struct ClusterDescription {
     /// The partitions without a leader.
     pub offline: Vec<TopicPartition>,
     /// The partitions that may have lost committed records. Each stays listed, also across
-    /// restarts, until it is passed to [`Log::acknowledge_data_loss`](crate::Log::acknowledge_data_loss).
+    /// restarts, until it is passed to
+    /// [`Cluster::acknowledge_data_loss`](crate::cluster::Cluster::acknowledge_data_loss).
     pub possible_loss: Vec<DataLoss>,
 }
 
@@ -38,7 +40,7 @@ pub struct NodeDescription {
     pub rack: Option<String>,
     /// Whether the node holds no replicas.
     pub client_only: bool,
-    /// Whether the node receives no new replicas. See [`Log::cordon_node`](crate::Log::cordon_node).
+    /// Whether the node receives no new replicas. See [`Cluster::cordon_node`](crate::cluster::Cluster::cordon_node).
     pub is_cordoned: bool,
     /// Whether the node can lead partitions. This is `false` (Kafka: *fenced*) while the node starts, after it has shut
     /// down, and while it misses its heartbeats.
@@ -87,9 +89,8 @@ impl DataLoss {
     }
 }
 
-pub(crate) fn describe(node: &Node) -> ClusterDescription {
+pub(super) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescription {
     let image = node.metadata().image();
-    let id = node.env().node_id();
     let nodes = image.nodes().map(|node| NodeDescription {
         id: node.registration.id,
         rack: node.registration.rack.clone(),
@@ -97,10 +98,8 @@ pub(crate) fn describe(node: &Node) -> ClusterDescription {
         is_cordoned: image.is_cordoned(node.registration.id),
         is_active: node.is_active(),
     });
-    let (controller, nodes) = match node.controller().cluster() {
-        Some(member) => (member.controller(), nodes.collect()),
-        None => (id, vec![NodeDescription { id, rack: None, client_only: false, is_cordoned: false, is_active: true }]),
-    };
+    let nodes = nodes.collect();
+    let controller = member.controller();
     let mut under_replicated = Vec::new();
     let mut under_min_isr = Vec::new();
     let mut offline = Vec::new();
@@ -122,6 +121,6 @@ pub(crate) fn describe(node: &Node) -> ClusterDescription {
             }
         }
     }
-    let quorum = QuorumDescription::new(node);
+    let quorum = QuorumDescription::new(member);
     ClusterDescription { controller, quorum, nodes, under_replicated, under_min_isr, offline, possible_loss }
 }

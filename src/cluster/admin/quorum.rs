@@ -1,7 +1,6 @@
 //! The description of the metadata quorum.
 
-use crate::error::Error;
-use crate::log::node::Node;
+use crate::cluster::membership::ClusterMember;
 use crate::protocol::QuorumReplica;
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
@@ -13,9 +12,9 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 pub struct QuorumDescription {
     /// The active controller, or `None` if it has stepped down or has been silent for an election timeout.
     pub leader: Option<NodeId>,
-    /// The epoch of the last known leader. It increases with each election, and is 0 in a standalone log.
+    /// The epoch of the last known leader. It increases with each election.
     pub epoch: LeaderEpoch,
-    /// The number of committed entries in the metadata log. It is 0 in a standalone log.
+    /// The number of committed entries in the metadata log.
     pub high_watermark: Offset,
     /// The nodes that elect the leader. A majority of them must store each change.
     pub voters: Vec<QuorumMember>,
@@ -36,13 +35,7 @@ pub struct QuorumMember {
 }
 
 impl QuorumDescription {
-    pub(crate) fn new(node: &Node) -> Self {
-        let Some(member) = node.controller().cluster() else {
-            let id = node.env().node_id();
-            let voters = vec![QuorumMember { id, lag: Some(0) }];
-            let learners = Vec::new();
-            return Self { leader: Some(id), epoch: LeaderEpoch(0), high_watermark: Offset::ZERO, voters, learners };
-        };
+    pub(super) fn new(member: &ClusterMember) -> Self {
         let quorum = member.quorum();
         let describe = |replica: &QuorumReplica| {
             let lag = match replica.end_index {
@@ -59,9 +52,4 @@ impl QuorumDescription {
             learners: quorum.learners.iter().map(describe).collect(),
         }
     }
-}
-
-/// Returns the error for an attempt to change the voters of a standalone log.
-pub(crate) fn standalone_error(node: NodeId) -> Error {
-    Error::InvalidVoterChange { node, reason: "the log is not part of a cluster".to_owned() }
 }

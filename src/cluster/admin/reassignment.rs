@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU64;
 
-use crate::cluster::membership::ClusterMember;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
-use crate::log::metadata::state_machine::{Command, MetadataImage, Targets};
+use crate::log::metadata::state_machine::Targets;
 use crate::log::node::Node;
 use crate::types::{NodeId, TopicPartition};
 
-/// The replicas that partitions should have. [`Log::reassign`](crate::Log::reassign) carries out a plan.
+/// The replicas that partitions should have. [`Cluster::reassign`](crate::cluster::Cluster::reassign) carries out a
+/// plan.
 ///
-/// Build one by hand, or get one from a method such as [`Log::plan_rebalance`](crate::Log::plan_rebalance).
+/// Build one by hand, or get one from a method such as
+/// [`Cluster::plan_rebalance`](crate::cluster::Cluster::plan_rebalance).
 ///
 /// # Examples
 ///
 /// ```
-/// use taffrail::admin::ReassignmentPlan;
+/// use taffrail::cluster::ReassignmentPlan;
 /// use taffrail::types::NodeId;
 ///
 /// let plan = ReassignmentPlan::new().assign(("orders", 0), [2, 3, 4].map(NodeId)).throttle(10 << 20);
@@ -29,9 +30,9 @@ use crate::types::{NodeId, TopicPartition};
 pub struct ReassignmentPlan {
     targets: Targets,
     /// The limit in bytes per second.
-    throttle: Option<u64>,
+    pub(super) throttle: Option<u64>,
     /// The node that the plan moves all replicas off, if any. Starting the plan cordons it.
-    drained_node: Option<NodeId>,
+    pub(super) drained_node: Option<NodeId>,
 }
 
 impl ReassignmentPlan {
@@ -67,24 +68,8 @@ impl ReassignmentPlan {
         &self.targets
     }
 
-    pub(crate) const fn computed(targets: Targets, drained_node: Option<NodeId>) -> Self {
+    pub(super) const fn computed(targets: Targets, drained_node: Option<NodeId>) -> Self {
         Self { targets, throttle: None, drained_node }
-    }
-
-    pub(crate) fn start(&self, node: &Node) -> Result<()> {
-        if self.throttle == Some(0) {
-            return Err(Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() });
-        }
-        let throttle = self.throttle.and_then(NonZeroU64::new);
-        let alter = |targets: Targets| {
-            let targets = targets.into_iter().map(|(name, target)| (name, Some(target))).collect();
-            execute(node, Command::AlterReassignments { targets, throttle })
-        };
-        alter(self.targets.clone())?;
-        let Some(drained) = self.drained_node else { return Ok(()) };
-        execute(node, Command::CordonNode { node: drained, is_cordoned: true })?;
-        // The node may have received replicas since the plan was computed.
-        alter(crate::log::metadata::state_machine::plan_drain(&node.metadata().image(), drained)?)
     }
 }
 
@@ -99,7 +84,7 @@ impl fmt::Display for ReassignmentPlan {
     }
 }
 
-/// A running reassignment, returned by [`Log::reassignments`](crate::Log::reassignments).
+/// A running reassignment, returned by [`Cluster::reassignments`](crate::cluster::Cluster::reassignments).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReassignmentProgress {
@@ -118,7 +103,7 @@ pub struct ReassignmentProgress {
     pub remaining_bytes: Option<u64>,
 }
 
-pub(crate) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
+pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
     node.check_open()?;
     node.sync_metadata();
     let mut listed = Vec::new();
@@ -157,24 +142,4 @@ pub(crate) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
         progress.remaining_bytes = result.ok().map(|leader| leader.location.lag_bytes);
     }
     Ok(listed)
-}
-
-/// Returns metadata that includes everything committed before the call.
-pub(crate) fn latest_image(node: &Node) -> Result<crate::util::sync::Arc<MetadataImage>> {
-    member(node)?.latest_image()
-}
-
-pub(crate) fn execute(node: &Node, command: Command) -> Result<()> {
-    member(node)?.execute_blocking(command)?;
-    Ok(())
-}
-
-fn member(node: &Node) -> Result<&ClusterMember> {
-    node.check_open()?;
-    match node.controller().cluster() {
-        Some(member) => Ok(member),
-        None => Err(Error::InvalidReassignment {
-            reason: "a standalone log has no other nodes; convert it to a cluster first".to_owned(),
-        }),
-    }
 }

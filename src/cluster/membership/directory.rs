@@ -109,7 +109,7 @@ impl ClusterDirectory {
             if is_founder && names_different_voters {
                 let reason = format!(
                     "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it \
-                     as the only voter, and add others with `Log::add_voter`"
+                     as the only voter, and add others with `Cluster::add_voter`"
                 );
                 return Err(Error::InvalidConfig { setting: "voters", reason });
             }

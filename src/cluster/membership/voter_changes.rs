@@ -32,7 +32,7 @@ pub(super) async fn request(
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
             let node = request.node_id;
             let action = if request.is_removal { "leave" } else { "catch up and join" };
-            let condition = format!("node {node} to {action} the quorum; check the lag with `Log::describe_cluster`");
+            let condition = format!("node {node} to {action} the quorum; check the lag with `Cluster::describe`");
             return Err(Error::WaitTimedOut { condition });
         }
     }

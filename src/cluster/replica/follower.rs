@@ -279,7 +279,7 @@ impl Follower {
         trace::warn(partition.path(), || {
             format!(
                 "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
-                 may be their last copy, so elect this replica or call `Log::acknowledge_data_loss`",
+                 may be their last copy, so elect this replica or call `Cluster::acknowledge_data_loss`",
                 self.epoch
             )
         });

@@ -131,7 +131,7 @@ pub trait Replication: Send + fmt::Debug + 'static {
     fn poll(&mut self, log: &LogView<'_>, now: MonotonicTime) -> LeaderOutput;
 
     /// On a leader, returns `true` if a slow `follower` could hold back the high watermark. The
-    /// [throttle](crate::admin::ReassignmentPlan::throttle) of a reassignment never applies to such a follower.
+    /// [throttle](crate::cluster::ReassignmentPlan::throttle) of a reassignment never applies to such a follower.
     ///
     /// The default implementation returns `true`, so nothing is throttled.
     fn waits_for(&self, _follower: NodeId, _now: MonotonicTime) -> bool {

@@ -94,7 +94,7 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// };
 /// let first = open(NodeId(1), first_inbox)?;
 /// let second = open(NodeId(2), second_inbox)?;
-/// second.wait_for_nodes(2, Duration::from_secs(30))?;
+/// second.cluster()?.wait_for_nodes(2, Duration::from_secs(30))?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait Transport: Send + Sync + fmt::Debug + 'static {

@@ -215,7 +215,7 @@ const UNSUPPORTED: &[Unsupported] = &[
             ("leader.replication.throttled.replicas", Some("")),
             ("follower.replication.throttled.replicas", Some("")),
         ],
-        reason: "a throttle belongs to a reassignment; pass it to Log::reassign",
+        reason: "a throttle belongs to a reassignment; pass it to Cluster::reassign",
     },
     Unsupported {
         keys: &[

@@ -111,7 +111,7 @@ impl Fixture {
                 network.join(NodeId(2)),
             );
             let client = client.client_only(true).open().unwrap();
-            client.wait_for_nodes(1, WATCHDOG).unwrap();
+            client.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
             (client, Some(leader))
         };
         Self::new(open, None)
@@ -204,6 +204,6 @@ fn start_leader(observer: &Arc<Observer>, network: &InProcessNetwork) -> Log {
     Log::builder("/log").storage(storage.shared()).format(NodeId(1), &cluster_config()).unwrap();
     let leader = observer.in_memory(&storage).cluster(NodeId(1), cluster_config(), network.join(NodeId(1)));
     let leader = leader.open().unwrap();
-    leader.wait_for_nodes(1, WATCHDOG).unwrap();
+    leader.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
     leader
 }

@@ -92,7 +92,7 @@ fn leader_that_freezes_under_a_kafka_client_is_fenced_and_accepts_no_more_client
         builder.cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
     });
     let servers = logs.each_ref().map(|log| Server::builder(log).build().unwrap());
-    logs[0].wait_for_nodes(4, WATCHDOG).unwrap();
+    logs[0].cluster().unwrap().wait_for_nodes(4, WATCHDOG).unwrap();
     logs[0].create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
     let state = || logs[0].partition_states("orders").unwrap().remove(0);
     let leader = state().leader.unwrap();

@@ -87,7 +87,7 @@ impl Cluster {
             builder.cluster(id, config.clone(), network.join(id)).open().unwrap()
         });
         let servers = logs.each_ref().map(|log| {
-            log.wait_for_nodes(3, WATCHDOG).unwrap();
+            log.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
             Server::builder(log).build().unwrap()
         });
         Self { network, logs, servers }

@@ -68,12 +68,12 @@ fn cluster_with_record(nodes: u32, config: TopicConfig) -> TestCluster {
 /// Restarts a node and waits until it has joined the cluster.
 fn rejoin(cluster: &TestCluster, id: u32) {
     cluster.restart(id);
-    cluster.log(id).wait_for_nodes(1, MINUTE).unwrap();
+    cluster.log(id).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap();
 }
 
 /// Returns whether the controller reports that committed records may have been lost.
 fn reports_loss(cluster: &TestCluster) -> bool {
-    !cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty()
+    !cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty()
 }
 
 /// Waits until all replicas of `t-0` are in sync. Asserts that each has `values` and that no data loss is reported.
@@ -123,9 +123,9 @@ fn cluster_id_can_be_corrected_until_the_node_has_joined() {
     let cluster = TestCluster::new(1);
     let mistyped = || ClusterConfig::new("other", [NodeId(0)]);
     cluster.try_restart(2, mistyped()).unwrap();
-    cluster.log(2).wait_for_nodes(1, MINUTE).unwrap_err();
+    cluster.log(2).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap_err();
     cluster.restart(2);
-    cluster.log(2).wait_for_nodes(3, MINUTE).unwrap();
+    cluster.log(2).cluster().unwrap().wait_for_nodes(3, MINUTE).unwrap();
     for id in [2, 0] {
         assert!(matches!(cluster.try_restart(id, mistyped()), Err(Error::InconsistentClusterId { .. })));
     }
@@ -165,7 +165,7 @@ fn cluster_runs_on_background_threads_and_is_freed_on_close() {
         let builder = builder(&disks[id as usize]).background_threads(true).clock(Arc::clone(&clock));
         builder.cluster(NodeId(id), config(), network.join(NodeId(id))).open().unwrap()
     });
-    logs[0].wait_for_nodes(3, MINUTE).unwrap();
+    logs[0].cluster().unwrap().wait_for_nodes(3, MINUTE).unwrap();
     logs[0].create_topic("t", TopicConfig::new().partitions(3)).unwrap();
     for log in logs {
         log.partition("t", 2).unwrap();
@@ -179,7 +179,7 @@ fn leaders_move_on_failure_and_return_by_preferred_election() {
     let cluster = TestCluster::new(3);
     cluster.create_topic("t", TopicConfig::new().partitions(3));
     let leaders = || [0, 1, 2].map(|partition| cluster.leader("t", partition));
-    let under_replicated = || cluster.log(0).describe_cluster().unwrap().under_replicated.len();
+    let under_replicated = || cluster.log(0).cluster().unwrap().describe().unwrap().under_replicated.len();
     let initial = leaders();
     assert!((1..=3).all(|id| initial.contains(&id)));
     let failed = initial[0];
@@ -190,11 +190,11 @@ fn leaders_move_on_failure_and_return_by_preferred_election() {
     assert_eq!(leaders(), [successor, initial[1], initial[2]]);
     assert_eq!(under_replicated(), 3);
     assert!((0..3).all(|partition| cluster.isr("t", partition).len() == 2));
-    assert_eq!(cluster.log(successor).elect_preferred_leaders().unwrap(), 0);
+    assert_eq!(cluster.log(successor).cluster().unwrap().elect_preferred_leaders().unwrap(), 0);
 
     cluster.restart(failed);
     cluster.run_until("the node has caught up", || under_replicated() == 0);
-    assert_eq!(cluster.log(successor).elect_preferred_leaders().unwrap(), 1);
+    assert_eq!(cluster.log(successor).cluster().unwrap().elect_preferred_leaders().unwrap(), 1);
     assert_eq!(leaders(), initial);
 }
 
@@ -362,7 +362,7 @@ fn reformatted_controller_does_not_make_nodes_delete_their_data() {
     cluster.restart(1);
     for id in [1, 2] {
         assert_eq!(
-            expect_log_dir_problem(cluster.log(id).wait_for_nodes(4, MINUTE)),
+            expect_log_dir_problem(cluster.log(id).cluster().unwrap().wait_for_nodes(4, MINUTE)),
             LogDirProblem::MetadataLogReplaced
         );
         assert!(!files(&cluster.storage(id), "t-0").is_empty());
@@ -388,7 +388,7 @@ fn voter_restored_from_a_backup_does_not_make_nodes_delete_their_data() {
         cluster.restart(1);
         for id in [1, 2] {
             assert_eq!(
-                expect_log_dir_problem(cluster.log(id).wait_for_nodes(4, MINUTE)),
+                expect_log_dir_problem(cluster.log(id).cluster().unwrap().wait_for_nodes(4, MINUTE)),
                 LogDirProblem::MetadataLogRolledBack
             );
             assert!(!files(&cluster.storage(id), "t-0").is_empty());
@@ -447,8 +447,11 @@ fn internal_topics_gain_replicas_as_nodes_join() {
 fn node_of_another_cluster_is_refused() {
     let cluster = TestCluster::new(1);
     cluster.try_restart(2, ClusterConfig::new("other", [NodeId(0)])).unwrap();
-    assert!(matches!(cluster.log(2).wait_for_nodes(1, MINUTE), Err(Error::InconsistentClusterId { .. })));
-    assert_eq!(cluster.log(0).describe_cluster().unwrap().nodes.len(), 2);
+    assert!(matches!(
+        cluster.log(2).cluster().unwrap().wait_for_nodes(1, MINUTE),
+        Err(Error::InconsistentClusterId { .. })
+    ));
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().nodes.len(), 2);
 }
 
 #[test]
@@ -457,7 +460,10 @@ fn duplicate_node_id_is_refused() {
     let cluster = TestCluster::builder(1).config(|config| config.session_timeout(10 * MINUTE)).start();
     cluster.wipe(1);
     cluster.try_restart(1, config()).unwrap();
-    assert!(matches!(cluster.log(1).wait_for_nodes(1, MINUTE), Err(Error::DuplicateNodeId { node: NodeId(1) })));
+    assert!(matches!(
+        cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE),
+        Err(Error::DuplicateNodeId { node: NodeId(1) })
+    ));
     assert!(matches!(cluster.log(1).create_topic("t", TopicConfig::new()), Err(Error::DuplicateNodeId { .. })));
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);
 }
@@ -507,7 +513,7 @@ fn replica_that_lost_data_is_not_elected_and_is_repaired() {
         assert!(cluster.state("t", 0).eligible_leaders.contains(&NodeId(3)));
         lose(&cluster);
         rejoin(&cluster, 3);
-        assert_eq!(cluster.log(0).describe_cluster().unwrap().offline.len(), 1);
+        assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().offline.len(), 1);
         (1..=2).for_each(|id| rejoin(&cluster, id));
         assert_recovers(&cluster, &["a"]);
     }

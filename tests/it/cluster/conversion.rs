@@ -38,7 +38,7 @@ fn convert(storage: &MemoryStorage, id: u32) -> Result<()> {
 
 fn open_node(storage: &MemoryStorage, id: u32) -> Result<Log> {
     let log = builder(storage).cluster(NodeId(id), config(id), InProcessNetwork::new().join(NodeId(id))).open()?;
-    log.wait_for_nodes(1, MINUTE).map(|()| log)
+    log.cluster().unwrap().wait_for_nodes(1, MINUTE).map(|()| log)
 }
 
 /// Creates a standalone log in which `t-0` has the record `a`.
@@ -61,7 +61,7 @@ fn start_converted(storage: MemoryStorage) -> TestCluster {
     let cluster = TestCluster::builder(0).customize(|_, builder| builder.client_only(false)).start();
     cluster.restore(0, storage);
     cluster.restart(0);
-    cluster.log(0).wait_for_nodes(1, MINUTE).unwrap();
+    cluster.log(0).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap();
     cluster
 }
 
@@ -105,7 +105,7 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
     remote.transactional_producer("id").open().unwrap();
     let records = remote.consumer("g").assign([("t", 0)]).open().unwrap().poll(MINUTE).unwrap();
     assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [Offset(7)]);
-    assert_eq!(remote.describe_cluster().unwrap().possible_loss, []);
+    assert_eq!(remote.cluster().unwrap().describe().unwrap().possible_loss, []);
 }
 
 /// A standalone log imports (adopts) a partition directory that is copied into it. If a new producer were given a
@@ -174,7 +174,8 @@ fn two_logs_with_topics_cannot_form_one_cluster() {
 
     let cluster = start_converted(standalone());
     cluster.restore(1, second);
-    let joined = cluster.try_restart(1, config(0)).and_then(|()| cluster.log(1).wait_for_nodes(2, MINUTE));
+    let joined =
+        cluster.try_restart(1, config(0)).and_then(|()| cluster.log(1).cluster().unwrap().wait_for_nodes(2, MINUTE));
     assert!(joined.unwrap_err().to_string().contains("node 1 is the only voter of its own cluster"));
     cluster.kill(1);
     assert_eq!(send(&cluster.log(0), "b"), Offset(1));
@@ -193,7 +194,10 @@ fn directory_from_another_cluster_with_the_same_cluster_id_is_rejected() {
     let before = ours.state("t", 0);
     ours.restore(1, theirs.storage(1));
     ours.restart(1);
-    assert_eq!(expect_log_dir_problem(ours.log(1).wait_for_nodes(2, MINUTE)), LogDirProblem::MetadataLogReplaced);
+    assert_eq!(
+        expect_log_dir_problem(ours.log(1).cluster().unwrap().wait_for_nodes(2, MINUTE)),
+        LogDirProblem::MetadataLogReplaced
+    );
     ours.kill(1);
     assert_eq!(ours.state("t", 0), before);
     theirs.restore(1, ours.storage(1));
@@ -255,7 +259,7 @@ fn replica_overwritten_by_a_foreign_partition_is_restored() {
         (1..=2).for_each(|id| cluster.stop(id));
         copy_partition(&foreign, &cluster.storage(1));
         cluster.restart(1);
-        cluster.log(1).wait_for_nodes(1, MINUTE).unwrap();
+        cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap();
         cluster.restart(2);
         cluster.run_until("both replicas are in sync", || cluster.isr("t", 0) == [1, 2]);
         assert_eq!(cluster.values(1, "t", 0), ["kept"]);

@@ -93,7 +93,7 @@ impl Fixture {
         BrokenDisk::repair(&self.cluster.storage(node));
         self.cluster.run_until("the node is in sync", || self.isr().contains(&node));
         assert!(self.cluster.values(node, TOPIC, 0).into_iter().eq((0..self.acknowledged).map(value)));
-        assert_eq!(self.cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+        assert_eq!(self.cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
     }
 
     fn leader(&self) -> u32 {
@@ -225,7 +225,7 @@ fn leadership_settles_and_reads_and_retention_work_when_every_replica_is_full() 
             fixture.cluster.log(0).set_topic_config(TOPIC, config).unwrap();
             fixture.send().unwrap();
             fixture.cluster.run_until("all replicas are in sync", || fixture.isr().len() == 3);
-            assert_eq!(fixture.cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+            assert_eq!(fixture.cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
         }
     }
 }
@@ -327,7 +327,7 @@ fn new_topic_works_although_one_node_cannot_create_replicas() {
         }
         assert!(fixture.cluster.now().since(started) <= MAX_PAUSE, "{disk:?}");
         BrokenDisk::repair(&fixture.cluster.storage(1));
-        let description = || fixture.cluster.log(0).describe_cluster().unwrap();
+        let description = || fixture.cluster.log(0).cluster().unwrap().describe().unwrap();
         fixture.cluster.run_until("all replicas are in sync", || description().under_replicated.is_empty());
         assert_eq!(description().possible_loss, []);
     }

@@ -170,7 +170,7 @@ fn members_and_offsets_survive_coordinator_failover() {
     assert_eq!(cluster.log(0).describe_group(GROUP).unwrap(), before);
     cluster.restart(coordinator);
     cluster.run_for(50 * SECOND);
-    cluster.log(0).elect_preferred_leaders().unwrap();
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
     assert_eq!(cluster.leader(OFFSETS, 0), coordinator);
     commit(&mut second, 8).unwrap();
     assert_eq!(cluster.log(coordinator).describe_group(GROUP).unwrap().members, before.members);
@@ -357,7 +357,7 @@ fn offsets_do_not_apply_to_a_topic_recreated_while_the_coordinator_was_down() {
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
     cluster.restart(coordinator);
     cluster.run_for(5 * SECOND);
-    cluster.log(0).elect_preferred_leaders().unwrap();
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
     assert_eq!(committed(&cluster, coordinator), Some(2));
 }
 
@@ -464,7 +464,7 @@ fn groups_run_on_background_threads_and_are_freed_on_close() {
         }
         builder().cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
     });
-    logs[0].wait_for_nodes(3, 60 * SECOND).unwrap();
+    logs[0].cluster().unwrap().wait_for_nodes(3, 60 * SECOND).unwrap();
     logs[0].create_topic(TOPIC, topic()).unwrap();
     std::thread::scope(|scope| {
         for (index, log) in (0..).zip(&logs) {

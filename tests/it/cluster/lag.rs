@@ -191,7 +191,7 @@ fn consumer_and_monitor_run_on_background_threads_and_are_freed() {
     let open = |id| builder(id).cluster(NodeId(id), config.clone(), network.join(NodeId(id))).client_only(id == 1);
     let leader = open(0).open().unwrap();
     let client = open(1).open().unwrap();
-    client.wait_for_nodes(1, timeout).unwrap();
+    client.cluster().unwrap().wait_for_nodes(1, timeout).unwrap();
     client.create_topic("t", TopicConfig::new()).unwrap();
     let (monitor, alerts) = monitor(&client);
     let producer = leader.producer().open().unwrap();

@@ -494,7 +494,7 @@ fn start_threaded(clock: &Arc<dyn Clock>) -> [Log; 3] {
         }
         builder().cluster(id, config.clone(), network.join(id)).open().unwrap()
     });
-    logs[0].wait_for_nodes(3, 60 * SECOND).unwrap();
+    logs[0].cluster().unwrap().wait_for_nodes(3, 60 * SECOND).unwrap();
     logs[0].create_topic(TOPIC, TopicConfig::new().partitions(3)).unwrap();
     logs
 }

@@ -7,7 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use taffrail::admin::ReassignmentPlan;
+use taffrail::cluster::ReassignmentPlan;
+use taffrail::cluster::transport::InProcessNetwork;
+use taffrail::config::ClusterConfig;
 use taffrail::storage::{Fault, OperationKind, Storage};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
@@ -41,14 +43,14 @@ fn plan(target: &[u32]) -> ReassignmentPlan {
 
 #[track_caller]
 fn finish_reassignments(cluster: &TestCluster) {
-    cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
+    cluster.log(0).cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
     cluster.run_for(SECOND);
 }
 
 /// Moves `t-0` to the nodes in `target`, and waits until the move is complete.
 #[track_caller]
 fn move_to(cluster: &TestCluster, target: &[u32]) {
-    cluster.log(0).reassign(&plan(target)).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(target)).unwrap();
     finish_reassignments(cluster);
     assert_eq!(replicas(cluster), target);
 }
@@ -84,10 +86,10 @@ fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     let values = cluster.values(1, "t", 0);
     let old = cluster.log(1).partition("t", 0).unwrap();
     cluster.block(4, 1);
-    cluster.log(2).reassign(&plan(&[4, 3])).unwrap();
-    assert!(matches!(cluster.log(3).wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
+    cluster.log(2).cluster().unwrap().reassign(&plan(&[4, 3])).unwrap();
+    assert!(matches!(cluster.log(3).cluster().unwrap().wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
     assert_eq!((replicas(&cluster), cluster.isr("t", 0)), (vec![1, 2, 3, 4], vec![1, 2, 3]));
-    assert!(cluster.log(0).describe_cluster().unwrap().under_replicated.is_empty());
+    assert!(cluster.log(0).cluster().unwrap().describe().unwrap().under_replicated.is_empty());
     cluster.kill(2);
     cluster.heal();
     finish_reassignments(&cluster);
@@ -110,7 +112,7 @@ fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
             cluster.kill(2);
         }
         move_to(&cluster, &[1, 3]);
-        cluster.log(0).reassign(&plan(&[1, 2])).unwrap();
+        cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2])).unwrap();
         cluster.heal();
         cluster.block(2, 1);
         if !is_running {
@@ -154,9 +156,9 @@ fn removal_of_an_unfinished_replica_is_retried_if_its_files_cannot_be_listed() {
     });
     storage.create_directory(&directory).unwrap();
     storage.create(&directory.join("partition.metadata.tmp"), 0).unwrap();
-    cluster.log(0).reassign(&plan(&[2])).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2])).unwrap();
     cluster.run_for(SECOND);
-    cluster.log(0).cancel_reassignments([("t", 0)]).unwrap();
+    cluster.log(0).cluster().unwrap().cancel_reassignments([("t", 0)]).unwrap();
     cluster.run_for(SECOND);
 
     storage.clear_faults();
@@ -176,10 +178,10 @@ fn failed_replica_that_is_moved_away_and_back_before_it_is_reported_rejoins_the_
     producer.send("t", Record::new("fails second")).unwrap();
     cluster.run_for(SECOND / 10);
 
-    cluster.log(0).reassign(&plan(&[1, 2, 4])).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2, 4])).unwrap();
     cluster.run_until("the replica has moved away", || replicas(&cluster) == [1, 2, 4]);
     cluster.run_for(SECOND / 10);
-    cluster.log(0).reassign(&plan(&[1, 2, 3])).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2, 3])).unwrap();
     cluster.run_for(5 * SECOND);
 
     storage.clear_faults();
@@ -206,21 +208,21 @@ fn directory_whose_creation_was_interrupted_is_deleted_after_a_move() {
 #[test]
 fn sole_replica_survives_a_power_loss_right_after_its_move() {
     let cluster = cluster_with_records(2, 1);
-    cluster.log(0).reassign(&plan(&[2])).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2])).unwrap();
     cluster.run_until("the move is complete", || replicas(&cluster) == [2]);
     cluster.power_loss(2);
     cluster.restart(2);
     cluster.run_for(5 * SECOND);
     assert_eq!(cluster.values(2, "t", 0).len(), 20);
-    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+    assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
 }
 
 #[test]
 fn throttle_is_shared_by_the_new_replicas() {
     let cluster = cluster_with_records(3, 1);
     let start = cluster.now();
-    cluster.log(0).reassign(&plan(&[2, 3]).throttle(4000)).unwrap();
-    cluster.log(0).wait_for_reassignments(MINUTE).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2, 3]).throttle(4000)).unwrap();
+    cluster.log(0).cluster().unwrap().wait_for_reassignments(MINUTE).unwrap();
     let elapsed = cluster.now().since(start);
     assert!((10 * SECOND..12 * SECOND).contains(&elapsed), "{elapsed:?}");
 }
@@ -228,7 +230,7 @@ fn throttle_is_shared_by_the_new_replicas() {
 #[test]
 fn throttle_never_delays_commits() {
     let cluster = cluster_with_records(4, 3);
-    cluster.log(0).reassign(&plan(&[1, 2, 4]).throttle(2000)).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[1, 2, 4]).throttle(2000)).unwrap();
     for _ in 0..20 {
         cluster.run_for(SECOND);
         let start = cluster.now();
@@ -241,32 +243,32 @@ fn throttle_never_delays_commits() {
 #[test]
 fn progress_and_throttle_survive_restarts() {
     let cluster = cluster_with_records(2, 1);
-    cluster.log(0).reassign(&plan(&[2]).throttle(1000)).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2]).throttle(1000)).unwrap();
     cluster.run_for(10 * SECOND);
-    cluster.log(0).reassign(&plan(&[2]).throttle(1)).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2]).throttle(1)).unwrap();
     (0..=2).for_each(|node| cluster.restart(node));
     cluster.run_for(MINUTE);
-    let progress = cluster.log(2).reassignments().unwrap().remove(0);
+    let progress = cluster.log(2).cluster().unwrap().reassignments().unwrap().remove(0);
     assert!(
         matches!((progress.remaining_offsets, progress.remaining_bytes), (Some(8..=10), Some(5000..=15000))),
         "{progress:?}"
     );
     assert_eq!((progress.original, progress.target, progress.throttle), (vec![NodeId(1)], vec![NodeId(2)], Some(1)));
     move_to(&cluster, &[2]);
-    assert!(cluster.log(1).reassignments().unwrap().is_empty());
+    assert!(cluster.log(1).cluster().unwrap().reassignments().unwrap().is_empty());
 }
 
 #[test]
 fn cancelling_or_changing_the_target_deletes_the_unfinished_replica() {
     let cluster = cluster_with_records(3, 1);
     for (node, other_node) in [(2, 3), (3, 2)] {
-        cluster.log(0).reassign(&plan(&[node]).throttle(1)).unwrap();
+        cluster.log(0).cluster().unwrap().reassign(&plan(&[node]).throttle(1)).unwrap();
         cluster.run_until("only the latest target has a copy", || {
             has_directory(&cluster, node) && !has_directory(&cluster, other_node)
         });
     }
     for _ in 0..2 {
-        cluster.log(3).cancel_reassignments([("t", 0)]).unwrap();
+        cluster.log(3).cluster().unwrap().cancel_reassignments([("t", 0)]).unwrap();
     }
     assert_eq!((replicas(&cluster), has_directory(&cluster, 3)), (vec![1], false));
     write(&cluster, 0, 1);
@@ -276,12 +278,12 @@ fn cancelling_or_changing_the_target_deletes_the_unfinished_replica() {
 fn cancel_that_would_leave_no_in_sync_replica_is_rejected() {
     let cluster = cluster_with_records(3, 1);
     cluster.stop(3);
-    cluster.log(0).reassign(&plan(&[2, 3])).unwrap();
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2, 3])).unwrap();
     cluster.run_until("node 2 is in sync", || cluster.isr("t", 0) == [1, 2]);
     cluster.stop(1);
     write(&cluster, 0, 1);
-    assert_rejected(cluster.log(0).cancel_reassignments([("t", 0)]), "in sync");
-    cluster.log(0).reassign(&plan(&[1])).unwrap();
+    assert_rejected(cluster.log(0).cluster().unwrap().cancel_reassignments([("t", 0)]), "in sync");
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[1])).unwrap();
     assert_eq!(replicas(&cluster), [1, 2]);
     cluster.restart(1);
     finish_reassignments(&cluster);
@@ -291,11 +293,11 @@ fn cancel_that_would_leave_no_in_sync_replica_is_rejected() {
 #[test]
 fn deleting_a_topic_ends_its_reassignment() {
     let cluster = cluster_with_records(2, 1);
-    cluster.log(2).reassign(&plan(&[2]).throttle(1)).unwrap();
+    cluster.log(2).cluster().unwrap().reassign(&plan(&[2]).throttle(1)).unwrap();
     cluster.log(1).delete_topic("t").unwrap();
     finish_reassignments(&cluster);
     assert!(!has_directory(&cluster, 1) && !has_directory(&cluster, 2));
-    assert!(matches!(cluster.log(1).reassign(&plan(&[2])), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(cluster.log(1).cluster().unwrap().reassign(&plan(&[2])), Err(Error::UnknownTopic { .. })));
 }
 
 #[test]
@@ -303,25 +305,47 @@ fn invalid_requests_change_nothing() {
     let cluster = cluster_with_records(3, 3);
     let log = cluster.log(1);
     let before = cluster.state("t", 0);
-    assert_rejected(log.reassign(&plan(&[])), "last replica");
-    assert_rejected(log.set_replication_factor("t", 0), "last replica");
-    assert_rejected(log.reassign(&plan(&[1])), "min_insync_replicas");
-    assert_rejected(log.reassign(&plan(&[1, 9])), "node 9 is not registered");
-    assert_rejected(log.reassign(&plan(&[1, 1])), "listed twice");
-    assert_rejected(log.reassign(&plan(&[1, 0])), "client-only");
-    assert_rejected(log.drain_node(NodeId(1)), "too few nodes");
-    assert_rejected(log.drain_node(NodeId(9)), "not registered");
-    assert_rejected(log.unregister_node(NodeId(9)), "not registered");
-    assert_rejected(log.unregister_node(NodeId(2)), "drain_node");
-    assert!(matches!(log.set_replication_factor("t", 4), Err(Error::InvalidReplicationFactor { .. })));
-    assert!(matches!(log.reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
-    assert!(matches!(log.reassign(&plan(&[2, 1]).assign(("t", 1), [NodeId(1)])), Err(Error::UnknownPartition { .. })));
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[])), "last replica");
+    assert_rejected(log.cluster().unwrap().set_replication_factor("t", 0), "last replica");
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1])), "min_insync_replicas");
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 9])), "node 9 is not registered");
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 1])), "listed twice");
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 0])), "client-only");
+    assert_rejected(log.cluster().unwrap().drain_node(NodeId(1)), "too few nodes");
+    assert_rejected(log.cluster().unwrap().drain_node(NodeId(9)), "not registered");
+    assert_rejected(log.cluster().unwrap().unregister_node(NodeId(9)), "not registered");
+    assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain_node");
+    assert!(matches!(
+        log.cluster().unwrap().set_replication_factor("t", 4),
+        Err(Error::InvalidReplicationFactor { .. })
+    ));
+    assert!(matches!(log.cluster().unwrap().reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        log.cluster().unwrap().reassign(&plan(&[2, 1]).assign(("t", 1), [NodeId(1)])),
+        Err(Error::UnknownPartition { .. })
+    ));
     assert_eq!(cluster.state("t", 0), before);
-    assert!(log.describe_cluster().unwrap().nodes.iter().all(|node| !node.is_cordoned));
+    assert!(log.cluster().unwrap().describe().unwrap().nodes.iter().all(|node| !node.is_cordoned));
 
     let standalone = Log::builder(DIRECTORY).storage(cluster.storage(9).shared()).open().unwrap();
-    assert_rejected(standalone.rebalance(), "standalone");
-    assert!(standalone.reassignments().unwrap().is_empty());
+    let error = standalone.cluster().unwrap_err();
+    assert!(matches!(error, Error::InvalidConfig { setting: "cluster", .. }), "{error}");
+    assert!(error.to_string().contains("standalone"), "{error}");
+}
+
+#[test]
+fn cluster_handle_does_not_keep_the_log_open() {
+    let directory = tempfile::tempdir().unwrap();
+    let id = NodeId(1);
+    let config = ClusterConfig::new("test", [id]);
+    Log::format(directory.path(), id, &config).unwrap();
+    let log = Log::builder(directory.path()).cluster(id, config, InProcessNetwork::new().join(id)).open().unwrap();
+    let handle = log.cluster().unwrap();
+    handle.wait_for_nodes(1, MINUTE).unwrap();
+    log.check_open().unwrap();
+    drop(log);
+    assert!(matches!(handle.describe(), Err(Error::Closed { .. })));
+    assert!(matches!(handle.cordon_node(id), Err(Error::Closed { .. })));
 }
 
 #[test]
@@ -334,9 +358,9 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
         cluster.block(node, 1);
         cluster.restart(node);
     }
-    log.wait_for_nodes(4, MINUTE).unwrap();
-    log.set_replication_factor("t", 3).unwrap();
-    log.rebalance().unwrap();
+    log.cluster().unwrap().wait_for_nodes(4, MINUTE).unwrap();
+    log.cluster().unwrap().set_replication_factor("t", 3).unwrap();
+    log.cluster().unwrap().rebalance().unwrap();
     write(&cluster, 1, 1);
     assert!(has_replica_counts(&cluster, "t", 1, 1));
     cluster.heal();
@@ -345,16 +369,16 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
         assert!(has_replica_counts(&cluster, topic, 3, 2));
         assert!((1..=3).all(|node| (0..3).any(|partition| cluster.leader(topic, partition) == node)));
     }
-    assert!(log.plan_rebalance().unwrap().targets().is_empty());
+    assert!(log.cluster().unwrap().plan_rebalance().unwrap().targets().is_empty());
 
-    assert_rejected(log.set_replication_factor(OFFSETS, 2), "cordon");
-    log.cordon_node(NodeId(1)).unwrap();
+    assert_rejected(log.cluster().unwrap().set_replication_factor(OFFSETS, 2), "cordon");
+    log.cluster().unwrap().cordon_node(NodeId(1)).unwrap();
     for topic in ["t", OFFSETS] {
-        log.set_replication_factor(topic, 2).unwrap();
+        log.cluster().unwrap().set_replication_factor(topic, 2).unwrap();
     }
     finish_reassignments(&cluster);
     cluster.stop(1);
-    log.unregister_node(NodeId(1)).unwrap();
+    log.cluster().unwrap().unregister_node(NodeId(1)).unwrap();
     assert!(has_replica_counts(&cluster, "t", 2, 2));
     assert_eq!(log.describe_group("g").unwrap().offsets[0].committed.offset, Offset(7));
 }
@@ -363,19 +387,19 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
 fn drained_node_receives_no_replicas_until_it_is_uncordoned() {
     let cluster = cluster_with_records(4, 3);
     let log = cluster.log(2);
-    let drain = log.plan_drain(NodeId(1)).unwrap();
+    let drain = log.cluster().unwrap().plan_drain(NodeId(1)).unwrap();
     cluster.create_topic("after-plan", TopicConfig::new().partitions(4));
-    log.reassign(&drain).unwrap();
+    log.cluster().unwrap().reassign(&drain).unwrap();
     finish_reassignments(&cluster);
     cluster.restart(1);
     cluster.create_topic("after-drain", TopicConfig::new().partitions(4));
-    log.rebalance().unwrap();
+    log.cluster().unwrap().rebalance().unwrap();
     finish_reassignments(&cluster);
     assert_eq!(cluster.log(1).stats().unwrap().partitions, 0);
-    assert_rejected(log.reassign(&plan(&[1, 2, 3])), "cordoned");
-    assert_rejected(log.unregister_node(NodeId(1)), "close it");
-    log.uncordon_node(NodeId(1)).unwrap();
-    log.rebalance().unwrap();
+    assert_rejected(log.cluster().unwrap().reassign(&plan(&[1, 2, 3])), "cordoned");
+    assert_rejected(log.cluster().unwrap().unregister_node(NodeId(1)), "close it");
+    log.cluster().unwrap().uncordon_node(NodeId(1)).unwrap();
+    log.cluster().unwrap().rebalance().unwrap();
     finish_reassignments(&cluster);
     assert_eq!(cluster.log(1).stats().unwrap().partitions, 6);
 }
@@ -384,17 +408,20 @@ fn drained_node_receives_no_replicas_until_it_is_uncordoned() {
 fn unregistered_node_returns_only_with_an_empty_directory() {
     let cluster = cluster_with_records(4, 3);
     cluster.kill(1);
-    cluster.log(2).drain_node(NodeId(1)).unwrap();
+    cluster.log(2).cluster().unwrap().drain_node(NodeId(1)).unwrap();
     finish_reassignments(&cluster);
     for _ in 0..2 {
-        cluster.log(2).unregister_node(NodeId(1)).unwrap();
+        cluster.log(2).cluster().unwrap().unregister_node(NodeId(1)).unwrap();
     }
     cluster.restart(1);
-    assert!(matches!(cluster.log(1).wait_for_nodes(1, MINUTE), Err(Error::InvalidConfig { setting: "node_id", .. })));
-    assert_eq!(cluster.log(0).describe_cluster().unwrap().nodes.len(), 4);
+    assert!(matches!(
+        cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE),
+        Err(Error::InvalidConfig { setting: "node_id", .. })
+    ));
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().nodes.len(), 4);
     cluster.wipe(1);
     cluster.restart(1);
-    cluster.log(1).wait_for_nodes(5, MINUTE).unwrap();
+    cluster.log(1).cluster().unwrap().wait_for_nodes(5, MINUTE).unwrap();
     move_to(&cluster, &[1, 2, 3]);
 }
 
@@ -403,8 +430,8 @@ fn preferred_election_follows_the_new_order_once_that_replica_is_in_sync() {
     let cluster = cluster_with_records(3, 3);
     cluster.stop(3);
     move_to(&cluster, &[3, 2, 1]);
-    assert_eq!((cluster.log(2).elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (0, 1));
+    assert_eq!((cluster.log(2).cluster().unwrap().elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (0, 1));
     cluster.restart(3);
     cluster.run_until("node 3 is in sync", || cluster.isr("t", 0).len() == 3);
-    assert_eq!((cluster.log(2).elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (1, 3));
+    assert_eq!((cluster.log(2).cluster().unwrap().elect_preferred_leaders().unwrap(), cluster.leader("t", 0)), (1, 3));
 }

@@ -191,7 +191,7 @@ fn replicas_that_are_all_corrupt_repair_each_other() {
             assert_eq!(consume(&cluster, 0).unwrap(), values());
         }
         assert_repaired(&cluster);
-        assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+        assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
     }
 }
 
@@ -489,7 +489,7 @@ fn aborted_records_stay_hidden_after_their_marker_is_restored() {
     Damage::Delete.apply(&cluster.storage(leader), segment_path(16));
     cluster.restart(leader);
     cluster.run_for(12 * SECOND);
-    cluster.log(0).elect_preferred_leaders().unwrap();
+    cluster.log(0).cluster().unwrap().elect_preferred_leaders().unwrap();
     assert_eq!(consume(&cluster, leader).unwrap(), values());
     assert_eq!((cluster.leader("t", 0), replica(&cluster, leader).last_stable_offset()), (leader, Offset(17)));
 }
@@ -522,7 +522,7 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
             cluster.stop(leader);
         }
     }
-    assert!(cluster.log(0).describe_cluster().unwrap().possible_loss.is_empty());
+    assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
 }
 
 /// On a full disk, only `segments.taffrail` records that the first segments were deleted on purpose.

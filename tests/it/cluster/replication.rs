@@ -487,5 +487,5 @@ fn electing_a_replica_whose_disk_was_full_is_not_reported_as_loss() {
     cluster.restart(followers[1]);
     cluster.run_until("all replicas are in sync", || cluster.isr("t", 0) == [1, 2, 3]);
     assert_eq!(cluster.values(leader, "t", 0), ["committed"]);
-    assert_eq!(cluster.log(0).describe_cluster().unwrap().possible_loss, []);
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
 }

@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
-use taffrail::admin::DataLoss;
 use taffrail::clock::Clock;
+use taffrail::cluster::DataLoss;
 use taffrail::config::{CleanupPolicy, Durability};
 use taffrail::storage::{MemoryStorage, Storage};
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
@@ -65,7 +65,7 @@ fn copy_directory(cluster: &TestCluster, node: u32) -> MemoryStorage {
 }
 
 fn losses(cluster: &TestCluster) -> Vec<DataLoss> {
-    cluster.log(0).describe_cluster().unwrap().possible_loss
+    cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss
 }
 
 /// Returns the contents of the segments that a node saved before it truncated them.
@@ -383,7 +383,7 @@ fn follower_keeps_committed_records_until_their_loss_is_acknowledged() {
     assert_eq!((loss.first_offset, loss.end_offset), (Some(Offset(3)), Some(Offset(6))));
 
     let segment = cluster.storage(3).contents("/log/t-0/00000000000000000000.log").unwrap();
-    cluster.log(0).acknowledge_data_loss(loss).unwrap();
+    cluster.log(0).cluster().unwrap().acknowledge_data_loss(loss).unwrap();
     assert_nothing_lost(&cluster, &[values(0..3), values(10..12)].concat());
     assert_eq!(saved_segments(&cluster, 3), segment);
 }
@@ -393,7 +393,7 @@ fn operator_can_elect_the_follower_that_kept_the_records() {
     let cluster = with_two_silent_losses();
     cluster.stop(1);
     cluster.stop(2);
-    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
     start_nodes(&cluster, &[1, 2]);
     assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
     for node in [1, 2] {
@@ -411,7 +411,7 @@ fn follower_saves_what_it_truncates_after_an_unclean_election() {
     cluster.stop(1);
     let segment = cluster.storage(1).contents("/log/t-0/00000000000000000000.log").unwrap();
     start_nodes(&cluster, &[2]);
-    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
     start_nodes(&cluster, &[1]);
     assert_eq!(cluster.isr("t", 0), [1, 2]);
     assert_eq!(saved_segments(&cluster, 1), segment);

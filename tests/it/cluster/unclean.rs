@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use taffrail::admin::DataLoss;
+use taffrail::cluster::DataLoss;
 use taffrail::{Error, Offset, Record, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -18,13 +18,13 @@ fn send(cluster: &TestCluster, value: &str) {
 
 fn restart_and_join(cluster: &TestCluster, id: u32) {
     cluster.restart(id);
-    cluster.log(id).wait_for_nodes(1, 60 * SECOND).unwrap();
+    cluster.log(id).cluster().unwrap().wait_for_nodes(1, 60 * SECOND).unwrap();
 }
 
 /// Lets the metadata propagate, and returns the possible losses that node `id` reports.
 fn losses(cluster: &TestCluster, id: u32) -> Vec<DataLoss> {
     cluster.run_for(SECOND);
-    cluster.log(id).describe_cluster().unwrap().possible_loss
+    cluster.log(id).cluster().unwrap().describe().unwrap().possible_loss
 }
 
 /// Returns the first offset and end offset of each possible loss that node `id` reports. `None` means unknown.
@@ -50,7 +50,7 @@ fn description_lists_unhealthy_partitions() {
     cluster.create_topic("t", TopicConfig::new());
     for (id, expected) in (1..).zip([[1, 0, 0], [1, 1, 0], [1, 1, 1]]) {
         cluster.stop(id);
-        let found = cluster.log(0).describe_cluster().unwrap();
+        let found = cluster.log(0).cluster().unwrap().describe().unwrap();
         assert_eq!([found.under_replicated.len(), found.under_min_isr.len(), found.offline.len()], expected);
     }
 }
@@ -58,16 +58,22 @@ fn description_lists_unhealthy_partitions() {
 #[test]
 fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
-    assert!(matches!(cluster.log(0).elect_unclean_leader("t", 0), Err(Error::LeaderNotAvailable { .. })));
-    assert!(matches!(cluster.log(0).elect_unclean_leader("t", 1), Err(Error::UnknownPartition { .. })));
+    assert!(matches!(
+        cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0),
+        Err(Error::LeaderNotAvailable { .. })
+    ));
+    assert!(matches!(
+        cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 1),
+        Err(Error::UnknownPartition { .. })
+    ));
     (1..=2).for_each(|id| restart_and_join(&cluster, id));
     cluster.run_for(20 * SECOND);
     assert_eq!(cluster.state("t", 0).leader, None);
 
     cluster.clog(2, 1, 3 * SECOND);
-    let loss = cluster.log(1).elect_unclean_leader("t", 0).unwrap().unwrap();
+    let loss = cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
     assert_eq!((cluster.leader("t", 0), loss.first_offset, loss.end_offset), (2, Some(Offset(2)), None));
-    assert_eq!(cluster.log(1).elect_unclean_leader("t", 0).unwrap(), None);
+    assert_eq!(cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0).unwrap(), None);
     send(&cluster, "d");
     send(&cluster, "e");
     restart_and_join(&cluster, 3);
@@ -95,18 +101,18 @@ fn loss_report_survives_restarts_until_the_latest_loss_is_acknowledged() {
     let cluster = with_unequal_replicas();
     let [older, newer] = [2, 1].map(|id| {
         restart_and_join(&cluster, id);
-        let loss = cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+        let loss = cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
         cluster.stop(id);
         loss
     });
-    cluster.log(0).acknowledge_data_loss(&older).unwrap();
+    cluster.log(0).cluster().unwrap().acknowledge_data_loss(&older).unwrap();
     // Make 1,000 metadata changes, so that the controller writes a snapshot.
     for bytes in 1000..2000 {
         cluster.log(0).set_topic_config("t", TopicConfig::new().index_interval_bytes(bytes)).unwrap();
     }
     restart_and_join(&cluster, 0);
     assert_eq!(lost_offsets(&cluster, 0), [(Some(1), None)]);
-    cluster.log(0).acknowledge_data_loss(&newer).unwrap();
+    cluster.log(0).cluster().unwrap().acknowledge_data_loss(&newer).unwrap();
     (0..=3).for_each(|id| restart_and_join(&cluster, id));
     assert_eq!(losses(&cluster, 3), []);
 }
@@ -127,7 +133,7 @@ fn election_times_out_without_a_controller() {
     let cluster = with_unequal_replicas();
     restart_and_join(&cluster, 1);
     cluster.kill(0);
-    let result = cluster.log(1).elect_unclean_leader("t", 0);
+    let result = cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0);
     assert!(matches!(result, Err(Error::RequestTimedOut { .. } | Error::TimedOut)), "{result:?}");
 }
 
@@ -169,7 +175,7 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
     cluster.run_for(SECOND);
     cluster.stop(leader);
     restart_and_join(&cluster, follower);
-    cluster.log(0).elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
     assert_eq!(read_committed(&cluster), ["committed"]);
     running.commit().unwrap();
     assert_eq!(read_committed(&cluster), ["committed", "running"]);
@@ -189,7 +195,7 @@ fn transaction_that_the_coordinator_lost_is_aborted() {
     send(&cluster, "after");
     cluster.stop(leader);
     restart_and_join(&cluster, other);
-    cluster.log(0).elect_unclean_leader(STATE_TOPIC, 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader(STATE_TOPIC, 0).unwrap().unwrap();
     restart_and_join(&cluster, leader);
     assert_eq!(read_committed(&cluster), ["after"]);
 }

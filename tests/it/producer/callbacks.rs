@@ -18,7 +18,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn open(builder: LogBuilder) -> Log {
     let log = builder.open().unwrap();
-    log.wait_for_nodes(1, WATCHDOG).unwrap();
+    if let Ok(cluster) = log.cluster() {
+        cluster.wait_for_nodes(1, WATCHDOG).unwrap();
+    }
     log.create_topic("t", TopicConfig::new()).unwrap();
     log
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use taffrail::admin::ReassignmentPlan;
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, Storage};
@@ -115,7 +115,7 @@ fn replica_behind_a_link_can_be_deleted_and_recreated() {
         symlink(&target, path.join("t-0")).unwrap();
         let log = Log::builder(&path).cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1)));
         let log = log.open().unwrap();
-        log.wait_for_nodes(1, WATCHDOG).unwrap();
+        log.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
         log.create_topic("t", TopicConfig::new().replication_factor(1)).unwrap();
         send(&log, "old").unwrap();
         if is_dangling {
@@ -137,7 +137,7 @@ fn open_new_node(path: &Path) -> Log {
     Log::format(path, NodeId(1), &config).unwrap();
     let builder = Log::builder(path).cluster(NodeId(1), config, InProcessNetwork::new().join(NodeId(1)));
     let log = builder.open().unwrap();
-    log.wait_for_nodes(1, WATCHDOG).unwrap();
+    log.cluster().unwrap().wait_for_nodes(1, WATCHDOG).unwrap();
     log
 }
 
@@ -225,8 +225,8 @@ fn replica_with_foreign_files_can_be_reassigned_deleted_and_recreated() {
     add_foreign_files(&cluster.storage(3), &directory);
     let move_to = |nodes: &[u32]| {
         let plan = ReassignmentPlan::new().assign(("t", 0), nodes.iter().copied().map(NodeId));
-        cluster.log(0).reassign(&plan).unwrap();
-        cluster.log(0).wait_for_reassignments(Duration::from_secs(60)).unwrap();
+        cluster.log(0).cluster().unwrap().reassign(&plan).unwrap();
+        cluster.log(0).cluster().unwrap().wait_for_reassignments(Duration::from_secs(60)).unwrap();
     };
     let is_deleted = || list(&cluster.storage(3), &directory) == FOREIGN_NAMES;
 
@@ -238,7 +238,7 @@ fn replica_with_foreign_files_can_be_reassigned_deleted_and_recreated() {
     cluster.run_until("the topic is deleted", is_deleted);
     cluster.stop(3);
     cluster.restart(3);
-    cluster.log(0).wait_for_nodes(3, Duration::from_secs(60)).unwrap();
+    cluster.log(0).cluster().unwrap().wait_for_nodes(3, Duration::from_secs(60)).unwrap();
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
     send(&cluster.log(1), "new").unwrap();
     cluster.run_until("the new topic is copied", || cluster.values(3, "t", 0) == ["new"]);

@@ -70,7 +70,7 @@ fn with_fault(fault: Fault, test: impl FnOnce(&Log, &Log)) {
         }
     });
     let faulty = faulty.open().unwrap();
-    faulty.wait_for_nodes(3, WATCHDOG).unwrap();
+    faulty.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     faulty.create_topic("t", topic_config().durability(Durability::Os).segment_bytes(16 << 20)).unwrap();
     injected.set(fault).unwrap();
     test(&first, &faulty);
@@ -83,7 +83,10 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
             let lingering = faulty.producer().linger(WATCHDOG).open();
             let pending = lingering.as_ref().ok().and_then(|producer| producer.send("t", Record::new("a")).ok());
             healthy.create_topic("u", topic_config()).unwrap();
-            assert!(matches!(faulty.wait_for_nodes(4, WATCHDOG), Err(Error::Internal(_))), "{fault:?}");
+            assert!(
+                matches!(faulty.cluster().unwrap().wait_for_nodes(4, WATCHDOG), Err(Error::Internal(_))),
+                "{fault:?}"
+            );
             assert!(pending.is_none_or(|delivery| delivery.wait().is_err()));
             wait_until_fenced(healthy, FAULTY_NODE);
             let producer = healthy.producer().open().unwrap();

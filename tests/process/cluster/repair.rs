@@ -19,7 +19,7 @@ fn node_whose_directory_is_removed_is_fenced() {
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
     Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
     let [first, second, _third] = [VOTER, NodeId(2), NodeId(3)].map(open);
-    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     first.create_topic("input", topic_config()).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
 
@@ -38,7 +38,7 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
     Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
     let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
-    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     // The first segment must still be the active one when it is removed.
     first.create_topic("input", topic_config().segment_bytes(1 << 30)).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
@@ -56,10 +56,10 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     }
     writers.wait_for_progress();
     let counts = writers.finish();
-    wait_until("all replicas are in sync", || first.describe_cluster().unwrap().under_replicated.is_empty());
-    first.elect_preferred_leaders().unwrap();
+    wait_until("all replicas are in sync", || first.cluster().unwrap().describe().unwrap().under_replicated.is_empty());
+    first.cluster().unwrap().elect_preferred_leaders().unwrap();
     assert_exactly_once(&third, "input", &counts);
-    assert_eq!(first.describe_cluster().unwrap().possible_loss, []);
+    assert_eq!(first.cluster().unwrap().describe().unwrap().possible_loss, []);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn replicas_restore_real_files_under_load() {
     let open = |id| Log::builder(directory(id)).cluster(id, cluster_config(), network.join(id)).open().unwrap();
     Log::format(directory(VOTER), VOTER, &cluster_config()).unwrap();
     let [first, second, third] = [VOTER, NodeId(2), NodeId(3)].map(open);
-    first.wait_for_nodes(3, WATCHDOG).unwrap();
+    first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     first.create_topic("input", topic_config()).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
     let has_records = |index| third.partition("input", index).is_ok_and(|replica| replica.high_watermark().0 > 0);

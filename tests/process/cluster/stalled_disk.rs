@@ -27,7 +27,7 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
     builder().format(VOTER, &config).unwrap();
     let _voter = builder().cluster(VOTER, config, network.join(VOTER)).open().unwrap();
     let client = open_client(&network, NodeId(2));
-    client.wait_for_nodes(2, WATCHDOG).unwrap();
+    client.cluster().unwrap().wait_for_nodes(2, WATCHDOG).unwrap();
     client.create_topic("t", TopicConfig::new().segment_bytes(4096)).unwrap();
     let producer = client.producer().open().unwrap();
     let value = "v".repeat(3000);
@@ -54,12 +54,12 @@ fn with_stalled_voter(max_replica_lag: Duration, test: impl FnOnce(&InProcessNet
 fn controller_and_heartbeats_continue_during_a_stalled_append() {
     with_stalled_voter(10 * WATCHDOG, |network, client| {
         let _new_node = open_client(network, NodeId(3));
-        client.wait_for_nodes(3, WATCHDOG).unwrap();
+        client.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
         // Wait for the new node's session to expire. If the stall had stopped the voter's heartbeats, the voter's
         // session would have expired even earlier, and fewer than two nodes would be active.
         network.disconnect(NodeId(3));
         wait_until_fenced(client, NodeId(3));
-        client.wait_for_nodes(2, WATCHDOG).unwrap();
+        client.cluster().unwrap().wait_for_nodes(2, WATCHDOG).unwrap();
     });
 }
 

@@ -31,7 +31,7 @@ fn concurrent_clients_survive_failover_and_restart() {
         let open = |id| builder(id).cluster(id, cluster_config(), network.join(id)).open().unwrap();
         builder(VOTER).format(VOTER, &cluster_config()).unwrap();
         let [first, second, mut third] = [VOTER, NodeId(2), FAILING_NODE].map(open);
-        first.wait_for_nodes(3, WATCHDOG).unwrap();
+        first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
         first.create_topic("input", topic_config()).unwrap();
         first.create_topic("scratch", topic_config()).unwrap();
         for (name, durability) in COPY_JOBS.into_iter().zip([Durability::Auto, Durability::Os, Durability::Sync]) {

@@ -36,12 +36,13 @@ pub(super) fn topic_config() -> TopicConfig {
 
 /// Waits until all replicas are in sync, then moves the leaders back to their preferred nodes.
 pub(super) fn rebalance_leaders(log: &Log) {
-    wait_until("all replicas are in sync", || log.describe_cluster().unwrap().under_replicated.is_empty());
-    log.elect_preferred_leaders().unwrap();
+    wait_until("all replicas are in sync", || log.cluster().unwrap().describe().unwrap().under_replicated.is_empty());
+    log.cluster().unwrap().elect_preferred_leaders().unwrap();
 }
 
 pub(super) fn wait_until_fenced(log: &Log, id: NodeId) {
-    let is_fenced = || log.describe_cluster().unwrap().nodes.iter().any(|node| node.id == id && !node.is_active);
+    let is_fenced =
+        || log.cluster().unwrap().describe().unwrap().nodes.iter().any(|node| node.id == id && !node.is_active);
     wait_until("the node is fenced", is_fenced);
 }
 

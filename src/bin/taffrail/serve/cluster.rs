@@ -153,7 +153,7 @@ impl ClusterArguments {
 fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interrupt: &Interrupt) -> Result<()> {
     let mut noted_at = Instant::now();
     while !interrupt.is_requested() {
-        match log.wait_for_nodes(node_count, CHECK_INTERVAL) {
+        match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
             Err(Error::WaitTimedOut { condition }) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {

@@ -214,7 +214,7 @@ fn accept_clients(
     while !interrupt.is_requested() {
         if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
             // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
-            log.describe_cluster()?;
+            log.check_open()?;
             sockets.retain(|socket| socket.strong_count() > 0);
             if server.is_stalled() {
                 disconnect(&sockets);

@@ -217,7 +217,7 @@ mod tests {
         builder().format(id, &config).unwrap();
         let open = || {
             let log = builder().cluster(id, config.clone(), InProcessNetwork::new().join(id)).open().unwrap();
-            log.wait_for_nodes(1, config.api_timeout).unwrap();
+            log.cluster().unwrap().wait_for_nodes(1, config.api_timeout).unwrap();
             log
         };
         let topic_id = open().create_topic("t", TopicConfig::new()).unwrap();

@@ -158,7 +158,7 @@ mod tests {
         let builder = || Log::builder("/log").storage(storage.shared()).background_threads(false);
         builder().format(NODE, &config).unwrap();
         let log = builder().cluster(NODE, config, InProcessNetwork::new().join(NODE)).open().unwrap();
-        log.wait_for_nodes(1, TIMEOUT).unwrap();
+        log.cluster().unwrap().wait_for_nodes(1, TIMEOUT).unwrap();
         let topic = log.create_topic("orders", TopicConfig::new().max_message_bytes(200)).unwrap();
         (log, topic)
     }
