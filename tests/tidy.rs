@@ -12,7 +12,8 @@ use std::path::Path;
 const LAYERS: &[&[&str]] = &[
     &["types"],
     &["error"],
-    &["config", "clock", "util"],
+    &["util"],
+    &["config", "clock"],
     &["record", "storage", "cluster::transport"],
     &["protocol", "segment", "partition::journal", "partition::metadata::leader_epochs", "log::state_machine"],
     &[
