@@ -149,6 +149,33 @@ impl LogFile {
         Ok(end_offset)
     }
 
+    /// Like [`Self::end_offset_at`], but verifies each batch. Returns `None` if the first `size` bytes end in corrupt
+    /// data.
+    pub(super) fn verified_end_offset_at(
+        &self,
+        start: u64,
+        size: u64,
+        validator: &BatchValidator<'_>,
+    ) -> Result<Option<Offset>> {
+        let mut cursor = self.header_cursor(size);
+        let mut position = start;
+        let mut expected = validator.expected_anywhere();
+        let mut end_offset = Some(self.base_offset);
+        while position < size {
+            let header = cursor.verify_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
+            if let Ok(header) = header {
+                end_offset = Some(header.next_offset());
+                position += header.size();
+                expected = validator.expected_after(&header);
+            } else {
+                end_offset = None;
+                let next = find_next_valid_batch(self.file(), size, position, validator, expected, |_| None);
+                position = next.map_err(|e| self.read_error(e))?.unwrap_or(size);
+            }
+        }
+        Ok(end_offset)
+    }
+
     /// Returns the largest timestamp in the batches from byte `start` onwards. Invalid headers are skipped.
     pub(super) fn largest_timestamp_from(
         &self,

@@ -326,8 +326,8 @@ impl SegmentReader {
         }
     }
 
-    /// Returns the end offset that truncating to `offset` would leave: the offset after the last batch entirely below
-    /// `offset`, or the base offset if there is no such batch. Skips corrupt data, as truncation does.
+    /// Returns the offset after the last batch entirely below `offset`, or the base offset if there is no such batch.
+    /// Skips invalid headers, but does not verify the checksum of that batch.
     pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {
         let position = match self.position_of(offset, &ReadBounds::default()) {
             Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
@@ -338,7 +338,34 @@ impl SegmentReader {
         };
         let validator = BatchValidator::new(self.log.base_offset);
         let offset_index = self.offset_index(&validator)?;
-        self.end_offset_at(position, &offset_index, &validator)
+        let start = offset_index.last_before_position(position).map_or(0, |entry| entry.position);
+        self.log.end_offset_at(start, position, &validator)
+    }
+
+    /// Returns the end offset after removing the batch or corrupt range that contains `offset`, and all later ones.
+    pub(crate) fn truncation_point(&self, offset: Offset) -> Result<Offset> {
+        let offset = offset.max(self.log.base_offset);
+        match self.search().locate(offset, &ReadBounds::default()) {
+            Ok(Some(batch)) => self.truncation_point_at(batch.position, batch.header.base_offset().min(offset)),
+            Ok(None) => self.truncation_point_at(self.size(), offset),
+            Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+                self.truncation_point_at(position, offset)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the end offset after cutting the segment to `size` bytes, which hold only offsets below `limit`.
+    ///
+    /// If those bytes end in corrupt data, it may hold any offset below `limit`, so the segment ends there. The corrupt
+    /// data stays, to be reported and repaired. Without it, its offsets would look like a gap from compaction.
+    pub(crate) fn truncation_point_at(&self, size: u64, limit: Offset) -> Result<Offset> {
+        let validator = BatchValidator::new(self.log.base_offset);
+        let start = self.offset_index(&validator)?.last_before_position(size).map_or(0, |entry| entry.position);
+        match self.log.verified_end_offset_at(start, size, &validator)? {
+            Some(end_offset) => Ok(end_offset.min(limit)),
+            None => Ok(limit),
+        }
     }
 
     /// Returns the offset after the last batch that is entirely below `offset` and has a valid checksum, or the base
@@ -351,17 +378,6 @@ impl SegmentReader {
             }
         })?;
         Ok(end)
-    }
-
-    /// Returns the offset after the last batch that is within the first `size` bytes.
-    pub(super) fn end_offset_at(
-        &self,
-        size: u64,
-        offset_index: &OffsetIndex,
-        validator: &BatchValidator<'_>,
-    ) -> Result<Offset> {
-        let start = offset_index.last_before_position(size).map_or(0, |entry| entry.position);
-        self.log.end_offset_at(start, size, validator)
     }
 
     /// Returns the end offset of a cleanly closed segment, or `None` if the headers after the last index entry do not

@@ -8,7 +8,7 @@
 //! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. There is one exception: if
 //!    valid batches start before that end and lead exactly to it, the corrupt batch's length field is too large. The
 //!    first of those batches is then used instead. And if the two batches overlap and either could be the corrupt one,
-//!    the second is skipped too.
+//!    the second is skipped too. Consecutive batches with a corrupt payload count as one.
 //! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
 //! 3. The anchor itself.
 //!
@@ -290,19 +290,16 @@ pub(super) fn find_next_valid_batch(
         position = next_end;
     }
     let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
-    if let Ok(header) = probe.parse_header(position)? {
-        let declared_end = position + header.size();
-        if declared_end == end || probe.verify_batch(declared_end, validator, expected)?.is_ok() {
-            let interior = position + 1..declared_end;
-            let nested = search_range(&mut probe, interior, validator, expected, /* ends_at_anchor */ true)?;
-            if nested.is_some() {
-                return Ok(nested);
-            }
-            if declared_end < end {
-                return Ok(Some(declared_end));
-            }
-            return Ok(None);
+    if let Some(declared_end) = declared_end_of_corruption(&mut probe, position, validator, expected)? {
+        let interior = position + 1..declared_end;
+        let nested = search_range(&mut probe, interior, validator, expected, /* ends_at_anchor */ true)?;
+        if nested.is_some() {
+            return Ok(nested);
         }
+        if declared_end < end {
+            return Ok(Some(declared_end));
+        }
+        return Ok(None);
     }
     let mut from = position + 1;
     loop {
@@ -317,6 +314,23 @@ pub(super) fn find_next_valid_batch(
         }
         from = anchor + 1;
     }
+}
+
+/// Follows the length fields from the corrupt batch at `position` to a valid batch or to the end of the file. Returns
+/// `None` if they lead to an invalid header instead.
+fn declared_end_of_corruption(
+    probe: &mut BatchCursor<'_>,
+    position: u64,
+    validator: &BatchValidator<'_>,
+    expected: ExpectedOffset,
+) -> io::Result<Option<u64>> {
+    let Ok(header) = probe.parse_header(position)? else { return Ok(None) };
+    let mut declared_end = position + header.size();
+    while declared_end < probe.end && probe.verify_batch(declared_end, validator, expected)?.is_err() {
+        let Ok(header) = probe.read_header(declared_end, validator, expected)? else { return Ok(None) };
+        declared_end += header.size();
+    }
+    Ok(Some(declared_end))
 }
 
 /// Searches `range` byte by byte for a valid batch whose chain of headers leads to the end of the range.

@@ -464,7 +464,7 @@ impl Segment {
         match self.reader.position_of(offset, &ReadBounds::default()) {
             Ok(None) => Ok(()),
             Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
-                self.truncate_bytes(position)
+                self.shrink(position, /* file_len */ position, offset)
             }
             Err(error) => Err(error),
         }
@@ -478,7 +478,7 @@ impl Segment {
     /// Returns [`Error::Io`] if a file cannot be read or truncated, or [`Error::CorruptFile`] if the transaction index
     /// is corrupt.
     pub(crate) fn truncate_bytes(&mut self, size: u64) -> Result<()> {
-        self.shrink(size, /* file_len */ size)
+        self.shrink(size, /* file_len */ size, Offset::MAX)
     }
 
     /// Replaces the reader with one that ends before the batch that contains `offset`. Unlike `truncate`, this leaves
@@ -487,18 +487,18 @@ impl Segment {
     pub(crate) fn hide_from(&mut self, offset: Offset) -> Result<()> {
         let position = self.reader.position_of(offset, &ReadBounds::default())?;
         match position {
-            Some(position) => self.shrink(position, self.file_len),
+            Some(position) => self.shrink(position, self.file_len, offset),
             None => Ok(()),
         }
     }
 
-    /// Reduces the data to `size` bytes and the file to `file_len` bytes.
-    fn shrink(&mut self, size: u64, file_len: u64) -> Result<()> {
+    /// Reduces the data to `size` bytes, which hold only offsets below `limit`, and the file to `file_len` bytes.
+    fn shrink(&mut self, size: u64, file_len: u64, limit: Offset) -> Result<()> {
         let validator = BatchValidator::new(self.base_offset());
         let offset_index = self.reader.offset_index(&validator)?;
         let time_index = self.reader.time_index(&validator)?;
         let txn_index = self.reader.txn_index()?;
-        let end_offset = self.reader.end_offset_at(size, &offset_index, &validator)?;
+        let end_offset = self.reader.truncation_point_at(size, limit)?;
         self.truncate_file(file_len).map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
         let offset_index =
             OffsetIndex(offset_index.0.truncated(|entry| entry.position < size && entry.offset < end_offset));

@@ -324,7 +324,7 @@ impl LocalLog {
         result
     }
 
-    /// Returns the log end offset after truncating at `offset`: the end of the last valid batch before it, or `offset`
+    /// Returns the log end offset after truncating at `offset`: the end of the last batch that remains, or `offset`
     /// itself if it precedes all segments.
     pub(crate) fn truncation_point(&self, view: &LogSegments, offset: Offset) -> Result<Offset> {
         let index = view.segment_index(offset);
@@ -334,10 +334,10 @@ impl LocalLog {
         }
         let limit = view.read_bounds(index, self.published.log_end());
         match segment.header_for_offset(offset, &limit) {
-            Ok(Some(batch)) => segment.end_offset_before(batch.base_offset().min(offset)),
-            Ok(None) => segment.end_offset_before(offset),
-            Err(Error::Corrupt { .. }) => {
-                let valid_end = segment.valid_end_offset(offset)?;
+            Ok(Some(batch)) => segment.truncation_point(batch.base_offset().min(offset)),
+            Ok(None) => segment.truncation_point(offset),
+            Err(Error::Corrupt { position, .. }) => {
+                let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.log_start.min(offset);
                 Ok(valid_end.max(lower_bound))
             }

@@ -9,6 +9,7 @@ use taffrail::config::{CleanupPolicy, HighWatermarkMode};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::BatchHeader;
 use taffrail::storage::MemoryStorage;
+use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
 fn open(storage: &MemoryStorage) -> Partition {
@@ -123,5 +124,99 @@ fn torn_base_offset_does_not_invalidate_previous_batch() {
         let partition = open(&storage);
         assert_eq!(partition.log_end_offset(), Offset(records), "{:?}", partition.recovery());
         assert_eq!(partition.recovery().lost_offsets, None);
+    }
+}
+
+/// A way to damage an encoded batch.
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    None,
+    ZeroedHeader,
+    Payload,
+    LastOffsetDelta,
+}
+
+impl Damage {
+    const ALL: [Self; 4] = [Self::None, Self::ZeroedHeader, Self::Payload, Self::LastOffsetDelta];
+
+    fn apply(self, batch: &mut [u8]) {
+        match self {
+            Self::None => {}
+            Self::ZeroedHeader => batch[..30].fill(0),
+            Self::Payload => batch[66] ^= 1,
+            Self::LastOffsetDelta => batch[26] ^= 16,
+        }
+    }
+}
+
+fn replicate_one_record(partition: &Partition, offset: u64) {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("v").key("k")).unwrap();
+    batch.base_offset(Offset(offset));
+    batch.leader_epoch(LeaderEpoch(0));
+    partition.append_as_follower(batch.encode().unwrap(), LeaderEpoch(0)).unwrap().wait().unwrap();
+}
+
+/// Opens a compacted partition with one batch at each of `offsets`, after damaging the first batches.
+fn open_damaged(offsets: &[u64], damages: &[Damage]) -> Partition {
+    let storage = MemoryStorage::new(1);
+    let config =
+        PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact).high_watermark_mode(HighWatermarkMode::Manual);
+    let open = || Partition::builder("data/wal-0").config(config.clone()).storage(storage.shared()).open().unwrap();
+    let partition = open();
+    for offset in offsets {
+        replicate_one_record(&partition, *offset);
+    }
+    partition.roll().unwrap();
+    partition.close().unwrap();
+
+    let path = "data/wal-0/00000000000000000000.log";
+    let mut bytes = storage.contents(path).unwrap().to_vec();
+    let batch_bytes = bytes.len() / offsets.len();
+    for (batch, damage) in bytes.chunks_mut(batch_bytes).zip(damages) {
+        damage.apply(batch);
+    }
+    storage.set_contents(path, &bytes).unwrap();
+    open()
+}
+
+/// A follower fetches again from the end that its truncation leaves. If the truncation also removed corrupt batches
+/// below that end, their offsets would look like a gap from compaction, and nothing would restore them.
+#[test]
+fn truncation_does_not_turn_corrupt_batches_into_a_gap() {
+    for offsets in [[0, 1, 2, 3, 4], [0, 3, 6, 9, 12]] {
+        for combination in 0..256 {
+            let damages = [1, 4, 16, 64].map(|digit| Damage::ALL[combination / digit % 4]);
+            for target in [offsets[3], offsets[4]] {
+                let context = format!("offsets {offsets:?} with {damages:?}, truncated to {target}");
+                let partition = open_damaged(&offsets, &damages);
+                let was_readable = offsets.map(|offset| is_readable(&partition, offset, &context));
+                let end = partition.truncate_to(Offset(target), TruncateMode::Force).expect(&context);
+                assert!(end.0 <= target, "{context}: the log ends at {end}");
+                for (offset, was_readable) in offsets.into_iter().zip(was_readable) {
+                    if offset >= end.0 {
+                        assert!(offset >= target || !was_readable, "{context}: the intact record {offset} is gone");
+                        replicate_one_record(&partition, offset);
+                    }
+                }
+                for (offset, was_readable) in offsets.into_iter().zip(was_readable) {
+                    let must_be_readable = was_readable || offset >= end.0;
+                    assert!(is_readable(&partition, offset, &context) || !must_be_readable, "{context}: {offset}");
+                }
+            }
+        }
+    }
+}
+
+/// Returns `false` if the record at `offset` is reported as corrupt. Panics if a read skips it.
+fn is_readable(partition: &Partition, offset: u64, context: &str) -> bool {
+    match partition.try_read(Offset(offset), ReadOptions::new().up_to(ReadLimit::LogEnd)) {
+        Ok(fetched) => {
+            let first = fetched.records().next().map(|record| record.offset());
+            assert_eq!(first, Some(Offset(offset)), "{context}");
+            true
+        }
+        Err(Error::Corrupt { .. }) => false,
+        Err(error) => panic!("{context}: {error}"),
     }
 }
