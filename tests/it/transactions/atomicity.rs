@@ -10,12 +10,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::config::Durability;
+use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::producer::{Transaction, TransactionalProducer};
-use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
-use taffrail::storage::{Fault, Operation, OperationKind};
+use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
-use taffrail::{Error, ErrorKind, Log, Record, TopicConfig};
+use taffrail::{Error, ErrorKind, Log, Offset, Record, TopicConfig};
 
 use crate::support;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -748,4 +748,33 @@ impl Random {
         self.0 ^= self.0 << 17;
         self.0 % end
     }
+}
+
+#[test]
+fn transaction_with_a_corrupt_marker_has_ended_again_when_the_log_opens() {
+    let open = |storage: &MemoryStorage| {
+        let builder = Log::builder("data").corruption_policy(CorruptionPolicy::Tolerate);
+        builder.storage(storage.shared()).background_threads(false).open().unwrap()
+    };
+    let storage = MemoryStorage::new(1);
+    let log = open(&storage);
+    for topic in ["orders", "invoices"] {
+        log.create_topic(topic, TopicConfig::new()).unwrap();
+    }
+    // The second transaction completes the first, so the coordinator does not write its marker again.
+    let mut producer = log.transactional_producer("billing").open().unwrap();
+    for topic in ["orders", "invoices"] {
+        let transaction = producer.begin().unwrap();
+        transaction.send(topic, Record::new("aborted")).unwrap().wait().unwrap();
+        transaction.abort().unwrap();
+    }
+    log.producer().open().unwrap().send("orders", Record::new("later")).unwrap().wait().unwrap();
+    assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(3));
+
+    let storage = storage.kill();
+    let path = "data/orders-0/00000000000000000000.log";
+    let marker_position = BatchHeader::parse(&storage.contents(path).unwrap()).unwrap().size();
+    storage.flip_bit(path, marker_position + 75, 4).unwrap();
+    let log = open(&storage);
+    assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(4));
 }

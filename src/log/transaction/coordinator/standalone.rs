@@ -167,7 +167,18 @@ impl StandaloneCoordinator {
         self.resolve_hanging_transactions();
         for context in contexts {
             self.advance(context);
+            Self::wait_for_hanging_markers(context);
             self.runtime.schedule_context(context);
+        }
+    }
+
+    /// Waits until the markers of hanging transactions are durable. Until then, a partition's last stable offset is
+    /// lower than it was before the original marker was lost.
+    fn wait_for_hanging_markers(context: &Mutex<TransactionContext>) {
+        let written: Vec<_> = context.lock().hanging_markers.iter().flat_map(PendingTxnMarkers::written).collect();
+        for (partition, ticket) in written {
+            // If the sync fails, the next call to `advance` sees the error and writes the marker again.
+            let _ = partition.wait_durable(ticket);
         }
     }
 
