@@ -243,7 +243,13 @@ impl AdminGuard<'_> {
         let mut failures = self.client.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
-        *self.reconciled = if failures.is_empty() { Some(image) } else { None };
+        if failures.is_empty() {
+            // All partitions are open now, including any that startup had to skip.
+            log_manager.set_needs_recovery(false);
+            *self.reconciled = Some(image);
+        } else {
+            *self.reconciled = None;
+        }
         failures
     }
 }

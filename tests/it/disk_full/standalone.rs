@@ -193,6 +193,9 @@ fn topic_creation_on_a_full_disk_does_not_prevent_opening(disk: &Disk) {
     log.delete_topic("t").unwrap();
     disk.maintain(&log);
     send(&log, "new", 1).unwrap();
+
+    log.close().unwrap();
+    assert!(disk.open().partition("new", 0).unwrap().recovery().clean_shutdown);
 }
 
 fn offset_commits_leave_room_to_delete_a_topic(disk: &Disk) {
