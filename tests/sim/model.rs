@@ -94,7 +94,10 @@ impl PartitionModel {
         // Adjacent corrupt batches are reported as one range, including any compaction gaps between them.
         let is_corrupt = |offset: u64| self.corrupt_ranges.iter().any(|range| range.contains(&offset));
         let is_gap = |offset: u64| is_compacted && !must_remain.contains(&offset);
-        if offsets.clone().any(is_corrupt) && offsets.clone().all(|offset| is_corrupt(offset) || is_gap(offset)) {
+        // The end of a corrupt batch is unknown, so a read also fails if it starts in the gap after that batch.
+        let preceding = (0..offsets.start).rev().find(|offset| is_corrupt(*offset) || !is_gap(*offset));
+        let has_cause = offsets.clone().any(is_corrupt) || preceding.is_some_and(is_corrupt);
+        if has_cause && offsets.clone().all(|offset| is_corrupt(offset) || is_gap(offset)) {
             return;
         }
         let lost = self.records.range(offsets.clone()).next();
@@ -300,7 +303,7 @@ impl Model {
         let known = self
             .partition(partition_id)
             .records
-            .range(offsets.clone())
+            .range(..offsets.end)
             .map(|(offset, known)| (*offset, *known))
             .collect();
         let must_remain =
