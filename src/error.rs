@@ -39,10 +39,14 @@ pub enum ErrorKind {
     NonRetriable,
     /// The failure is transient, such as a full disk or a concurrent append. Retry once the condition has cleared.
     ///
-    /// In a cluster, the operation [may have taken effect](crate::guide::clusters#unknown-outcomes).
+    /// Repeating the call cannot duplicate a record. A call that writes no records, such as an offset commit or a topic
+    /// change, [may already have taken effect](crate::guide::clusters#unknown-outcomes).
     Retriable,
+    /// The write may or may not have taken effect, so sending its records again can duplicate them. See
+    /// [Unknown outcomes](crate::guide::clusters#unknown-outcomes) for how to continue.
+    OutcomeUnknown,
     /// The partition rejects writes because an I/O error left its on-disk state unknown. Reopen the partition.
-    /// A cluster does so automatically.
+    /// A cluster does so automatically. Records that were not yet durable may or may not be in the reopened log.
     Poisoned,
     /// Data is missing or corrupt. Seek past it, or restore it from a replica or backup.
     Corruption,
@@ -1104,7 +1108,7 @@ pub enum Error {
         /// The last reason why the batch could not be delivered.
         cause: Arc<Error>,
     },
-    /// A batch may or may not be in the log, and the producer cannot retry it without risking a duplicate.
+    /// A batch may or may not be in the log, so it cannot be sent or appended again without risking a duplicate.
     #[error(
         "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {}",
         describe_write_failure(cause)
@@ -1364,13 +1368,32 @@ impl Error {
 
     /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's
     /// [`DiskQuota`](crate::config::DiskQuota) or a quota of the file system.
-    /// For a delivery that timed out or a transaction that must be aborted, this examines the cause.
+    /// For a failed delivery or transaction, this examines the cause.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Io { source, .. } => is_out_of_space(source),
-            Self::DeliveryTimedOut { cause, .. } | Self::TransactionAbortable { cause } => cause.is_disk_full(),
+            Self::DeliveryTimedOut { cause, .. }
+            | Self::DeliveryUnknown { cause, .. }
+            | Self::CommitOutcomeUnknown { cause }
+            | Self::TransactionAbortable { cause } => cause.is_disk_full(),
             _ => false,
+        }
+    }
+
+    /// Returns `true` if a later attempt may succeed, whether or not the failed one took effect. The caller must know
+    /// that its request is safe to repeat.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Retriable | ErrorKind::OutcomeUnknown)
+    }
+
+    /// Returns the error to report for a batch that may already be in `partition`. The result is never retriable,
+    /// because the application would then write the batch a second time.
+    #[cold]
+    pub(crate) fn after_append(self, partition: TopicPartition) -> Self {
+        match self.kind() {
+            ErrorKind::Retriable => Self::DeliveryUnknown { partition, cause: Arc::new(self) },
+            _ => self,
         }
     }
 
@@ -1412,13 +1435,10 @@ impl Error {
             | Self::CoordinatorLoading { .. }
             | Self::NotLeader { .. }
             | Self::LeaderNotAvailable { .. }
-            | Self::LeadershipLost { .. }
             | Self::FencedLeaderEpoch { .. }
             | Self::UnknownLeaderEpoch { .. }
             | Self::NotEnoughReplicas { .. }
-            | Self::NotEnoughReplicasAfterAppend { .. }
-            | Self::DeliveryTimedOut { .. }
-            | Self::DeliveryUnknown { .. }
+            | Self::DeliveryTimedOut { is_outcome_unknown: false, .. }
             | Self::OffsetNotAvailable { .. }
             | Self::ReplicaUnderRepair { .. }
             | Self::UnknownTopicId { .. }
@@ -1434,6 +1454,11 @@ impl Error {
             | Self::InvalidFetchSession
             | Self::WaitTimedOut { .. }
             | Self::TimedOut => ErrorKind::Retriable,
+            Self::DeliveryUnknown { .. }
+            | Self::DeliveryTimedOut { is_outcome_unknown: true, .. }
+            | Self::CommitOutcomeUnknown { .. }
+            | Self::LeadershipLost { .. }
+            | Self::NotEnoughReplicasAfterAppend { .. } => ErrorKind::OutcomeUnknown,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::Remote { kind, .. } => *kind,
             Self::InvalidBatch { .. }
@@ -1458,7 +1483,6 @@ impl Error {
             | Self::TransactionTimedOut { .. }
             | Self::TransactionAbortable { .. }
             | Self::TransactionAborted
-            | Self::CommitOutcomeUnknown { .. }
             | Self::UnknownMemberId { .. }
             | Self::UnknownInstanceId { .. }
             | Self::FencedMemberEpoch { .. }
@@ -1574,6 +1598,25 @@ mod tests {
         let longest = "\u{e4}".repeat(249);
         assert_eq!(message(&longest), format!("unknown topic {longest:?}"));
         assert_eq!(message(&format!("{longest}xy")), format!("unknown topic {longest:?}... (500 bytes)"));
+    }
+
+    #[test]
+    fn writes_in_doubt_are_not_retriable() {
+        let partition = || TopicPartition::from(("t", 0));
+        let cause = || Arc::new(Error::TimedOut);
+        let timeout =
+            |is_outcome_unknown| Error::DeliveryTimedOut { partition: partition(), is_outcome_unknown, cause: cause() };
+        let errors = [
+            timeout(true),
+            Error::TimedOut.after_append(partition()),
+            Error::CommitOutcomeUnknown { cause: cause() },
+            Error::LeadershipLost { partition: partition() },
+            Error::NotEnoughReplicasAfterAppend { partition: partition(), in_sync: 1, required: 2 },
+        ];
+        for error in errors {
+            assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        }
+        assert_eq!(timeout(false).kind(), ErrorKind::Retriable);
     }
 
     #[test]

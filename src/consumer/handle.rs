@@ -365,6 +365,7 @@ impl Consumer {
     /// - [`Error::StaleMemberEpoch`] if the member epoch keeps changing and the automatic retries run out.
     /// - A [retriable](crate::ErrorKind::Retriable) error such as [`Error::RequestTimedOut`] or
     ///   [`Error::NotEnoughReplicas`] if the coordinator stays unavailable. The outcome is unknown.
+    /// - [`Error::NotEnoughReplicasAfterAppend`] if the ISR shrank during the commit. Committing again is safe.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "commitSync")]
     pub fn commit(&mut self) -> Result<()> {

@@ -14,7 +14,7 @@ use super::fetcher::Fetcher;
 use super::position::{FetchPosition, StartOffset};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::log::manager::local_topics::Topics;
@@ -185,7 +185,7 @@ impl PositionInitializer {
                 Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
                     partitions.retain(|candidate| *candidate != partition);
                 }
-                Err(error) if !blocking && error.kind() == ErrorKind::Retriable => return Ok(None),
+                Err(error) if !blocking && error.is_transient() => return Ok(None),
                 Err(error) => return Err(error),
                 Ok(committed) => return Ok(Some(committed.into_iter().collect())),
             }

@@ -65,10 +65,12 @@ impl Delivery {
     ///
     /// - [`Error::UnknownTopic`] if the topic was deleted.
     /// - [`Error::Closed`] if the log was closed before the acknowledgement. The record may or may not be in the log.
-    /// - [`Error::LogChanged`] if the partition was truncated or reopened before the record became durable. The record
-    ///   may or may not be in the log.
+    /// - [`Error::Poisoned`] if a sync failed. The record may or may not be in the log.
     /// - [`Error::DeliveryTimedOut`] if a cluster did not acknowledge the record in time.
-    /// - [`Error::DeliveryUnknown`] if the record may have been written, and a retry could duplicate it.
+    /// - [`Error::DeliveryUnknown`] if the record may have been written, and a retry could duplicate it. For example,
+    ///   the partition was truncated or reopened before the record became durable.
+    ///
+    /// If the error is [retriable](crate::ErrorKind::Retriable), the record was not written and can be sent again.
     pub fn wait(self) -> Result<RecordMetadata> {
         let appended = self.batch.wait()?;
         if let Some((sender, ticket)) = self.required_sync(appended) {

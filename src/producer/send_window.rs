@@ -191,7 +191,8 @@ impl SendWindow {
         while let Some(head) = self.batches.front() {
             match head.progress {
                 Progress::Acknowledged(acknowledgement, _) => self.complete_head(Ok(acknowledgement)),
-                _ => self.fail_head(error.clone()),
+                Progress::Queued if !head.is_in_doubt => self.fail_head(error.clone()),
+                _ => self.fail_head(error.clone().after_append(self.partition.clone())),
             }
         }
     }
@@ -500,7 +501,8 @@ impl NextSequence {
 /// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so
 /// its errors are retriable too.
 fn is_retriable(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned)
+    error.is_transient()
+        || error.kind() == ErrorKind::Poisoned
         || is_routing_error(error)
         || matches!(error, Error::Closed { .. } | Error::Io { .. })
 }

@@ -197,15 +197,21 @@ impl StandaloneSender {
         }
     }
 
+    /// Returns the error to report for a batch that was appended, but is not known to be durable.
+    fn translate_sync_error(&self, error: Error) -> Error {
+        let partition = TopicPartition { topic: self.topic.to_string(), partition: self.partition_index };
+        self.translate_error(error).after_append(partition)
+    }
+
     /// Blocks until an append is durable.
     pub(super) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
-        self.leader.wait_durable(ticket).map_err(|error| self.translate_error(error))
+        self.leader.wait_durable(ticket).map_err(|error| self.translate_sync_error(error))
     }
 
     /// Returns the result of [`Self::wait_durable`] if it is available without blocking.
     pub(super) fn try_wait_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
         let durable = self.leader.poll_durable(ticket)?;
-        Some(durable.map_err(|error| self.translate_error(error)))
+        Some(durable.map_err(|error| self.translate_sync_error(error)))
     }
 
     /// Blocks until all appends are durable, if `acks` requires it.

@@ -20,7 +20,7 @@ use super::delivery::{Delivery, RecordMetadata};
 use super::partitioner::Partitioner;
 use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
@@ -273,7 +273,7 @@ impl TransactionalProducer {
         self.state = SessionState::EndInDoubt(outcome);
         let response = match self.request_end(outcome) {
             // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
-            Err(error) if is_transient(&error) => self.request_end(outcome),
+            Err(error) if is_storage_failure(&error) => self.request_end(outcome),
             other => other,
         };
         self.state = match &response {
@@ -284,7 +284,13 @@ impl TransactionalProducer {
             }
             Err(_) => SessionState::EndInDoubt(outcome),
         };
-        response
+        match response {
+            // The commit may be in the coordinator's log. If it is not, the next `begin` completes it.
+            Err(error) if outcome == TransactionResult::Committed && leaves_commit_in_doubt(&error) => {
+                Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) })
+            }
+            other => other,
+        }
     }
 
     fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
@@ -622,8 +628,8 @@ impl Transaction<'_> {
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
     /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
     ///
-    /// The result is unknown after [`Error::CommitOutcomeUnknown`] in a cluster, and after a storage error, such as
-    /// [`Error::Io`], in a standalone log. The next [`begin`](TransactionalProducer::begin) retries the commit.
+    /// The result is unknown after [`Error::CommitOutcomeUnknown`], which reports a storage failure or an unavailable
+    /// coordinator. The next [`begin`](TransactionalProducer::begin) retries the commit.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         // If the commit fails, `drop` cleans up.
@@ -678,8 +684,13 @@ const fn is_fenced_or_aborted(error: &Error) -> bool {
     matches!(error, Error::ProducerFenced { .. } | Error::TransactionAborted)
 }
 
-/// Returns `true` if retrying the coordinator request may succeed.
-fn is_transient(error: &Error) -> bool {
+/// Returns `true` if a standalone log's coordinator has neither accepted nor rejected a commit.
+fn leaves_commit_in_doubt(error: &Error) -> bool {
+    is_storage_failure(error) || error.kind() == ErrorKind::Retriable
+}
+
+/// Returns `true` if the coordinator failed to write its state.
+fn is_storage_failure(error: &Error) -> bool {
     matches!(
         error,
         Error::Io { .. } | Error::LogChanged { .. } | Error::Poisoned { .. } | Error::LogEndOffsetMismatch { .. }

@@ -91,7 +91,7 @@ macro_rules! variants {
 pub(super) use variants;
 
 variants! {
-    ErrorKind { NonRetriable, Retriable, Poisoned, Corruption, }
+    ErrorKind { NonRetriable, Retriable, Poisoned, Corruption, OutcomeUnknown, }
 }
 
 variants! {

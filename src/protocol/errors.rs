@@ -134,7 +134,13 @@ fn from_code(from: NodeId, code: i16) -> Error {
     if code == BROKER_NOT_AVAILABLE {
         return Error::NodeUnavailable { node: from };
     }
-    let kind = if RETRIABLE_CODES.contains(&code) { ErrorKind::Retriable } else { ErrorKind::NonRetriable };
+    let kind = if code == NOT_ENOUGH_REPLICAS_AFTER_APPEND {
+        ErrorKind::OutcomeUnknown
+    } else if RETRIABLE_CODES.contains(&code) {
+        ErrorKind::Retriable
+    } else {
+        ErrorKind::NonRetriable
+    };
     Error::Remote { code, kind, message: "no details".to_owned() }
 }
 

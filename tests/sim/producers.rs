@@ -317,6 +317,7 @@ impl World {
                     self.model.topic_by_id(id).is_some_and(super::topic_model::TopicModel::is_certainly_present);
                 assert!(!exists || self.errors_allowed, "the topic should exist: {error}");
             }
+            Error::DeliveryUnknown { cause, .. } => self.check_delivery_error(id, cause, is_in_transaction),
             Error::LogChanged { .. } => assert!(self.partition_reopened, "no partition was reopened: {error}"),
             Error::BatchTooLarge { .. } => {}
             error => self.assert_error_allowed(error, "delivery failed"),

@@ -320,6 +320,7 @@ impl World {
             | Error::BufferExhausted { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. } => {}
+            Error::DeliveryUnknown { cause, .. } => self.check_txn_send_error(actor_index, instance_index, cause),
             Error::InvalidTransactionState(_) | Error::LogChanged { .. }
                 if self.errors_allowed || self.partition_reopened => {}
             error => self.assert_error_allowed(error, "transactional send failed"),

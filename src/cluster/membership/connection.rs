@@ -116,7 +116,7 @@ pub(crate) fn is_unavailable(error: &Error) -> bool {
     match error {
         Error::StaleNodeEpoch { .. } => false,
         Error::Io { .. } | Error::Closed { .. } => true,
-        _ => matches!(error.kind(), ErrorKind::Retriable | ErrorKind::Poisoned),
+        _ => error.is_transient() || error.kind() == ErrorKind::Poisoned,
     }
 }
 

@@ -12,7 +12,7 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::{mutants, trace};
@@ -374,7 +374,7 @@ impl Follower {
     }
 
     fn on_error(&mut self, log: &ReplicatedLog, error: &Error, now: MonotonicTime) {
-        let is_routine = error.kind() == ErrorKind::Retriable && !matches!(error, Error::Io { .. });
+        let is_routine = error.is_transient() && !matches!(error, Error::Io { .. });
         if !is_routine && !self.has_logged_error {
             self.has_logged_error = true;
             trace::warn(log.partition.path(), || format!("failed to replicate from the leader, retrying: {error}"));

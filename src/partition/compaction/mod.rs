@@ -52,7 +52,7 @@ use super::write::flusher::Flusher;
 use super::write::writer::Writer;
 use crate::clock::{ClockReading, MonotonicTime, WallBounds};
 use crate::config::CleanerConfig;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::types::Offset;
 use crate::util::random::Random;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -690,7 +690,7 @@ impl Cleaner {
         }
         let mut failure = self.failure.lock();
         let attempts = failure.as_ref().map_or(0, |failure| failure.attempts) + 1;
-        let is_permanent = error.kind() != ErrorKind::Retriable || attempts >= MAX_CONSECUTIVE_FAILURES;
+        let is_permanent = !error.is_transient() || attempts >= MAX_CONSECUTIVE_FAILURES;
         if is_permanent {
             trace::warn(&self.dir.path, || format!("compaction disabled until the partition is reopened: {error}"));
         } else {

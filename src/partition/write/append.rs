@@ -61,10 +61,15 @@ impl AppendInfo<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LogChanged`] if the log was truncated or reopened in the meantime, in which case the outcome is
-    /// unknown. Also returns the errors of [`Partition::sync`].
+    /// After any error, the records may or may not be in the log, so appending them again can duplicate them.
+    ///
+    /// - [`Error::DeliveryUnknown`] if the log was truncated or reopened in the meantime, or if the disk is too full to
+    ///   update the partition's metadata. In the second case, [`Partition::sync`] can still make the records durable.
+    /// - [`Error::Poisoned`] if this or an earlier sync failed.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn wait(self) -> Result<()> {
-        self.partition.wait_durable(self.ticket())
+        let durable = self.partition.wait_durable(self.ticket());
+        durable.map_err(|error| error.after_append(self.partition.name().clone()))
     }
 
     /// Sets the batch's log append time, if any. A duplicate keeps the append time of the original batch.

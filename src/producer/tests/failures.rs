@@ -114,6 +114,23 @@ fn sync_failure_is_reported_only_with_acks_all() {
     }
 }
 
+/// The first sync after an idempotent append also writes the partition's flags, which needs disk space.
+#[test]
+fn full_disk_after_append_is_not_retriable() {
+    let fixture = Fixture::new(1, &PartitionConfig::new());
+    let producer = fixture.lingering_producer();
+    let delivery = send(&producer, "a");
+    producer.accumulator.flush_open_batches();
+    fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+    let error = delivery.wait().unwrap_err();
+    assert_eq!(error.kind(), crate::error::ErrorKind::OutcomeUnknown, "{error}");
+    assert!(error.is_disk_full(), "{error}");
+
+    fixture.storage.clear_faults();
+    producer.flush().unwrap();
+    assert_eq!(fixture.values(0), ["a"]);
+}
+
 #[test]
 fn failure_is_reported_to_all_concurrent_flushes() {
     let fixture = Fixture::unsynced(1);

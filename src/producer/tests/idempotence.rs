@@ -133,7 +133,10 @@ fn switches_producer_id_after_truncation() {
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     let old_id = producer.context.producer_id.map(|id| id.0);
     let result = send_batch(&producer, 2, "d");
-    assert!(matches!(result, Err(Error::LogChanged { .. })), "flush should report the truncated batches: {result:?}");
+    let Err(Error::DeliveryUnknown { cause, .. }) = result else {
+        panic!("flush should report the truncated batches: {result:?}")
+    };
+    assert!(matches!(*cause, Error::LogChanged { .. }), "{cause}");
     send_batch(&producer, 1, "e").unwrap();
     let batches = batch_sequences(partition);
     let new_id = batches[1].0;

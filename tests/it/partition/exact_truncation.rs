@@ -455,7 +455,9 @@ fn removed_records_are_never_acknowledged_or_committed() {
         let split = partition.append(&mut batch(3..10)).unwrap();
         assert_eq!(partition.truncate_to(Offset(7), TruncateMode::UncommittedOnly).unwrap(), Offset(7));
         kept.wait().unwrap();
-        assert!(matches!(split.wait(), Err(Error::LogChanged { .. })));
+        let result = split.wait();
+        let Err(Error::DeliveryUnknown { cause, .. }) = result else { panic!("{result:?}") };
+        assert!(matches!(*cause, Error::LogChanged { .. }), "{cause}");
         let committed = if mode == HighWatermarkMode::Manual { 0 } else { 7 };
         assert_eq!((partition.high_watermark().0, partition.synced_offset().0), (committed, 7));
         assert_eq!(partition.leader_epoch(), LeaderEpoch(0), "no committed record was removed");

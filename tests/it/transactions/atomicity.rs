@@ -307,8 +307,8 @@ fn commit_is_retried_after_coordinator_disk_error() {
         let is_target = operation.path.to_string_lossy().contains("__transaction_state");
         (is_target && operation.kind == OperationKind::Write).then_some(Fault::NoSpace)
     });
-    transaction.commit().unwrap_err();
-    producer.begin().unwrap_err();
+    assert_eq!(transaction.commit().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+    assert_eq!(producer.begin().unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     fixture.storage.clear_faults();
     let next = producer.begin().unwrap();
     next.send("orders", Record::new("b").partition(0)).unwrap();
