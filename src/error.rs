@@ -263,6 +263,33 @@ pub enum LogDirProblem {
     /// A partition's directory is a symbolic link whose target is missing, for example because a disk is not mounted.
     #[error("it is a link whose target is missing; mount or restore the target, and then open the log again")]
     DanglingLink,
+    /// The target of a partition's export already contains files.
+    #[error("the export directory must be empty")]
+    ExportTargetNotEmpty,
+    /// The target of a backup is inside a log directory.
+    #[error("a backup cannot be stored inside a log directory; choose another path")]
+    BackupInsideLog,
+    /// A node of a cluster was backed up, but it does not have the cluster's metadata.
+    #[error(
+        "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its \
+         cluster"
+    )]
+    NoTopicConfigs,
+    /// A log was exported to Kafka, but a producer id or leader epoch is close to its maximum.
+    #[error("Kafka cannot continue above its highest producer id or leader epoch, so it cannot be exported")]
+    IdsTooHighToExport,
+    /// A partition was read from the directory of a node that has no replica of it.
+    #[error("this node has no replica of the partition; read it on another node")]
+    NoReplica,
+    /// A repair would have modified a backup.
+    #[error("a backup cannot be repaired; back up to a new directory, or open a copy as a log and repair the copy")]
+    IsBackup,
+    /// The directory to repair has partitions but no metadata log, like that of a Kafka broker.
+    #[error("a repair needs a metadata log; import the directory first, or repair each standalone partition")]
+    NoMetadataLog,
+    /// The directory to repair is one partition of a log.
+    #[error("a single partition of a log cannot be repaired; repair the log's directory")]
+    PartitionOfLog,
 }
 
 /// The reason for an [`Error::Closed`].
@@ -942,9 +969,31 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
-    /// The partition's configuration or state does not allow the operation.
-    #[error("{0}")]
-    PolicyViolation(&'static str),
+    /// The operation needs compaction or deletion, which the partition's `cleanup.policy` does not include.
+    #[error("{reason}")]
+    #[doc(alias = "POLICY_VIOLATION")]
+    CleanupPolicyMismatch {
+        /// The operation, and the policy that it needs.
+        reason: &'static str,
+    },
+    /// The operation is reserved for the log or cluster that manages the partition.
+    #[error("{reason}")]
+    ManagedPartition {
+        /// A description of the reserved operation.
+        reason: &'static str,
+    },
+    /// The partition cannot begin a leader epoch, because it has already reached or passed that epoch.
+    #[error("{reason}")]
+    InvalidLeaderEpoch {
+        /// The rule that the epoch violates.
+        reason: &'static str,
+    },
+    /// A custom `Replication` implementation broke the trait's contract.
+    #[error("{reason}")]
+    ReplicationViolation {
+        /// The rule that it violates.
+        reason: &'static str,
+    },
     /// The directory is locked by another handle.
     #[error(
         "{} is in use{}; close the log or partition that holds this lock first",
@@ -1508,7 +1557,10 @@ impl Error {
             | Self::InconsistentClusterId { .. }
             | Self::InconsistentTopicId { .. }
             | Self::InvalidLogDir { .. }
-            | Self::PolicyViolation(_)
+            | Self::CleanupPolicyMismatch { .. }
+            | Self::ManagedPartition { .. }
+            | Self::InvalidLeaderEpoch { .. }
+            | Self::ReplicationViolation { .. }
             | Self::Forked
             | Self::Closed { .. }
             | Self::ProducerFenced { .. }

@@ -402,7 +402,7 @@ impl LogBuilder {
     /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
     /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
     /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
-    /// - [`Error::PolicyViolation`] if a producer id or leader epoch is close to its maximum.
+    /// - [`Error::InvalidLogDir`] if a producer id or leader epoch is close to its maximum.
     ///
     /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Call
     /// this method again to start it over.
@@ -848,7 +848,7 @@ impl Log {
     /// Returns a handle for appending to, reading or exporting a partition directly.
     ///
     /// The log controls the partition's lifetime and configuration, so [`Partition::close`] and
-    /// [`Partition::set_config`] return [`Error::PolicyViolation`]. In a cluster, the handle refers to this node's
+    /// [`Partition::set_config`] return [`Error::ManagedPartition`]. In a cluster, the handle refers to this node's
     /// replica, which may be a follower.
     ///
     /// # Errors
@@ -1193,7 +1193,7 @@ impl Log {
     ///
     /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
     ///   it is a backup of another log.
-    /// - [`Error::PolicyViolation`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
+    /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
     /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
     /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
     ///   [acknowledged](Partition::acknowledge_corruption).

@@ -32,7 +32,7 @@ use super::published::LogSegments;
 use super::retention::pins::RetentionPin;
 use super::write::writer::Writer;
 use crate::config::CorruptionPolicy;
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::segment::SegmentReader;
 use crate::storage::directory::restrict_access;
 use crate::types::{LeaderEpoch, Offset};
@@ -52,7 +52,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidName`] if the path does not end in a name, or [`Error::InvalidLogDir`] if it holds a log.
-    /// - [`Error::Locked`] if the directory is in use, or [`Error::PolicyViolation`] if it is not empty.
+    /// - [`Error::Locked`] if the directory is in use, or [`Error::InvalidLogDir`] if it is not empty.
     /// - [`Error::LogChanged`] if the log is truncated or reopened during the export.
     /// - [`Error::Io`] if a file cannot be linked or written.
     /// - Any error from [`Partition::sync`] or [`Partition::user_metadata`].
@@ -65,7 +65,10 @@ impl Partition {
             CorruptionPolicy::default(),
         )?;
         if target.list()?.iter().any(|entry| entry.name != ".lock") {
-            return Err(Error::PolicyViolation("the export directory must be empty"));
+            return Err(Error::InvalidLogDir {
+                path: target.path.clone(),
+                reason: LogDirProblem::ExportTargetNotEmpty,
+            });
         }
         restrict_access(&*target.storage, &target.path, &inner.dir.path)?;
         target.begin_export()?;

@@ -116,7 +116,7 @@ pub use write::writer::TruncateMode;
 /// log, writes its checkpoints and records a clean shutdown.
 ///
 /// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
-/// the leader. The methods for replicating, truncating and reopening it fail with [`Error::PolicyViolation`], because
+/// the leader. The methods for replicating, truncating and reopening it fail with [`Error::ManagedPartition`], because
 /// the cluster performs those operations itself.
 ///
 /// ```

@@ -261,7 +261,7 @@ impl Partition {
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
     /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns
-    /// [`Error::PolicyViolation`] in a cluster, which recovers its replicas automatically.
+    /// [`Error::ManagedPartition`] in a cluster, which recovers its replicas automatically.
     pub fn reopen(&self) -> Result<()> {
         self.check_not_replicated()?;
         self.recover()

@@ -21,14 +21,14 @@ impl Partition {
     ///
     /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or uses
     ///   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
-    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
+    /// - [`Error::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
     ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         if !self.inner.dir.is_standalone() {
-            return Err(Error::PolicyViolation(
-                "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
-            ));
+            return Err(Error::ManagedPartition {
+                reason: "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
+            });
         }
         check_no_group_hold(&config)?;
         self.apply_config(config)

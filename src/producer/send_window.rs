@@ -531,7 +531,7 @@ const fn may_have_been_written(error: &Error) -> bool {
             | Error::NodeUnavailable { .. }
             | Error::Closed { .. }
             | Error::Poisoned { .. }
-            | Error::PolicyViolation(_)
+            | Error::ReplicationViolation { .. }
             | Error::InvalidRequest { .. }
             | Error::InconsistentClusterId { .. }
             | Error::UnsupportedProtocol { .. }

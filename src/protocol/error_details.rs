@@ -143,6 +143,14 @@ variants! {
         NoPartitions,
         IsLog,
         DanglingLink,
+        ExportTargetNotEmpty,
+        BackupInsideLog,
+        NoTopicConfigs,
+        IdsTooHighToExport,
+        NoReplica,
+        IsBackup,
+        NoMetadataLog,
+        PartitionOfLog,
     }
 }
 

@@ -222,7 +222,7 @@ error_codes! {
     NOT_CONTROLLER = 41: NotController { node }, QuorumUnavailable, QuorumStopped { reason };
     INVALID_REQUEST = 42: InvalidRequest { reason }, InvalidVoterChange { node, reason };
     UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };
-    POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, PolicyViolation(reason);
+    POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, CleanupPolicyMismatch { reason }, ManagedPartition { reason }, InvalidLeaderEpoch { reason }, ReplicationViolation { reason };
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found };
     INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout };
     INVALID_TXN_STATE = 48: TransactionAborted, InvalidTransactionState(reason);

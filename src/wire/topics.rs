@@ -165,7 +165,7 @@ fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32
 
 fn take_partitions(budget: &Budget, count: u32) -> Result<()> {
     if !budget.try_take(count) {
-        return Err(Error::PolicyViolation("one request can create at most 10,000 partitions"));
+        return Err(codes::with_message(&codes::POLICY_VIOLATION, "one request can create at most 10,000 partitions"));
     }
     Ok(())
 }

@@ -121,7 +121,10 @@ fn is_unexpected(error: &Error) -> bool {
         | Error::LogTruncation { .. }
         | Error::OffsetOutOfRange { .. }
         | Error::OutOfOrderSequence { .. }
-        | Error::PolicyViolation(_)
+        | Error::CleanupPolicyMismatch { .. }
+        | Error::ManagedPartition { .. }
+        | Error::InvalidLeaderEpoch { .. }
+        | Error::ReplicationViolation { .. }
         | Error::UnsupportedProtocol { .. } => true,
         _ => false,
     }

@@ -178,7 +178,10 @@ fn verifier_accepts_only_complete_backups_and_never_modifies_them() {
     let verifier = |storage: &MemoryStorage| Verifier::new("backup").storage(storage.shared());
     let before = snapshot_storage(&storage);
     assert_eq!(verifier(&storage).verify().unwrap().problems, []);
-    assert!(matches!(verifier(&storage).repair(RepairMode::Write), Err(Error::PolicyViolation(_))));
+    assert!(matches!(
+        verifier(&storage).repair(RepairMode::Write),
+        Err(Error::InvalidLogDir { reason: LogDirProblem::IsBackup, .. })
+    ));
     assert!(snapshot_storage(&storage) == before, "a file was modified");
 
     // Simulate a *pending* backup: one that is complete, but was interrupted before all its files were in place.
@@ -204,7 +207,7 @@ fn backup_never_overwrites_other_data() {
         assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::NotABackup, .. })));
     }
     for target in ["data", "data/backups/1", "other/backup"] {
-        assert!(matches!(log.backup(target), Err(Error::PolicyViolation(_))));
+        assert!(matches!(log.backup(target), Err(Error::InvalidLogDir { reason: LogDirProblem::BackupInsideLog, .. })));
     }
 }
 
@@ -234,5 +237,5 @@ fn backup_of_a_cluster_node_opens_as_a_standalone_log() {
     append_numbers(&restored, "t", 5..6);
     assert_eq!(contents(&restored)[1].2, numbers(0..6));
     let reader = builder(&cluster.storage(node), DIRECTORY).open_read_only().unwrap();
-    assert!(matches!(reader.backup("backup"), Err(Error::PolicyViolation(_))));
+    assert!(matches!(reader.backup("backup"), Err(Error::InvalidLogDir { reason: LogDirProblem::NoTopicConfigs, .. })));
 }

@@ -231,5 +231,5 @@ fn cluster_node_shows_only_committed_records() {
     // so the topic is known only from its partition directory. That is what `imported` means here.
     assert!(open(leader).topic("t").unwrap().imported);
     assert_eq!(open(0).topic("t").unwrap().config.replication_factor, Some(3));
-    assert!(matches!(open(0).partition("t", 0), Err(Error::PolicyViolation(_))));
+    assert!(matches!(open(0).partition("t", 0), Err(Error::InvalidLogDir { reason: LogDirProblem::NoReplica, .. })));
 }

@@ -45,7 +45,7 @@ impl World {
                     assert!(self.errors_allowed, "compaction ran out of disk space (no fault was injected)");
                 }
             }
-            Err(Error::PolicyViolation(_)) => {}
+            Err(Error::CleanupPolicyMismatch { .. }) => {}
             Err(Error::Corrupt { .. }) if self.model.partition(partition_id).may_be_corrupt() => {}
             Err(error) => self.assert_error_allowed(&error, "failed to compact"),
         }

@@ -82,7 +82,7 @@ impl World {
                 self.trace.count("deletions blocked by a pin");
                 return;
             }
-            Err(Error::PolicyViolation(_)) => {
+            Err(Error::CleanupPolicyMismatch { .. }) => {
                 assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
                 return;
             }
@@ -104,7 +104,7 @@ impl World {
             .log(format_args!("advances the log start offset of {name}-{} to {requested}: {result:?}", partition_id.1));
         match result {
             Ok(new_start) => assert_eq!(new_start.0, target.max(start), "wrong log start offset"),
-            Err(Error::PolicyViolation(_)) => {
+            Err(Error::CleanupPolicyMismatch { .. }) => {
                 assert!(self.model.is_compacted(partition_id.0), "policy violation on a non-compacted topic");
                 return;
             }

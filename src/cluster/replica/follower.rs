@@ -191,9 +191,9 @@ impl Follower {
             position = log.replication.fetch_position(&view(&offsets));
         }
         if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
-            return Err(Error::PolicyViolation(
-                "the `Replication` implementation returned a fetch position that does not match the log",
-            ));
+            return Err(Error::ReplicationViolation {
+                reason: "the `Replication` implementation returned a fetch position that does not match the log",
+            });
         }
         log.partition.request_flush();
         self.reported = Some(view(&offsets).fetch_position());
@@ -351,9 +351,9 @@ impl Follower {
             }
             FollowerAction::Retry => return Ok(false),
             FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
-                return Err(Error::PolicyViolation(
-                    "the `Replication` implementation returned an action that contradicts the leader's response",
-                ));
+                return Err(Error::ReplicationViolation {
+                    reason: "the `Replication` implementation returned an action that contradicts the leader's response",
+                });
             }
         }
         if !response.changes_position() {

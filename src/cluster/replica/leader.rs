@@ -162,7 +162,7 @@ impl Leader {
         if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
             return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
         }
-        self.violation.map(Error::PolicyViolation)
+        self.violation.map(|reason| Error::ReplicationViolation { reason })
     }
 
     pub(super) const fn has_violation(&self) -> bool {

@@ -57,7 +57,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::PolicyViolation`] if the cleanup policy does not include compaction. Otherwise fails like
+    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise fails like
     /// [`Partition::compact`]. A full disk is reported as [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather
     /// than as an error.
     pub fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {

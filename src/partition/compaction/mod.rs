@@ -279,7 +279,9 @@ impl Cleaner {
     pub(super) fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
         self.health.check_writable()?;
         if !self.settings.is_compacted() {
-            return Err(Error::PolicyViolation("cannot compact: cleanup.policy does not include compact"));
+            return Err(Error::CleanupPolicyMismatch {
+                reason: "cannot compact: cleanup.policy does not include compact",
+            });
         }
         let mut total = self.empty_report();
         // A round that is already running may not cover segments sealed since it started.

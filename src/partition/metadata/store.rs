@@ -110,7 +110,9 @@ impl MetadataStore {
     /// Durably starts a leader epoch at the log end offset.
     pub(crate) fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
         if epoch <= self.current.epoch {
-            return Err(Error::PolicyViolation("a new leader epoch must be greater than the current one"));
+            return Err(Error::InvalidLeaderEpoch {
+                reason: "a new leader epoch must be greater than the current one",
+            });
         }
         self.begin_or_resume_epoch(epoch)?;
         Ok(())
@@ -119,7 +121,9 @@ impl MetadataStore {
     /// Like [`Self::begin_epoch`], but also accepts the current epoch. Returns the epoch's start offset.
     pub(crate) fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         if epoch < self.current.epoch {
-            return Err(Error::PolicyViolation("cannot lead in an epoch that is older than the current one"));
+            return Err(Error::InvalidLeaderEpoch {
+                reason: "cannot lead in an epoch that is older than the current one",
+            });
         }
         let mut epochs = self.current.epochs.clone();
         let end = self.published.log_end();

@@ -100,15 +100,15 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::RecordTooLarge`] if `value` exceeds [`Partition::MAX_USER_METADATA_BYTES`]. The old value is kept.
-    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log), which would neither replicate
+    /// - [`Error::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log), which would neither replicate
     ///   the value nor back it up.
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
         if !self.inner.dir.is_standalone() {
-            return Err(Error::PolicyViolation(
-                "cannot set user metadata on a partition that belongs to a log; store the value in a compacted topic",
-            ));
+            return Err(Error::ManagedPartition {
+                reason: "cannot set user metadata on a partition that belongs to a log; store the value in a compacted topic",
+            });
         }
         if value.len() > MAX_BYTES {
             let size = value.len() as u64;

@@ -49,9 +49,9 @@ impl Partition {
     /// Rejects a public call that would interfere with replication.
     pub(crate) fn check_not_replicated(&self) -> Result<()> {
         if self.is_replicated() {
-            return Err(Error::PolicyViolation(
-                "the cluster manages the replication, truncation and recovery of this partition",
-            ));
+            return Err(Error::ManagedPartition {
+                reason: "the cluster manages the replication, truncation and recovery of this partition",
+            });
         }
         Ok(())
     }
@@ -62,7 +62,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::PolicyViolation`] if the partition has seen a later epoch, or an error from writing the epoch
+    /// Returns [`Error::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing the epoch
     /// checkpoint. The role is then unchanged.
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
         let start = self.inner.lock_writer()?.become_leader(epoch)?;

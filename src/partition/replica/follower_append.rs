@@ -26,7 +26,7 @@ impl Partition {
     /// - [`Error::InvalidBatch`] if a batch is corrupt, or its offset or epoch goes backwards.
     /// - [`Error::InvalidRecord`] if the offsets would overflow.
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
-    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.

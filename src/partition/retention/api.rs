@@ -55,7 +55,7 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::PolicyViolation`] if the cleanup policy does not include deletion, or [`Error::OffsetPinned`]
+    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include deletion, or [`Error::OffsetPinned`]
     /// if any of the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {

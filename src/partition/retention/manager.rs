@@ -94,7 +94,9 @@ impl RetentionManager {
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
-            return Err(Error::PolicyViolation("delete_records requires a cleanup policy that includes delete"));
+            return Err(Error::CleanupPolicyMismatch {
+                reason: "delete_records requires a cleanup policy that includes delete",
+            });
         }
         let requested = offset.unwrap_or_else(|| self.published.high_watermark());
         self.check_deletable(requested)?;

@@ -56,7 +56,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::PolicyViolation`] if the high watermark mode is automatic, or the partition is part of a cluster.
+    /// - [`Error::InvalidConfig`] if the high watermark mode is automatic.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::OffsetOutOfRange`] if `offset` is beyond the log end offset.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn advance_high_watermark(&self, offset: Offset) -> Result<()> {
@@ -64,7 +65,8 @@ impl Partition {
         let inner = &*self.inner;
         inner.health.check_writable()?;
         if inner.settings.high_watermark_mode() != crate::config::HighWatermarkMode::Manual {
-            return Err(Error::PolicyViolation("advance_high_watermark requires HighWatermarkMode::Manual"));
+            let reason = "advance_high_watermark requires HighWatermarkMode::Manual".to_owned();
+            return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
         }
         let writer = inner.writer.lock();
         inner.health.check_open()?;
@@ -85,8 +87,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// - [`Error::PolicyViolation`] if `epoch` is not greater than the current epoch, or the partition is part of a
-    ///   cluster.
+    /// - [`Error::InvalidLeaderEpoch`] if `epoch` is not greater than the current epoch.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`] if the epoch checkpoint cannot be written.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn begin_leader_epoch(&self, epoch: LeaderEpoch) -> Result<()> {
@@ -115,13 +117,13 @@ impl Partition {
     ///
     /// - [`Error::Io`] or [`Error::Poisoned`] if the shutdown was not clean. The partition is still closed, and the
     ///   next open recovers it.
-    /// - [`Error::PolicyViolation`] if the partition belongs to a [`Log`](crate::Log).
+    /// - [`Error::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log).
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
         if !self.inner.dir.is_standalone() {
-            return Err(Error::PolicyViolation(
-                "cannot close a partition that belongs to a log; close the log instead",
-            ));
+            return Err(Error::ManagedPartition {
+                reason: "cannot close a partition that belongs to a log; close the log instead",
+            });
         }
         self.inner.close(CloseReason::PartitionClosed)
     }

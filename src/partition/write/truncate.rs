@@ -51,7 +51,7 @@ impl Partition {
     /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
     ///   [`TruncateMode::Force`].
     /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the batch to rewrite cannot be decoded.
-    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
     ///   prefix of the log.
@@ -112,7 +112,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidRecord`] if `offset` is above [`Offset::MAX`].
-    /// - [`Error::PolicyViolation`] if the partition is part of a cluster.
+    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Poisoned`] if a file operation fails or the partition was already poisoned.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "truncateFullyAndStartAt")]

@@ -285,7 +285,7 @@ impl Writer {
     /// Fails if a replicated partition is the leader.
     pub(crate) fn check_follower(&self) -> Result<()> {
         if self.role.is_some() && !self.is_follower() {
-            return Err(Error::PolicyViolation("the leader of a partition cannot follow another replica"));
+            return Err(Error::ManagedPartition { reason: "the leader of a partition cannot follow another replica" });
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use std::sync::Arc;
 
 use super::backup_dir::{BackupDir, BackupFile, FileList};
 use super::read_only::stored_log::StoredLog;
-use crate::error::{Error, Result};
+use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::metadata_log::files_for_image;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
@@ -68,13 +68,11 @@ pub(crate) fn backup(
     // Stop at a `..` component: in `data/../backup`, `data` does not contain the target.
     let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
     if target == log.source.directory || ancestors.any(is_log) {
-        return Err(Error::PolicyViolation("a backup cannot be stored inside a log directory; choose another path"));
+        return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::BackupInsideLog });
     }
     let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned);
     let Some(cluster_id) = cluster_id else {
-        return Err(Error::PolicyViolation(
-            "the topic configs are not available; back up a voter, or call `Log::backup` on a node that has joined its cluster",
-        ));
+        return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason: LogDirProblem::NoTopicConfigs });
     };
     let (dir, previous_files) = BackupDir::begin(storage, target, &cluster_id)?;
     dir.restrict_access(&log.source.directory.join(META_PROPERTIES_FILE))?;

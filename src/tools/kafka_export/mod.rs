@@ -201,9 +201,10 @@ impl<'a> Export<'a> {
         report.groups.sort();
 
         if maxima.producer_id.0 > MAX_PRODUCER_ID || maxima.leader_epoch.0 > MAX_LEADER_EPOCH {
-            return Err(Error::PolicyViolation(
-                "cannot export the log: Kafka cannot continue above its highest producer id or leader epoch",
-            ));
+            return Err(Error::InvalidLogDir {
+                path: source.log.source.directory.clone(),
+                reason: LogDirProblem::IdsTooHighToExport,
+            });
         }
         Ok(Self { topics, copies, state_topics, coordinators, replicas, maxima, now: now.wall, report })
     }

@@ -101,7 +101,7 @@ impl ReadOnlyLog {
     /// # Errors
     ///
     /// - [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`Error::PolicyViolation`] if this node of a cluster has no replica of it.
+    /// - [`Error::InvalidLogDir`] if this node of a cluster has no replica of it.
     /// - Any error from [`topic`](Self::topic).
     pub fn partition(&self, topic: &str, partition: u32) -> Result<ReadOnlyPartition> {
         self.log.partition(&self.topic(topic)?, partition)
@@ -184,7 +184,7 @@ impl ReadOnlyLog {
     ///
     /// # Errors
     ///
-    /// Fails like [`Log::backup`](crate::Log::backup). Also returns [`Error::PolicyViolation`] for a node of a cluster
+    /// Fails like [`Log::backup`](crate::Log::backup). Also returns [`Error::InvalidLogDir`] for a node of a cluster
     /// that is not a voter, because its directory has no topic configs.
     pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
         self.backup_with(directory, &BackupOptions::new())

@@ -160,7 +160,7 @@ impl StoredLog {
             return Err(Error::UnknownPartition { topic: name.topic, partition, partitions: topic.config.partitions });
         }
         if topic.partitions.binary_search(&partition).is_err() {
-            return Err(Error::PolicyViolation("this node has no replica of the partition; read it on another node"));
+            return Err(Error::InvalidLogDir { path: self.source.directory.clone(), reason: LogDirProblem::NoReplica });
         }
         let visibility = if self.is_cluster_node {
             Visibility::Replicated(Offset::ZERO)

@@ -95,10 +95,10 @@ impl<'a> Verifier<'a> {
     ///
     /// # Errors
     ///
-    /// Fails like [`Self::verify`]. Also returns [`Error::PolicyViolation`] if the directory belongs to a Kafka broker,
+    /// Fails like [`Self::verify`]. Also returns [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker,
     /// or is one partition inside a log directory.
     ///
-    /// With [`RepairMode::Write`], also returns [`Error::PolicyViolation`] if the directory is a backup, and
+    /// With [`RepairMode::Write`], also returns [`Error::InvalidLogDir`] if the directory is a backup, and
     /// [`Error::Locked`] if the log is open.
     ///
     /// After an error or a crash, run the repair again.

@@ -37,18 +37,14 @@ pub(crate) fn repair(
     let is_partition = scanner.layout == Layout::SinglePartition;
     let root = if is_partition { parent_of(path).unwrap_or(path) } else { path };
     if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
-        return Err(Error::PolicyViolation(
-            "cannot repair a backup; back up to a new directory, or open a copy as a log and then repair the copy",
-        ));
+        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::IsBackup });
     }
     if scanner.layout == Layout::WithoutMetadata {
-        return Err(Error::PolicyViolation(
-            "cannot repair a directory without a metadata log; import it first, or repair each standalone partition",
-        ));
+        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::NoMetadataLog });
     }
     let log_files = [METADATA_DIR, NODE_STATE_FILE, META_PROPERTIES_FILE];
     if is_partition && list(&**storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str())) {
-        return Err(Error::PolicyViolation("cannot repair a single partition of a log; repair the log's directory"));
+        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::PartitionOfLog });
     }
     let mut log_dir = None;
     let mut partition_lock = None;

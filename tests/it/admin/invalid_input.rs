@@ -405,9 +405,9 @@ fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
     let partition = log.partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
-    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
+    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
     let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));
-    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
+    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
     append(&partition, "still open");
 }
 

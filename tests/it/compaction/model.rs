@@ -255,7 +255,7 @@ impl Model {
             Step::CompactAll => {
                 self.record_round_start();
                 match self.partition.compact_all(self.clock.now()) {
-                    Err(Error::PolicyViolation(_)) => assert!(!self.config.cleanup_policy.compacts()),
+                    Err(Error::CleanupPolicyMismatch { .. }) => assert!(!self.config.cleanup_policy.compacts()),
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),
                 }
             }

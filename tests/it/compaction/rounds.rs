@@ -62,7 +62,7 @@ fn policy_change_interrupts_round() {
         }
         assert_eq!(cleaned_file_count(&storage), 0);
         assert_eq!((finish_round(&partition), record_lines(&partition)), (None, before), "after {steps} steps");
-        assert!(matches!(partition.compact_all(at_millis(1000)), Err(Error::PolicyViolation(_))));
+        assert!(matches!(partition.compact_all(at_millis(1000)), Err(Error::CleanupPolicyMismatch { .. })));
     }
 }
 

@@ -120,7 +120,7 @@ fn records_without_key_are_removed() {
     let (partition, ..) = new_partition(config().cleanup_policy(CleanupPolicy::Delete));
     put(&partition, &[(None, Some("x"), 1), (Some(""), Some("empty"), 1), (None, Some("y"), 1)]);
     partition.roll().unwrap();
-    assert!(matches!(partition.compact_all(at_millis(1)), Err(Error::PolicyViolation(_))));
+    assert!(matches!(partition.compact_all(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);
     assert_eq!(record_lines(&partition), ["1  empty"], "an empty key is not a null key");

@@ -74,7 +74,7 @@ fn dirtiest_partition_is_compacted_first() {
     fill(&first, 5, 10);
     fill(&second, 5, 50);
     fill(&log.partition("b", 0).unwrap(), 5, 50);
-    assert!(matches!(log.compact("b", 0), Err(Error::PolicyViolation(_))));
+    assert!(matches!(log.compact("b", 0), Err(Error::CleanupPolicyMismatch { .. })));
     let mut order = Vec::new();
     for _ in 0..40 {
         for (index, partition) in [(0, &first), (1, &second)] {

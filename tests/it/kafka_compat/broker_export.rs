@@ -396,12 +396,12 @@ fn state_that_cannot_move_is_rejected() {
     let error = reject(TopicConfig::new().high_watermark_mode(HighWatermarkMode::Manual), |_, _| {});
     assert!(matches!(error, Error::InvalidConfig { setting: "taffrail.commits", .. }), "{error}");
     let error = reject(TopicConfig::new(), |_, log| append_as(log, i64::MAX, /* is_transactional */ false));
-    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
+    assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IdsTooHighToExport, .. }), "{error}");
     let error = reject(TopicConfig::new(), |_, log| {
         log.partition("t", 0).unwrap().begin_leader_epoch(LeaderEpoch(i32::MAX - 1)).unwrap();
         append_numbers(log, "t", 0..1);
     });
-    assert!(matches!(error, Error::PolicyViolation(_)), "{error}");
+    assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IdsTooHighToExport, .. }), "{error}");
     let error = reject(TopicConfig::new(), |storage, log| {
         append_numbers(log, "t", 0..2);
         storage.flip_bit("/log/t-0/00000000000000000000.log", 65, 0).unwrap();

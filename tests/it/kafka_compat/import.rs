@@ -74,7 +74,7 @@ fn imported_topic_is_retained_until_configured() {
     run_maintenance(&log, &clock);
     assert_eq!(partition.log_start_offset(), Offset(0), "retention must not apply to an imported topic");
     assert!(
-        matches!(log.compact("orders", 0), Err(Error::PolicyViolation(_))),
+        matches!(log.compact("orders", 0), Err(Error::CleanupPolicyMismatch { .. })),
         "an imported topic must not be compacted"
     );
     assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(0), Offset(355)));

@@ -288,11 +288,14 @@ fn rejects_use_after_close() {
 #[test]
 fn rejects_policy_violations() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
-    assert!(matches!(partition.delete_records(None), Err(Error::PolicyViolation(_))));
-    assert!(matches!(partition.advance_high_watermark(Offset(0)), Err(Error::PolicyViolation(_))));
+    assert!(matches!(partition.delete_records(None), Err(Error::CleanupPolicyMismatch { .. })));
+    assert!(matches!(
+        partition.advance_high_watermark(Offset(0)),
+        Err(Error::InvalidConfig { setting: "high_watermark_mode", .. })
+    ));
     let partition = open(PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual));
     assert!(matches!(partition.advance_high_watermark(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(partition.begin_leader_epoch(LeaderEpoch(0)), Err(Error::PolicyViolation(_))));
+    assert!(matches!(partition.begin_leader_epoch(LeaderEpoch(0)), Err(Error::InvalidLeaderEpoch { .. })));
 }
 
 #[test]

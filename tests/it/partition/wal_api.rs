@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, HighWatermarkMode, Retention};
+use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
@@ -368,7 +369,13 @@ fn export_is_independent_of_source() {
     let before = read_content(&partition);
     let copy = directory.path().join("backup").join("wal-0");
     assert_eq!(partition.export(&copy).unwrap(), Offset(18));
-    assert!(matches!(partition.export(&copy), Err(Error::PolicyViolation(_))), "an export must not overwrite another");
+    assert!(
+        matches!(
+            partition.export(&copy),
+            Err(Error::InvalidLogDir { reason: LogDirProblem::ExportTargetNotEmpty, .. })
+        ),
+        "an export must not overwrite another"
+    );
     // Append to the source, truncate it and advance its log start offset.
     append(&partition, 3, 100);
     partition.truncate_to(Offset(7), TruncateMode::Force).unwrap();

@@ -501,7 +501,7 @@ fn wrong_paths_and_open_logs_are_rejected() {
     assert!(matches!(error("missing"), Error::Io { .. }));
     assert!(matches!(error("empty"), Error::InvalidLogDir { reason: LogDirProblem::NoPartitions, .. }));
     assert!(matches!(error("data"), Error::Locked { .. }));
-    assert!(matches!(error("data/orders-0"), Error::PolicyViolation(_)));
+    assert!(matches!(error("data/orders-0"), Error::InvalidLogDir { reason: LogDirProblem::PartitionOfLog, .. }));
     assert!(snapshot_storage(&storage) == before);
 }
 
