@@ -2,8 +2,12 @@
 //! receiver can rebuild the same error.
 //!
 //! Unlike the fields of a message, the fields of an error are not clamped to the range of a Kafka type, because an
-//! error often reports an out-of-range value. Numbers are varints, strings have a length prefix, and an enum is the
-//! name of its variant followed by the fields.
+//! error often reports an out-of-range value. Numbers are varints, strings have a length prefix, and an enum is a
+//! *variant code* followed by the fields.
+//!
+//! Variant codes are part of the protocol, so never change or reuse one. A new variant takes the next unused code of
+//! its enum. A node that does not know a variant code keeps only Kafka's error code. The codes start at 100, because
+//! earlier versions sent the length of the variant's name in this position.
 
 use std::io;
 use std::ops::Range;
@@ -23,7 +27,7 @@ use crate::util::sync::StaticMutex;
 pub(super) trait Detail {
     fn put(&self, out: &mut Vec<u8>);
 
-    /// Returns `None` if the input is malformed or names an unknown variant.
+    /// Returns `None` if the input is malformed or has an unknown variant code.
     fn take(input: &mut DetailReader<'_>) -> Option<Self>
     where
         Self: Sized;
@@ -44,7 +48,7 @@ impl<'a> DetailReader<'a> {
         self.rest.split_off(..length)
     }
 
-    pub(super) fn text(&mut self) -> Option<&'a str> {
+    fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.bytes()?).ok()
     }
 }
@@ -55,8 +59,8 @@ pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 #[inline(never)]
-pub(super) fn put_variant(name: &'static str, fields: &[&dyn Detail], out: &mut Vec<u8>) {
-    name.put(out);
+pub(super) fn put_variant(code: i64, fields: &[&dyn Detail], out: &mut Vec<u8>) {
+    code.put(out);
     for field in fields {
         field.put(out);
     }
@@ -64,20 +68,28 @@ pub(super) fn put_variant(name: &'static str, fields: &[&dyn Detail], out: &mut 
 
 /// Implements [`Detail`] for an enum. For variants that match the pattern after `except`, no bytes are written.
 macro_rules! variants {
-    ($type:ty { $($variant:ident $({ $($field:ident),* })? $(($value:ident))?,)* } $(except $other:pat)?) => {
+    (
+        $type:ty { $($variant:ident $({ $($field:ident),* })? $(($value:ident))? = $code:literal,)* }
+        $(except $other:pat)?
+    ) => {
+        #[cfg(test)]
+        impl $type {
+            pub(super) const VARIANT_CODES: &[(i64, &str)] = &[$(($code, stringify!($variant))),*];
+        }
+
         impl Detail for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Self::$variant $({ $($field),* })? $(($value))? => {
-                        put_variant(stringify!($variant), &[$($($field),*)? $($value)?], out);
+                        put_variant($code, &[$($($field),*)? $($value)?], out);
                     })*
                     $($other => {})?
                 }
             }
 
             fn take(input: &mut DetailReader<'_>) -> Option<Self> {
-                match input.text()? {
-                    $(stringify!($variant) => {
+                match i64::take(input)? {
+                    $($code => {
                         $($(let $field = Detail::take(input)?;)*)?
                         $(let $value = Detail::take(input)?;)?
                         Some(Self::$variant $({ $($field),* })? $(($value))?)
@@ -91,78 +103,84 @@ macro_rules! variants {
 pub(super) use variants;
 
 variants! {
-    ErrorKind { NonRetriable, Retriable, Poisoned, Corruption, OutcomeUnknown, }
+    ErrorKind {
+        NonRetriable = 100,
+        Retriable = 101,
+        Poisoned = 102,
+        Corruption = 103,
+        OutcomeUnknown = 104,
+    }
 }
 
 variants! {
     Corruption {
-        Missing,
-        Truncated { needed, available },
-        Length(length),
-        Magic(magic),
-        Checksum { stored, computed },
-        Header { field, value },
-        Record { index, reason },
-        Compression { codec, reason },
-        UnexpectedBaseOffset { found, expected },
-        Epoch { found, expected },
-        Malformed(reason),
+        Missing = 100,
+        Truncated { needed, available } = 101,
+        Length(length) = 102,
+        Magic(magic) = 103,
+        Checksum { stored, computed } = 104,
+        Header { field, value } = 105,
+        Record { index, reason } = 106,
+        Compression { codec, reason } = 107,
+        UnexpectedBaseOffset { found, expected } = 108,
+        Epoch { found, expected } = 109,
+        Malformed(reason) = 110,
     }
 }
 
 variants! {
     LogDirProblem {
-        PathExists,
-        IsPartition,
-        NotAPartition(reason),
-        UnfinishedExport,
-        NotFormatted,
-        AlreadyFormatted,
-        InCluster,
-        Standalone,
-        WrongNodeId { found, expected },
-        MetadataLogReplaced,
-        MetadataLogRolledBack,
-        OutdatedVoter,
-        UnfinishedConversion,
-        NothingToConvert,
-        KafkaBroker,
-        UnfinishedImport,
-        NothingToImport,
-        InvalidImportTarget,
-        ChangedDuringImport,
-        InvalidExportTarget,
-        NodeNotExportable,
-        IncompletePartition,
-        NotALog,
-        NotABackup,
-        UnfinishedBackup,
-        PendingBackup,
-        UnreplayedJournal,
-        UnfinishedRepair,
-        NoPartitions,
-        IsLog,
-        DanglingLink,
-        ExportTargetNotEmpty,
-        BackupInsideLog,
-        NoTopicConfigs,
-        IdsTooHighToExport,
-        NoReplica,
-        IsBackup,
-        NoMetadataLog,
-        PartitionOfLog,
+        PathExists = 100,
+        IsPartition = 101,
+        NotAPartition(reason) = 102,
+        UnfinishedExport = 103,
+        NotFormatted = 104,
+        AlreadyFormatted = 105,
+        InCluster = 106,
+        Standalone = 107,
+        WrongNodeId { found, expected } = 108,
+        MetadataLogReplaced = 109,
+        MetadataLogRolledBack = 110,
+        OutdatedVoter = 111,
+        UnfinishedConversion = 112,
+        NothingToConvert = 113,
+        KafkaBroker = 114,
+        UnfinishedImport = 115,
+        NothingToImport = 116,
+        InvalidImportTarget = 117,
+        ChangedDuringImport = 118,
+        InvalidExportTarget = 119,
+        NodeNotExportable = 120,
+        IncompletePartition = 121,
+        NotALog = 122,
+        NotABackup = 123,
+        UnfinishedBackup = 124,
+        PendingBackup = 125,
+        UnreplayedJournal = 126,
+        UnfinishedRepair = 127,
+        NoPartitions = 128,
+        IsLog = 129,
+        DanglingLink = 130,
+        ExportTargetNotEmpty = 131,
+        BackupInsideLog = 132,
+        NoTopicConfigs = 133,
+        IdsTooHighToExport = 134,
+        NoReplica = 135,
+        IsBackup = 136,
+        NoMetadataLog = 137,
+        PartitionOfLog = 138,
     }
 }
 
 variants! {
     MembershipProblem {
-        NotJoined,
-        NotSubscribed,
-        MaxPollInterval(interval),
-        SessionTimeout(timeout),
-        RebalanceTimeout(timeout),
-        PartitionReassigned,
-        Removed,
+        NotJoined = 100,
+        NotSubscribed = 101,
+        MaxPollInterval(interval) = 102,
+        SessionTimeout(timeout) = 103,
+        RebalanceTimeout(timeout) = 104,
+        PartitionReassigned = 105,
+        Removed = 106,
     }
 }
 

@@ -144,9 +144,13 @@ fn from_code(from: NodeId, code: i16) -> Error {
     Error::Remote { code, kind, message: "no details".to_owned() }
 }
 
-/// Declares Kafka's error codes, each with its variants and their fields in wire order.
+/// Declares Kafka's error codes, each with its variants. A variant lists its fields in wire order, and then its variant
+/// code.
 macro_rules! error_codes {
-    ($($name:ident = $code:literal: $($variant:ident $({ $($field:ident),* })? $(($value:ident))?),+;)*) => {
+    ($(
+        $name:ident = $code:literal:
+        $($variant:ident $({ $($field:ident),* })? $(($value:ident))? = $variant_code:literal),+;
+    )*) => {
         $(const $name: i16 = $code;)*
 
         /// Returns Kafka's error code, which is never 0.
@@ -163,7 +167,10 @@ macro_rules! error_codes {
         }
 
         variants! {
-            Error { $($($variant $({ $($field),* })? $(($value))?,)+)* Remote { code, kind, message }, }
+            Error {
+                Remote { code, kind, message } = 100,
+                $($($variant $({ $($field),* })? $(($value))? = $variant_code,)+)*
+            }
             except Error::Closed { .. } | Error::Forked | Error::Locked { .. }
         }
     };
@@ -171,95 +178,126 @@ macro_rules! error_codes {
 
 error_codes! {
     UNKNOWN_SERVER_ERROR = -1:
-        LogEndOffsetMismatch { expected, actual },
-        NoCommittedOffset { group, partition },
-        CorruptCoordinatorState { path, offset, reason },
-        NotAssigned { topic, partition },
-        BufferExhausted { limit },
-        ProducerIdsExhausted,
-        Internal(reason);
+        LogEndOffsetMismatch { expected, actual } = 101,
+        NoCommittedOffset { group, partition } = 102,
+        CorruptCoordinatorState { path, offset, reason } = 103,
+        NotAssigned { topic, partition } = 104,
+        BufferExhausted { limit } = 105,
+        ProducerIdsExhausted = 106,
+        Internal(reason) = 107;
     OFFSET_OUT_OF_RANGE = 1:
-        OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset },
-        BelowHighWatermark { requested, high_watermark },
-        AboveHighWatermark { partition, requested, high_watermark },
-        LogTruncation { partition, epoch, position, divergent_offset };
-    CORRUPT_MESSAGE = 2: Corrupt { path, position, offsets, reason }, InvalidBatch { position, reason };
-    UNKNOWN_TOPIC_OR_PARTITION = 3: UnknownTopic { name }, UnknownPartition { topic, partition, partitions };
-    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition };
-    NOT_LEADER_OR_FOLLOWER = 6: LogChanged { offset }, NotLeader { partition }, LeadershipLost { partition };
+        OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } = 108,
+        BelowHighWatermark { requested, high_watermark } = 109,
+        AboveHighWatermark { partition, requested, high_watermark } = 110,
+        LogTruncation { partition, epoch, position, divergent_offset } = 111;
+    CORRUPT_MESSAGE = 2:
+        Corrupt { path, position, offsets, reason } = 112,
+        InvalidBatch { position, reason } = 113;
+    UNKNOWN_TOPIC_OR_PARTITION = 3:
+        UnknownTopic { name } = 114,
+        UnknownPartition { topic, partition, partitions } = 115;
+    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } = 116;
+    NOT_LEADER_OR_FOLLOWER = 6:
+        LogChanged { offset } = 117,
+        NotLeader { partition } = 118,
+        LeadershipLost { partition } = 119;
     REQUEST_TIMED_OUT = 7:
-        TimedOut,
-        RequestTimedOut { node },
-        CommitOutcomeUnknown { cause },
-        DeliveryTimedOut { partition, is_outcome_unknown, cause },
-        DeliveryUnknown { partition, cause },
-        WaitTimedOut { condition };
-    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node };
-    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition };
+        TimedOut = 120,
+        RequestTimedOut { node } = 121,
+        CommitOutcomeUnknown { cause } = 122,
+        DeliveryTimedOut { partition, is_outcome_unknown, cause } = 123,
+        DeliveryUnknown { partition, cause } = 124,
+        WaitTimedOut { condition } = 125;
+    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } = 126;
+    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } = 127;
     MESSAGE_TOO_LARGE = 10:
-        DecompressedSizeExceeded { codec, limit },
-        BatchTooLarge { size, limit },
-        RequestTooLarge { size, limit },
-        RecordTooLarge { size, limit, container };
-    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit };
-    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group };
-    NOT_COORDINATOR = 16: NotCoordinator { partition };
-    INVALID_TOPIC_EXCEPTION = 17: InvalidName { name, reason }, TopicNameCollision { name, existing };
-    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required };
-    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required };
-    ILLEGAL_GENERATION = 22: RevokedBeforeCommit { group, partition }, IllegalGeneration { group, generation };
-    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason };
-    UNKNOWN_MEMBER_ID = 25: UnknownMemberId { group, member, reason }, UnknownInstanceId { group, instance };
-    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout };
-    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group };
-    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason };
-    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature };
-    TOPIC_ALREADY_EXISTS = 36: TopicExists { name }, DuplicateTopicId { name, id, existing };
-    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested };
-    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes };
-    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason };
-    INVALID_CONFIG = 40: InvalidConfig { setting, reason }, UnknownSetting { kind, name, closest };
-    NOT_CONTROLLER = 41: NotController { node }, QuorumUnavailable, QuorumStopped { reason };
-    INVALID_REQUEST = 42: InvalidRequest { reason }, InvalidVoterChange { node, reason };
-    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic };
-    POLICY_VIOLATION = 44: OffsetPinned { pinned, requested }, CleanupPolicyMismatch { reason }, ManagedPartition { reason }, InvalidLeaderEpoch { reason }, ReplicationViolation { reason };
-    OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found };
-    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout };
-    INVALID_TXN_STATE = 48: TransactionAborted, InvalidTransactionState(reason);
-    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id };
-    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions;
-    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current };
+        DecompressedSizeExceeded { codec, limit } = 128,
+        BatchTooLarge { size, limit } = 129,
+        RequestTooLarge { size, limit } = 130,
+        RecordTooLarge { size, limit, container } = 131;
+    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } = 132;
+    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } = 133;
+    NOT_COORDINATOR = 16: NotCoordinator { partition } = 134;
+    INVALID_TOPIC_EXCEPTION = 17:
+        InvalidName { name, reason } = 135,
+        TopicNameCollision { name, existing } = 136;
+    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } = 137;
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } = 138;
+    ILLEGAL_GENERATION = 22:
+        RevokedBeforeCommit { group, partition } = 139,
+        IllegalGeneration { group, generation } = 140;
+    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } = 141;
+    UNKNOWN_MEMBER_ID = 25:
+        UnknownMemberId { group, member, reason } = 142,
+        UnknownInstanceId { group, instance } = 143;
+    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } = 144;
+    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } = 145;
+    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } = 146;
+    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } = 147;
+    TOPIC_ALREADY_EXISTS = 36:
+        TopicExists { name } = 148,
+        DuplicateTopicId { name, id, existing } = 149;
+    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } = 150;
+    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } = 151;
+    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } = 152;
+    INVALID_CONFIG = 40:
+        InvalidConfig { setting, reason } = 153,
+        UnknownSetting { kind, name, closest } = 154;
+    NOT_CONTROLLER = 41:
+        NotController { node } = 155,
+        QuorumUnavailable = 156,
+        QuorumStopped { reason } = 157;
+    INVALID_REQUEST = 42:
+        InvalidRequest { reason } = 158,
+        InvalidVoterChange { node, reason } = 159;
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } = 160;
+    POLICY_VIOLATION = 44:
+        OffsetPinned { pinned, requested } = 161,
+        CleanupPolicyMismatch { reason } = 162,
+        ManagedPartition { reason } = 163,
+        InvalidLeaderEpoch { reason } = 164,
+        ReplicationViolation { reason } = 165;
+    OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found } = 166;
+    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } = 167;
+    INVALID_TXN_STATE = 48:
+        TransactionAborted = 168,
+        InvalidTransactionState(reason) = 169;
+    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } = 170;
+    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions = 171;
+    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current } = 172;
     KAFKA_STORAGE_ERROR = 56:
-        Io { operation, path, source },
-        CorruptFile { path, reason },
-        PartitionOffline { partition, cause },
-        UnacknowledgedLoss { partition, reason },
-        UnsupportedVersion { path, found, supported },
-        InvalidLogDir { path, reason },
-        CorruptMetadataLog { path, offset, reason },
-        Poisoned { path, cause };
-    NON_EMPTY_GROUP = 68: GroupNotEmpty { group };
-    GROUP_ID_NOT_FOUND = 69: UnknownGroup { group };
-    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession;
-    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current };
-    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current };
-    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec };
-    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node };
-    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition };
-    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit };
-    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance };
-    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic };
-    INVALID_RECORD = 87: NullKey { index }, InvalidRecord(reason);
-    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition };
-    PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current };
-    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition };
-    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id };
-    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node };
-    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected };
-    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected };
-    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node };
-    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch };
-    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch };
-    TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause };
-    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason };
+        Io { operation, path, source } = 173,
+        CorruptFile { path, reason } = 174,
+        PartitionOffline { partition, cause } = 175,
+        UnacknowledgedLoss { partition, reason } = 176,
+        UnsupportedVersion { path, found, supported } = 177,
+        InvalidLogDir { path, reason } = 178,
+        CorruptMetadataLog { path, offset, reason } = 179,
+        Poisoned { path, cause } = 180;
+    NON_EMPTY_GROUP = 68: GroupNotEmpty { group } = 181;
+    GROUP_ID_NOT_FOUND = 69: UnknownGroup { group } = 182;
+    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession = 183;
+    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } = 184;
+    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } = 185;
+    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } = 186;
+    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } = 187;
+    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } = 188;
+    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } = 189;
+    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } = 190;
+    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } = 191;
+    INVALID_RECORD = 87:
+        NullKey { index } = 192,
+        InvalidRecord(reason) = 193;
+    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } = 194;
+    PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current } = 195;
+    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } = 196;
+    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } = 197;
+    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } = 198;
+    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } = 199;
+    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } = 200;
+    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } = 201;
+    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;
+    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } = 203;
+    TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause } = 204;
+    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } = 205;
 }

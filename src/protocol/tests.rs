@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::error::{CloseReason, Corruption, Error, ErrorKind, MembershipProblem};
+use crate::error::{CloseReason, Corruption, Error, ErrorKind, LogDirProblem, MembershipProblem};
 use crate::types::{NodeId, Offset, TopicId};
 
 const PEER: NodeId = NodeId(7);
@@ -186,4 +186,68 @@ fn error_details_are_bounded() {
     let errors = vec![Some(Error::UnknownGroup { group: "g".repeat(1 << 20) }); 5];
     let errors = round_trip(&TestResponse { errors }).errors;
     assert!(matches!(errors[3..], [Some(Error::UnknownGroup { .. }), Some(Error::Remote { code: 69, .. })]));
+}
+
+/// Asserts that the variants in `names` have consecutive codes from 100, and that there are no other variants.
+#[track_caller]
+fn assert_variant_codes(codes: &[(i64, &str)], names: &str) {
+    let mut codes = codes.to_vec();
+    codes.sort_unstable();
+    let expected: Vec<_> = (100..).zip(names.split_whitespace()).collect();
+    assert_eq!(codes, expected);
+}
+
+/// Other nodes depend on these codes. Rename a variant in place, and add a new one at the end of its list.
+#[test]
+fn variant_codes_are_stable() {
+    assert_variant_codes(ErrorKind::VARIANT_CODES, "NonRetriable Retriable Poisoned Corruption OutcomeUnknown");
+    assert_variant_codes(
+        Corruption::VARIANT_CODES,
+        "Missing Truncated Length Magic Checksum Header Record Compression UnexpectedBaseOffset Epoch Malformed",
+    );
+    assert_variant_codes(
+        LogDirProblem::VARIANT_CODES,
+        "PathExists IsPartition NotAPartition UnfinishedExport NotFormatted AlreadyFormatted InCluster Standalone
+         WrongNodeId MetadataLogReplaced MetadataLogRolledBack OutdatedVoter UnfinishedConversion NothingToConvert
+         KafkaBroker UnfinishedImport NothingToImport InvalidImportTarget ChangedDuringImport InvalidExportTarget
+         NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
+         UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
+         IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog",
+    );
+    assert_variant_codes(
+        MembershipProblem::VARIANT_CODES,
+        "NotJoined NotSubscribed MaxPollInterval SessionTimeout RebalanceTimeout PartitionReassigned Removed",
+    );
+    assert_variant_codes(
+        Error::VARIANT_CODES,
+        "Remote LogEndOffsetMismatch NoCommittedOffset CorruptCoordinatorState NotAssigned BufferExhausted
+         ProducerIdsExhausted Internal OffsetOutOfRange BelowHighWatermark AboveHighWatermark LogTruncation Corrupt
+         InvalidBatch UnknownTopic UnknownPartition LeaderNotAvailable LogChanged NotLeader LeadershipLost TimedOut
+         RequestTimedOut CommitOutcomeUnknown DeliveryTimedOut DeliveryUnknown WaitTimedOut NodeUnavailable
+         ReplicaUnderRepair DecompressedSizeExceeded BatchTooLarge RequestTooLarge RecordTooLarge
+         OffsetMetadataTooLarge CoordinatorLoading NotCoordinator InvalidName TopicNameCollision NotEnoughReplicas
+         NotEnoughReplicasAfterAppend RevokedBeforeCommit IllegalGeneration InconsistentGroupProtocol UnknownMemberId
+         UnknownInstanceId InvalidSessionTimeout RebalanceInProgress InvalidTimestamp UnsupportedProtocol TopicExists
+         DuplicateTopicId InvalidPartitions InvalidReplicationFactor InvalidReassignment InvalidConfig UnknownSetting
+         NotController QuorumUnavailable QuorumStopped InvalidRequest InvalidVoterChange LegacyFormat OffsetPinned
+         CleanupPolicyMismatch ManagedPartition InvalidLeaderEpoch ReplicationViolation OutOfOrderSequence
+         TransactionTimedOut TransactionAborted InvalidTransactionState InvalidProducerIdMapping
+         ConcurrentTransactions CoordinatorFenced Io CorruptFile PartitionOffline UnacknowledgedLoss
+         UnsupportedVersion InvalidLogDir CorruptMetadataLog Poisoned GroupNotEmpty UnknownGroup InvalidFetchSession
+         FencedLeaderEpoch UnknownLeaderEpoch CodecDisabled StaleNodeEpoch OffsetNotAvailable GroupMaxSizeReached
+         FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
+         StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
+         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern",
+    );
+}
+
+#[test]
+fn unknown_variant_code_falls_back_to_kafka_code() {
+    // Zigzag varints: Kafka's code 6, 5 bytes of details, the variant code 118, the topic and the partition.
+    let mut bytes = [12, 10, 0xec, 0x01, 2, b't', 0];
+    assert_eq!(encode_error(&Error::NotLeader { partition: ("t", 0).into() }), bytes);
+
+    bytes[3] = 0x7f;
+    let error = decode_error(PEER, &bytes).unwrap();
+    assert!(matches!(error, Error::Remote { code: 6, kind: ErrorKind::Retriable, .. }), "{error:?}");
 }
