@@ -90,14 +90,14 @@ impl Replication for AllReplicas {
         let Some(replicated_offset) = self.replicated_offset(log) else {
             return LeaderOutput::default();
         };
-        let mut output = LeaderOutput { high_watermark: replicated_offset, ..LeaderOutput::default() };
+        let mut output = LeaderOutput::new(replicated_offset);
 
         // The controller elects leaders from the ISR and removes failed nodes from it. Propose adding them back once
         // every replica has all records that may be committed.
         if isr.len() < replicas.len() && replicated_offset >= log.high_watermark.max(self.leader_epoch_start_offset) {
             if now >= self.next_isr_proposal_at {
                 let isr = replicas.iter().map(|replica| (*replica, self.active_nodes[replica])).collect();
-                output.isr_change = Some(IsrChange { leader_epoch, partition_epoch, isr });
+                output.isr_change = Some(IsrChange::new(leader_epoch, partition_epoch, isr));
                 self.next_isr_proposal_at = now.after(Duration::from_secs(1));
             }
             output.deadline = Some(self.next_isr_proposal_at);

@@ -61,6 +61,7 @@ pub enum Corruption {
     Missing,
     /// The data ends in the middle of a batch.
     #[error("truncated batch: needs {needed} bytes, {available} available")]
+    #[non_exhaustive]
     Truncated {
         /// The number of bytes that the batch requires.
         needed: u64,
@@ -75,6 +76,7 @@ pub enum Corruption {
     Magic(i8),
     /// The computed CRC-32C does not match the one stored in the batch.
     #[error("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}")]
+    #[non_exhaustive]
     Checksum {
         /// The checksum in the batch header.
         stored: u32,
@@ -83,6 +85,7 @@ pub enum Corruption {
     },
     /// A batch header field has an invalid value.
     #[error("header field {field} has invalid value {value}")]
+    #[non_exhaustive]
     Header {
         /// Kafka's name for the field.
         field: &'static str,
@@ -91,6 +94,7 @@ pub enum Corruption {
     },
     /// A record in the batch is malformed.
     #[error("record {index} of the batch is malformed: {reason}")]
+    #[non_exhaustive]
     Record {
         /// The zero-based index of the record in the batch.
         index: u32,
@@ -99,6 +103,7 @@ pub enum Corruption {
     },
     /// The records cannot be decompressed.
     #[error("cannot decompress {codec} data: {reason}")]
+    #[non_exhaustive]
     Compression {
         /// The name of the codec.
         codec: &'static str,
@@ -107,6 +112,7 @@ pub enum Corruption {
     },
     /// The base offset of the batch is inconsistent with the surrounding batches.
     #[error("unexpected base offset {found}, expected {expected}")]
+    #[non_exhaustive]
     UnexpectedBaseOffset {
         /// The base offset in the batch header.
         found: i64,
@@ -115,6 +121,7 @@ pub enum Corruption {
     },
     /// The leader epoch of the batch disagrees with the leader epoch checkpoint.
     #[error("batch has leader epoch {found}, but the log has {} at that offset", describe_epoch(*expected))]
+    #[non_exhaustive]
     Epoch {
         /// The epoch in the batch header.
         found: i32,
@@ -172,6 +179,7 @@ pub enum LogDirProblem {
     Standalone,
     /// The directory belongs to another node.
     #[error("it belongs to node {found}, not to node {expected}")]
+    #[non_exhaustive]
     WrongNodeId {
         /// The node id in `meta.properties`.
         found: NodeId,
@@ -374,6 +382,7 @@ pub enum MembershipProblem {
 pub enum Error {
     /// A file system operation failed.
     #[error("cannot {operation} {}: {source}", path.display())]
+    #[non_exhaustive]
     Io {
         /// The operation that failed, such as `"read"` or `"sync"`.
         operation: &'static str,
@@ -387,6 +396,7 @@ pub enum Error {
         "{} is corrupt at byte {position} (offsets {}..{}): {reason}",
         path.display(), offsets.start, offsets.end
     )]
+    #[non_exhaustive]
     Corrupt {
         /// The path of the file.
         path: PathBuf,
@@ -403,6 +413,7 @@ pub enum Error {
         "{partition} is offline because {cause}; restore the file from a backup, or accept the loss with \
          `Partition::acknowledge_corruption`"
     )]
+    #[non_exhaustive]
     PartitionOffline {
         /// The affected partition.
         partition: TopicPartition,
@@ -415,6 +426,7 @@ pub enum Error {
         "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
          `Partition::acknowledge_corruption`"
     )]
+    #[non_exhaustive]
     UnacknowledgedLoss {
         /// The affected partition.
         partition: TopicPartition,
@@ -423,6 +435,7 @@ pub enum Error {
     },
     /// A batch supplied by the caller is corrupt.
     #[error("invalid batch at byte {position} of the input: {reason}")]
+    #[non_exhaustive]
     InvalidBatch {
         /// The byte position of the batch in the input.
         position: u64,
@@ -431,6 +444,7 @@ pub enum Error {
     },
     /// An auxiliary file, such as a checkpoint or an index, is corrupt.
     #[error("{} is corrupt: {reason}", path.display())]
+    #[non_exhaustive]
     CorruptFile {
         /// The path of the file.
         path: PathBuf,
@@ -439,6 +453,7 @@ pub enum Error {
     },
     /// A file has a format version that this release does not support.
     #[error("{} has format version {found}, but this release supports version {supported}", path.display())]
+    #[non_exhaustive]
     UnsupportedVersion {
         /// The path of the file.
         path: PathBuf,
@@ -452,6 +467,7 @@ pub enum Error {
         "{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first",
         path.display()
     )]
+    #[non_exhaustive]
     LegacyFormat {
         /// The path of the file.
         path: PathBuf,
@@ -462,6 +478,7 @@ pub enum Error {
     },
     /// A batch requires a compression codec whose Cargo feature is disabled.
     #[error("{codec} compression is not available; enable the `{codec}` crate feature")]
+    #[non_exhaustive]
     CodecDisabled {
         /// The name of the codec, which is also the name of the feature.
         codec: &'static str,
@@ -471,6 +488,7 @@ pub enum Error {
         "{codec} batch decompresses to more than {limit} bytes; raise `max_decompressed_bytes` if this is \
          expected"
     )]
+    #[non_exhaustive]
     DecompressedSizeExceeded {
         /// The name of the codec.
         codec: &'static str,
@@ -482,6 +500,7 @@ pub enum Error {
         "offset {requested} is out of range for {partition} (log start offset {log_start_offset}, log end offset \
          {log_end_offset})"
     )]
+    #[non_exhaustive]
     OffsetOutOfRange {
         /// The affected partition.
         partition: TopicPartition,
@@ -495,6 +514,7 @@ pub enum Error {
     /// The log end offset differs from the one passed to [`Partition::append_at`](crate::Partition::append_at), or a
     /// follower append starts below it.
     #[error("log end offset is {actual}, expected {expected}")]
+    #[non_exhaustive]
     LogEndOffsetMismatch {
         /// The log end offset that the caller expected.
         expected: Offset,
@@ -504,6 +524,7 @@ pub enum Error {
     /// The log was truncated or reopened during a sync, an export or the iteration of a range. It is unknown whether
     /// the records are durable, or still in the log.
     #[error("the log was truncated or reopened while being synced or read up to offset {offset}")]
+    #[non_exhaustive]
     LogChanged {
         /// The offset up to which the log was being synced or read.
         offset: Offset,
@@ -513,6 +534,7 @@ pub enum Error {
         "truncation would remove committed records: the log would end at offset {requested}, below the high \
          watermark {high_watermark}"
     )]
+    #[non_exhaustive]
     BelowHighWatermark {
         /// The requested offset, rounded down to the start of its batch.
         requested: Offset,
@@ -524,6 +546,7 @@ pub enum Error {
         "cannot delete the records of {partition} before offset {requested}: only records below the high watermark \
          {high_watermark} can be deleted"
     )]
+    #[non_exhaustive]
     AboveHighWatermark {
         /// The affected partition.
         partition: TopicPartition,
@@ -534,6 +557,7 @@ pub enum Error {
     },
     /// A [`RetentionPin`](crate::partition::RetentionPin) protects some of the records to be deleted.
     #[error("cannot delete records before offset {requested}: a `RetentionPin` holds offset {pinned}")]
+    #[non_exhaustive]
     OffsetPinned {
         /// The lowest pinned offset.
         pinned: Offset,
@@ -545,6 +569,7 @@ pub enum Error {
         "batch of {size} bytes exceeds the limit of {limit} bytes (the lower of `max_message_bytes` and \
          `segment_bytes`)"
     )]
+    #[non_exhaustive]
     BatchTooLarge {
         /// The size of the batch in bytes, including its header.
         size: u64,
@@ -558,6 +583,7 @@ pub enum Error {
     /// batch containing only this record must fit in
     /// [`ProducerBuilder::buffer_memory`](crate::producer::ProducerBuilder::buffer_memory).
     #[error("cannot write {size} bytes: {container} is limited to {limit} bytes")]
+    #[non_exhaustive]
     RecordTooLarge {
         /// The size of the record in bytes. For a producer's record or an offset commit, this is the size of the batch.
         size: u64,
@@ -568,12 +594,14 @@ pub enum Error {
     },
     /// A record without a key was written to a compacted log.
     #[error("record {index} of the batch has no key, which a compacted log requires")]
+    #[non_exhaustive]
     NullKey {
         /// The zero-based index of the record in the batch.
         index: u32,
     },
     /// A timestamp is negative or outside the range that the partition accepts.
     #[error("invalid timestamp {timestamp} (milliseconds since the Unix epoch): {reason}")]
+    #[non_exhaustive]
     InvalidTimestamp {
         /// The rejected timestamp.
         timestamp: Timestamp,
@@ -586,6 +614,7 @@ pub enum Error {
     InvalidRecord(&'static str),
     /// A setting is malformed, out of range or not supported, or conflicts with another setting.
     #[error("invalid setting {setting}: {reason}")]
+    #[non_exhaustive]
     InvalidConfig {
         /// The name of the setting.
         setting: &'static str,
@@ -594,6 +623,7 @@ pub enum Error {
     },
     /// The key passed to a method such as [`TopicConfig::set`](crate::TopicConfig::set) is unknown.
     #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
+    #[non_exhaustive]
     UnknownSetting {
         /// The kind of object being configured: `topic`, `producer`, `consumer` or `reader`.
         kind: &'static str,
@@ -604,6 +634,7 @@ pub enum Error {
     },
     /// A name violates Kafka's naming rules, or text cannot be parsed (see [`ParseError`]).
     #[error("invalid name {}: {reason}", Abbreviated(name))]
+    #[non_exhaustive]
     InvalidName {
         /// The rejected name.
         name: String,
@@ -612,12 +643,14 @@ pub enum Error {
     },
     /// The topic does not exist.
     #[error("unknown topic {}", Abbreviated(name))]
+    #[non_exhaustive]
     UnknownTopic {
         /// The topic name.
         name: String,
     },
     /// The topic exists, but the partition does not.
     #[error("topic {topic:?} has no partition {partition} (partition count: {partitions})")]
+    #[non_exhaustive]
     UnknownPartition {
         /// The topic name.
         topic: String,
@@ -630,6 +663,7 @@ pub enum Error {
     /// producer.
     #[error("transactional id {id:?} has expired or belongs to another producer id; open a new producer")]
     #[doc(alias = "INVALID_PRODUCER_ID_MAPPING")]
+    #[non_exhaustive]
     InvalidProducerIdMapping {
         /// The transactional id.
         id: String,
@@ -644,6 +678,7 @@ pub enum Error {
     ConcurrentTransactions,
     /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
     #[error("the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted")]
+    #[non_exhaustive]
     TransactionTimedOut {
         /// The transactional id.
         id: String,
@@ -652,6 +687,7 @@ pub enum Error {
     },
     /// A send in this transaction failed, so it cannot be committed. Abort it and retry in a new transaction.
     #[error("cannot commit the transaction because a send failed ({cause}); abort it and begin a new one")]
+    #[non_exhaustive]
     TransactionAbortable {
         /// The first error in the transaction.
         cause: Arc<Error>,
@@ -659,6 +695,7 @@ pub enum Error {
     /// The transaction may or may not have been committed, so repeating it could duplicate its records.
     /// [`TransactionalProducer::begin`](crate::producer::TransactionalProducer::begin) retries the commit.
     #[error("the transaction may or may not have been committed ({cause}); call `begin` to retry the commit")]
+    #[non_exhaustive]
     CommitOutcomeUnknown {
         /// The error of the last attempt.
         cause: Arc<Error>,
@@ -669,6 +706,7 @@ pub enum Error {
     /// The consumer is not a member of the group, usually because it exceeded a timeout.
     #[error("group {} rejected a request from {}: {reason}", Abbreviated(group), describe_member(member))]
     #[doc(alias = "UNKNOWN_MEMBER_ID")]
+    #[non_exhaustive]
     UnknownMemberId {
         /// The group id.
         group: String,
@@ -679,6 +717,7 @@ pub enum Error {
     },
     /// The group has no static member with this instance id.
     #[error("group {} has no member with instance id {}", Abbreviated(group), Abbreviated(instance))]
+    #[non_exhaustive]
     UnknownInstanceId {
         /// The group id.
         group: String,
@@ -688,6 +727,7 @@ pub enum Error {
     /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
     #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
     #[doc(alias = "FENCED_MEMBER_EPOCH")]
+    #[non_exhaustive]
     FencedMemberEpoch {
         /// The group id.
         group: String,
@@ -699,6 +739,7 @@ pub enum Error {
     /// The member's epoch has advanced since the commit was prepared. Commit again with the current epoch.
     #[error("member {member} of group {group:?} tried to commit with stale epoch {epoch}; retry")]
     #[doc(alias = "STALE_MEMBER_EPOCH")]
+    #[non_exhaustive]
     StaleMemberEpoch {
         /// The group id.
         group: String,
@@ -716,6 +757,7 @@ pub enum Error {
         "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
          the transaction"
     )]
+    #[non_exhaustive]
     RevokedBeforeCommit {
         /// The group id.
         group: String,
@@ -725,6 +767,7 @@ pub enum Error {
     /// Another member has joined with the same instance id (Kafka: `group.instance.id`).
     #[error("another member of group {group:?} has joined with the instance id {instance:?}")]
     #[doc(alias = "FENCED_INSTANCE_ID")]
+    #[non_exhaustive]
     FencedInstanceId {
         /// The group id.
         group: String,
@@ -734,6 +777,7 @@ pub enum Error {
     /// The group does not exist.
     #[error("unknown group {}", Abbreviated(group))]
     #[doc(alias = "GROUP_ID_NOT_FOUND")]
+    #[non_exhaustive]
     UnknownGroup {
         /// The group id.
         group: String,
@@ -743,6 +787,7 @@ pub enum Error {
     /// A static member stays in the group for one session timeout after it is closed, or after the log is reopened.
     #[error("group {group:?} is not empty; close its consumers first")]
     #[doc(alias = "NON_EMPTY_GROUP")]
+    #[non_exhaustive]
     GroupNotEmpty {
         /// The group id.
         group: String,
@@ -750,6 +795,7 @@ pub enum Error {
     /// The group has reached its maximum size (Kafka: `group.consumer.max.size`).
     #[error("group {group:?} has reached its limit of {limit} members (`GroupConfig::max_members`)")]
     #[doc(alias = "GROUP_MAX_SIZE_REACHED")]
+    #[non_exhaustive]
     GroupMaxSizeReached {
         /// The group id.
         group: String,
@@ -761,6 +807,7 @@ pub enum Error {
     /// A [`Consumer`](crate::Consumer) cannot join a group while Kafka clients use it with `group.protocol=classic`.
     #[error("group {} rejected a member: {reason}", Abbreviated(group))]
     #[doc(alias = "INCONSISTENT_GROUP_PROTOCOL")]
+    #[non_exhaustive]
     InconsistentGroupProtocol {
         /// The group id.
         group: String,
@@ -769,6 +816,7 @@ pub enum Error {
     },
     /// A member of a classic group sent a request for another generation than the current one. It must rejoin.
     #[error("group {} is not at generation {generation}; rejoin", Abbreviated(group))]
+    #[non_exhaustive]
     IllegalGeneration {
         /// The group id.
         group: String,
@@ -778,6 +826,7 @@ pub enum Error {
     /// A classic group is rebalancing. The member must rejoin.
     #[error("group {} is rebalancing; rejoin", Abbreviated(group))]
     #[doc(alias = "REBALANCE_IN_PROGRESS")]
+    #[non_exhaustive]
     RebalanceInProgress {
         /// The group id.
         group: String,
@@ -785,6 +834,7 @@ pub enum Error {
     /// A member of a classic group requested a session timeout outside the allowed range.
     #[error("the session timeout of {timeout:?} is not between 6 seconds and 30 minutes")]
     #[doc(alias = "INVALID_SESSION_TIMEOUT")]
+    #[non_exhaustive]
     InvalidSessionTimeout {
         /// The requested timeout.
         timeout: Duration,
@@ -792,6 +842,7 @@ pub enum Error {
     /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
     #[error("group {group:?} is still subscribed to topic {topic:?}; close or resubscribe its consumers first")]
     #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
+    #[non_exhaustive]
     GroupSubscribedToTopic {
         /// The group id.
         group: String,
@@ -800,6 +851,7 @@ pub enum Error {
     },
     /// The group has no committed offset for the partition.
     #[error("group {group:?} has no committed offset for {partition}")]
+    #[non_exhaustive]
     NoCommittedOffset {
         /// The group id.
         group: String,
@@ -809,6 +861,7 @@ pub enum Error {
     /// An open transaction has a pending offset commit for the partition (KIP-447).
     #[error("group {group:?} has a pending transactional offset commit for {partition}; retry")]
     #[doc(alias = "UNSTABLE_OFFSET_COMMIT")]
+    #[non_exhaustive]
     UnstableOffsetCommit {
         /// The group id.
         group: String,
@@ -818,6 +871,7 @@ pub enum Error {
     /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
     #[error("offset metadata for {partition} is {size} bytes; the limit is {limit} bytes")]
     #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
+    #[non_exhaustive]
     OffsetMetadataTooLarge {
         /// The affected partition.
         partition: TopicPartition,
@@ -829,6 +883,7 @@ pub enum Error {
     /// A subscription pattern is not a supported regular expression.
     #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
     #[doc(alias = "INVALID_REGULAR_EXPRESSION")]
+    #[non_exhaustive]
     InvalidPattern {
         /// The rejected pattern.
         pattern: String,
@@ -838,12 +893,14 @@ pub enum Error {
     /// The group coordinator is loading and does not have topic metadata yet.
     #[error("the coordinator for group {group:?} is loading; retry")]
     #[doc(alias = "COORDINATOR_LOAD_IN_PROGRESS")]
+    #[non_exhaustive]
     CoordinatorLoading {
         /// The group id.
         group: String,
     },
     /// A record in a coordinator's state partition cannot be read. Nothing was changed.
     #[error("coordinator state in {} is corrupt at offset {offset}: {reason}", path.display())]
+    #[non_exhaustive]
     CorruptCoordinatorState {
         /// The partition directory.
         path: PathBuf,
@@ -857,6 +914,7 @@ pub enum Error {
         "{}topic {topic:?} is not assigned to this consumer or reader",
         partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
     )]
+    #[non_exhaustive]
     NotAssigned {
         /// The topic name.
         topic: String,
@@ -865,12 +923,14 @@ pub enum Error {
     },
     /// A topic with this name already exists.
     #[error("topic {name:?} already exists")]
+    #[non_exhaustive]
     TopicExists {
         /// The topic name.
         name: String,
     },
     /// The name differs from an existing topic's only in dots and underscores, which collide in metric names.
     #[error("topic name {name:?} collides with topic {existing:?}: '.' and '_' are treated as equal")]
+    #[non_exhaustive]
     TopicNameCollision {
         /// The requested name.
         name: String,
@@ -883,6 +943,7 @@ pub enum Error {
         "topic {name:?} has the same id {id} as topic {existing:?}; remove `partition.metadata` from the copied \
          directories"
     )]
+    #[non_exhaustive]
     DuplicateTopicId {
         /// The name of the rejected topic.
         name: String,
@@ -896,6 +957,7 @@ pub enum Error {
         "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes when \
          partitions are added"
     )]
+    #[non_exhaustive]
     InvalidPartitions {
         /// The topic name.
         topic: String,
@@ -906,6 +968,7 @@ pub enum Error {
     },
     /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`).
     #[error("the producer's `buffer_memory` of {limit} bytes is exhausted; flush and retry, or raise it")]
+    #[non_exhaustive]
     BufferExhausted {
         /// The limit in bytes.
         limit: usize,
@@ -916,6 +979,7 @@ pub enum Error {
         "{partition} was truncated at offset {divergent_offset}: records of leader epoch {epoch} from there \
          to offset {position} were removed"
     )]
+    #[non_exhaustive]
     LogTruncation {
         /// The affected partition.
         partition: TopicPartition,
@@ -928,6 +992,7 @@ pub enum Error {
     },
     /// The directory belongs to a different cluster than expected.
     #[error("{} belongs to {found}, not to {expected}", path.display())]
+    #[non_exhaustive]
     InconsistentClusterId {
         /// The path of the directory.
         path: PathBuf,
@@ -943,6 +1008,7 @@ pub enum Error {
         describe_topic_id(*found)
     )]
     #[doc(alias = "INCONSISTENT_TOPIC_ID")]
+    #[non_exhaustive]
     InconsistentTopicId {
         /// The partition directory.
         path: PathBuf,
@@ -953,6 +1019,7 @@ pub enum Error {
     },
     /// A directory, or an entry in it, does not fit the layout of a log. It was not modified.
     #[error("cannot use {}: {reason}", path.display())]
+    #[non_exhaustive]
     InvalidLogDir {
         /// The offending file or directory.
         path: PathBuf,
@@ -961,6 +1028,7 @@ pub enum Error {
     },
     /// A record in the metadata log cannot be read. Nothing was changed.
     #[error("metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair`", path.display())]
+    #[non_exhaustive]
     CorruptMetadataLog {
         /// The directory of the metadata log.
         path: PathBuf,
@@ -972,24 +1040,28 @@ pub enum Error {
     /// The operation needs compaction or deletion, which the partition's `cleanup.policy` does not include.
     #[error("{reason}")]
     #[doc(alias = "POLICY_VIOLATION")]
+    #[non_exhaustive]
     CleanupPolicyMismatch {
         /// The operation, and the policy that it needs.
         reason: &'static str,
     },
     /// The operation is reserved for the log or cluster that manages the partition.
     #[error("{reason}")]
+    #[non_exhaustive]
     ManagedPartition {
         /// A description of the reserved operation.
         reason: &'static str,
     },
     /// The partition cannot begin a leader epoch, because it has already reached or passed that epoch.
     #[error("{reason}")]
+    #[non_exhaustive]
     InvalidLeaderEpoch {
         /// The rule that the epoch violates.
         reason: &'static str,
     },
     /// A custom `Replication` implementation broke the trait's contract.
     #[error("{reason}")]
+    #[non_exhaustive]
     ReplicationViolation {
         /// The rule that it violates.
         reason: &'static str,
@@ -1000,6 +1072,7 @@ pub enum Error {
         path.display(),
         owner.map(|id| format!(" by process {id}")).unwrap_or_default()
     )]
+    #[non_exhaustive]
     Locked {
         /// The path of the lock file, or of the locked directory.
         path: PathBuf,
@@ -1011,6 +1084,7 @@ pub enum Error {
     Forked,
     /// The log, partition or client is closed.
     #[error("cannot use {}: {reason}", path.display())]
+    #[non_exhaustive]
     Closed {
         /// The directory of the log or partition that the call tried to use.
         path: PathBuf,
@@ -1019,6 +1093,7 @@ pub enum Error {
     },
     /// An earlier write or sync failed and left the partition's on-disk state unknown.
     #[error("{} is poisoned by an earlier failure ({cause}) and rejects writes; reopen it", path.display())]
+    #[non_exhaustive]
     Poisoned {
         /// The partition directory.
         path: PathBuf,
@@ -1030,6 +1105,7 @@ pub enum Error {
     TimedOut,
     /// A cluster did not reach the requested state in time. It may still reach it later.
     #[error("timed out waiting for {condition}")]
+    #[non_exhaustive]
     WaitTimedOut {
         /// A description of the requested state, and of the part that was not reached.
         condition: String,
@@ -1040,6 +1116,7 @@ pub enum Error {
          out; close this producer",
         epoch.0, producer_id.0, current.0
     )]
+    #[non_exhaustive]
     ProducerFenced {
         /// The producer id.
         producer_id: ProducerId,
@@ -1054,6 +1131,7 @@ pub enum Error {
          old duplicate",
         producer_id.0, found.0, expected.0
     )]
+    #[non_exhaustive]
     OutOfOrderSequence {
         /// The producer id.
         producer_id: ProducerId,
@@ -1067,6 +1145,7 @@ pub enum Error {
     InvalidTransactionState(&'static str),
     /// A newer transaction coordinator has already written a marker for the producer. Nothing was written.
     #[error("coordinator epoch {epoch} is fenced by coordinator epoch {current}, for producer {}", producer_id.0)]
+    #[non_exhaustive]
     CoordinatorFenced {
         /// The producer id.
         producer_id: ProducerId,
@@ -1081,6 +1160,7 @@ pub enum Error {
     /// The node does not lead the partition. Nothing was written.
     #[error("the node is not the leader of {partition}; use a producer or consumer, which finds the leader")]
     #[doc(alias = "NOT_LEADER_OR_FOLLOWER")]
+    #[non_exhaustive]
     NotLeader {
         /// The affected partition.
         partition: TopicPartition,
@@ -1088,12 +1168,14 @@ pub enum Error {
     /// The partition has no leader, because none of the replicas that can be elected is running.
     #[error("{partition} has no leader; retry, and restart its replicas if they are down")]
     #[doc(alias = "LEADER_NOT_AVAILABLE")]
+    #[non_exhaustive]
     LeaderNotAvailable {
         /// The affected partition.
         partition: TopicPartition,
     },
     /// The leader changed before an append was committed. The records may or may not be in the log.
     #[error("the leader of {partition} changed before the write was committed; its outcome is unknown")]
+    #[non_exhaustive]
     LeadershipLost {
         /// The affected partition.
         partition: TopicPartition,
@@ -1101,6 +1183,7 @@ pub enum Error {
     /// The request's leader epoch is older than the receiver's.
     #[error("leader epoch {epoch} of {partition} is older than the current epoch {current}; retry")]
     #[doc(alias = "FENCED_LEADER_EPOCH")]
+    #[non_exhaustive]
     FencedLeaderEpoch {
         /// The affected partition.
         partition: TopicPartition,
@@ -1112,6 +1195,7 @@ pub enum Error {
     /// The request's leader epoch is newer than the receiver's.
     #[error("leader epoch {epoch} of {partition} is newer than the receiver's epoch {current}; retry")]
     #[doc(alias = "UNKNOWN_LEADER_EPOCH")]
+    #[non_exhaustive]
     UnknownLeaderEpoch {
         /// The affected partition.
         partition: TopicPartition,
@@ -1123,6 +1207,7 @@ pub enum Error {
     /// The ISR is smaller than `min_insync_replicas`. Nothing was written.
     #[error("{partition} has {in_sync} in-sync replicas but needs {required}; restart the missing nodes")]
     #[doc(alias = "NOT_ENOUGH_REPLICAS")]
+    #[non_exhaustive]
     NotEnoughReplicas {
         /// The affected partition.
         partition: TopicPartition,
@@ -1134,6 +1219,7 @@ pub enum Error {
     /// The ISR shrank below `min_insync_replicas` after an append. The records may still be committed later.
     #[error("{partition} has {in_sync} in-sync replicas but needs {required}; the outcome of the write is unknown")]
     #[doc(alias = "NOT_ENOUGH_REPLICAS_AFTER_APPEND")]
+    #[non_exhaustive]
     NotEnoughReplicasAfterAppend {
         /// The affected partition.
         partition: TopicPartition,
@@ -1149,6 +1235,7 @@ pub enum Error {
         if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" },
         if *is_outcome_unknown { describe_write_failure(cause) } else { cause.to_string() }
     )]
+    #[non_exhaustive]
     DeliveryTimedOut {
         /// The affected partition.
         partition: TopicPartition,
@@ -1162,6 +1249,7 @@ pub enum Error {
         "the outcome of a batch for {partition} is unknown, and sending it again may duplicate it; last error: {}",
         describe_write_failure(cause)
     )]
+    #[non_exhaustive]
     DeliveryUnknown {
         /// The affected partition.
         partition: TopicPartition,
@@ -1171,6 +1259,7 @@ pub enum Error {
     /// The replica is restoring corrupt or missing data from another replica.
     #[error("a replica of {partition} is restoring corrupt data from another replica; retry")]
     #[doc(alias = "REPLICA_NOT_AVAILABLE")]
+    #[non_exhaustive]
     ReplicaUnderRepair {
         /// The affected partition.
         partition: TopicPartition,
@@ -1178,6 +1267,7 @@ pub enum Error {
     /// A new leader does not know the latest committed offset yet (KIP-207).
     #[error("the new leader of {partition} does not know its high watermark yet; retry")]
     #[doc(alias = "OFFSET_NOT_AVAILABLE")]
+    #[non_exhaustive]
     OffsetNotAvailable {
         /// The affected partition.
         partition: TopicPartition,
@@ -1185,6 +1275,7 @@ pub enum Error {
     /// The topic id is not in the receiver's metadata, which may be out of date.
     #[error("unknown topic id {id}")]
     #[doc(alias = "UNKNOWN_TOPIC_ID")]
+    #[non_exhaustive]
     UnknownTopicId {
         /// The topic id.
         id: TopicId,
@@ -1193,12 +1284,14 @@ pub enum Error {
     /// effect.
     #[error("the node is not the coordinator for {partition}; retry")]
     #[doc(alias = "NOT_COORDINATOR")]
+    #[non_exhaustive]
     NotCoordinator {
         /// The partition that stores the coordinator's state.
         partition: TopicPartition,
     },
     /// The metadata quorum on a node stopped because of an internal error.
     #[error("the metadata quorum stopped: {reason}; restart the node if this error persists")]
+    #[non_exhaustive]
     QuorumStopped {
         /// A description of the problem.
         reason: String,
@@ -1206,6 +1299,7 @@ pub enum Error {
     /// The node is not the active controller.
     #[error("node {node} is not the active controller; retry")]
     #[doc(alias = "NOT_CONTROLLER")]
+    #[non_exhaustive]
     NotController {
         /// The id of the node.
         node: NodeId,
@@ -1215,6 +1309,7 @@ pub enum Error {
     QuorumUnavailable,
     /// The controller refused to add or remove a voter.
     #[error("cannot add or remove voter {node}: {reason}")]
+    #[non_exhaustive]
     InvalidVoterChange {
         /// The id of the node.
         node: NodeId,
@@ -1224,6 +1319,7 @@ pub enum Error {
     /// Another node is starting, stopping or overloaded. The request may have taken effect.
     #[error("node {node} is unavailable; retry")]
     #[doc(alias = "BROKER_NOT_AVAILABLE")]
+    #[non_exhaustive]
     NodeUnavailable {
         /// The id of the node.
         node: NodeId,
@@ -1231,6 +1327,7 @@ pub enum Error {
     /// Another node did not respond in time. The request may have taken effect.
     #[error("node {node} did not respond in time; check that it is running and reachable")]
     #[doc(alias = "REQUEST_TIMED_OUT")]
+    #[non_exhaustive]
     RequestTimedOut {
         /// The id of the node.
         node: NodeId,
@@ -1239,6 +1336,7 @@ pub enum Error {
     /// again.
     #[error("the registration of node {node} is not current; it must register again")]
     #[doc(alias = "STALE_BROKER_EPOCH")]
+    #[non_exhaustive]
     StaleNodeEpoch {
         /// The id of the node.
         node: NodeId,
@@ -1246,6 +1344,7 @@ pub enum Error {
     /// An ISR change is based on an outdated partition state.
     #[error("the ISR change for {partition} is based on an outdated partition epoch")]
     #[doc(alias = "INVALID_UPDATE_VERSION")]
+    #[non_exhaustive]
     StalePartitionEpoch {
         /// The affected partition.
         partition: TopicPartition,
@@ -1253,6 +1352,7 @@ pub enum Error {
     /// An ISR change includes a node that is fenced or has restarted (KIP-903).
     #[error("node {node} cannot be in the ISR of {partition}: it is fenced or has restarted")]
     #[doc(alias = "INELIGIBLE_REPLICA")]
+    #[non_exhaustive]
     IneligibleReplica {
         /// The affected partition.
         partition: TopicPartition,
@@ -1266,6 +1366,7 @@ pub enum Error {
     /// The node id is already in use by a running node that has a different log directory.
     #[error("another running node has the id {node}; give each node its own id")]
     #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
+    #[non_exhaustive]
     DuplicateNodeId {
         /// The id of the node.
         node: NodeId,
@@ -1274,6 +1375,7 @@ pub enum Error {
     /// rejected.
     #[error("{reason}")]
     #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
+    #[non_exhaustive]
     InvalidReassignment {
         /// A description of the request and of the reason for rejecting it.
         reason: String,
@@ -1281,6 +1383,7 @@ pub enum Error {
     /// A topic needs more replicas than the cluster has nodes.
     #[error("cannot place {requested} replicas on {nodes} nodes; start more nodes or lower `replication_factor`")]
     #[doc(alias = "INVALID_REPLICATION_FACTOR")]
+    #[non_exhaustive]
     InvalidReplicationFactor {
         /// The replication factor.
         requested: u32,
@@ -1289,6 +1392,7 @@ pub enum Error {
     },
     /// Another node runs an incompatible version of this library.
     #[error("node {node} does not support {feature}; run compatible versions on all nodes")]
+    #[non_exhaustive]
     UnsupportedProtocol {
         /// The id of the node.
         node: NodeId,
@@ -1297,6 +1401,7 @@ pub enum Error {
     },
     /// A request or its response exceeds the size limit for messages between nodes (Kafka: `socket.request.max.bytes`).
     #[error("a message of {size} bytes exceeds the limit of {limit} bytes between nodes")]
+    #[non_exhaustive]
     RequestTooLarge {
         /// The size of the message in bytes.
         size: usize,
@@ -1306,12 +1411,14 @@ pub enum Error {
     /// A message between nodes is malformed or violates the protocol.
     #[error("invalid message between nodes: {reason}")]
     #[doc(alias = "INVALID_REQUEST")]
+    #[non_exhaustive]
     InvalidRequest {
         /// A description of the problem.
         reason: String,
     },
     /// Another node reported an error that has no more specific variant.
     #[error("another node reported an error (Kafka error code {code}): {message}")]
+    #[non_exhaustive]
     Remote {
         /// Kafka's error code.
         code: i16,
@@ -1401,9 +1508,22 @@ fn describe_write_failure(cause: &Error) -> String {
 }
 
 impl Error {
-    /// Wraps an I/O error. `operation` is a verb, such as "read" or "sync".
-    pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
+    /// Creates an [`Error::Io`]. `operation` is a verb, such as "read" or "sync".
+    #[must_use]
+    pub fn io(operation: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::Io { operation, path: path.into(), source: Arc::new(source) }
+    }
+
+    /// Creates an [`Error::InvalidLogDir`], with which a custom metadata quorum can stop its node.
+    #[must_use]
+    pub fn invalid_log_dir(path: impl Into<PathBuf>, reason: LogDirProblem) -> Self {
+        Self::InvalidLogDir { path: path.into(), reason }
+    }
+
+    /// Creates an [`Error::QuorumStopped`], with which a custom metadata quorum reports an internal error.
+    #[must_use]
+    pub fn quorum_stopped(reason: impl Into<String>) -> Self {
+        Self::QuorumStopped { reason: reason.into() }
     }
 
     #[cold]
@@ -1458,8 +1578,8 @@ impl Error {
     /// Returns the category of this error, which indicates how to recover from it.
     ///
     /// ```
-    /// use taffrail::{Error, ErrorKind, Offset};
-    /// let error = Error::LogEndOffsetMismatch { expected: Offset(3), actual: Offset(5) };
+    /// use taffrail::{Error, ErrorKind};
+    /// let error = Error::io("write", "data/orders-0", std::io::ErrorKind::StorageFull.into());
     /// assert_eq!(error.kind(), ErrorKind::Retriable);
     /// ```
     #[must_use]

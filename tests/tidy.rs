@@ -66,6 +66,10 @@ const CLI: &str = "bin/taffrail/";
 const ALLOWED_IN_CLI: &[&str] =
     &["std::fs", "std::net", "rustls", "thread::spawn", "thread::Builder", "SystemTime", "Instant"];
 
+/// The public structs that never gain a field, because they are complete values or mirror a file format.
+const EXHAUSTIVE_STRUCTS: &[&str] =
+    &["ClockReading", "EndTxnMarker", "EntryId", "Position", "ReplicaKey", "TopicPartition"];
+
 const MAX_ROOT_EXPORTS: usize = 25;
 const MAX_FOLDER_ENTRIES: usize = 25;
 
@@ -385,6 +389,36 @@ fn crate_root_exports_few_names() {
     assert!(!statements.concat().contains('*'), "the crate root has a glob export");
     let count = statements.into_iter().flat_map(paths).count();
     assert!((1..=MAX_ROOT_EXPORTS).contains(&count), "the crate root exports {count} names");
+}
+
+#[test]
+fn public_structs_can_gain_fields() {
+    let mut violations = Vec::new();
+    for source in sources().iter().filter(|source| !source.path.starts_with("segment/")) {
+        for item in source.code.split("\n}") {
+            let Some((before, declaration)) = item.rsplit_once("\npub struct ") else { continue };
+            let Some((header, fields)) = declaration.split_once('\n') else { continue };
+            let name = header.split(['<', ' ']).next().unwrap();
+            let attributes = before.rsplit(";\n").next().unwrap();
+            let has_private_field = fields.lines().any(|line| line.contains(": ") && !line.starts_with("    pub "));
+            let can_gain_fields = has_private_field || attributes.contains("#[non_exhaustive]");
+            if header.ends_with('{') && !can_gain_fields && !EXHAUSTIVE_STRUCTS.contains(&name) {
+                violations.push(format!("{}: mark {name} as #[non_exhaustive]", source.path));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
+#[test]
+fn error_variants_can_gain_fields() {
+    let lines: Vec<_> = include_str!("../src/error.rs").lines().collect();
+    for pair in lines.windows(2) {
+        let Some(name) = pair[1].trim_start().strip_suffix(" {") else { continue };
+        if name.starts_with(char::is_uppercase) && name.chars().all(is_identifier_char) {
+            assert_eq!(pair[0].trim_start(), "#[non_exhaustive]", "mark {name} as #[non_exhaustive]");
+        }
+    }
 }
 
 #[test]

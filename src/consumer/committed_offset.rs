@@ -16,6 +16,7 @@ use crate::types::{LeaderEpoch, Offset, TopicPartition};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[doc(alias = "OffsetAndMetadata")]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
 pub struct CommittedOffset {
     /// The offset of the next record to read, which is one past the last processed record.
     pub offset: Offset,

@@ -29,13 +29,17 @@ use crate::util::collections::SortedSet;
 ///         match context.key {
 ///             Some(b"head-office") => 0,
 ///             _ if partitions == 0 => 0,
-///             _ => 1 + DefaultPartitioner.partition(&PartitionerContext { partitions, ..*context }) % partitions,
+///             _ => {
+///                 let mut others = *context;
+///                 others.partitions = partitions;
+///                 1 + DefaultPartitioner.partition(&others) % partitions
+///             }
 ///         }
 ///     }
 /// }
 ///
 /// let key = Some(b"head-office".as_slice());
-/// let context = PartitionerContext { topic: "sales", key, value: None, partitions: 8, sticky_partition: 3 };
+/// let context = PartitionerContext::new("sales", key, 8);
 /// assert_eq!(HeadOffice.partition(&context), 0);
 /// ```
 #[doc(alias = "partitioner.class")]
@@ -50,6 +54,7 @@ pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
 
 /// The record and topic information passed to a [`Partitioner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct PartitionerContext<'a> {
     /// The topic name.
     pub topic: &'a str,
@@ -64,7 +69,13 @@ pub struct PartitionerContext<'a> {
     pub sticky_partition: u32,
 }
 
-impl PartitionerContext<'_> {
+impl<'a> PartitionerContext<'a> {
+    /// Creates the context for a record without a value. The sticky partition is 0.
+    #[must_use]
+    pub const fn new(topic: &'a str, key: Option<&'a [u8]>, partitions: u32) -> Self {
+        Self { topic, key, value: None, partitions, sticky_partition: 0 }
+    }
+
     /// Returns the partition that the key hashes to, or the sticky partition if there is no key.
     fn default_partition(&self) -> u32 {
         let Some(key) = self.key else { return self.sticky_partition };
@@ -79,10 +90,11 @@ impl PartitionerContext<'_> {
 ///
 /// ```
 /// use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
-/// let context =
-///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 3 };
+/// let mut context = PartitionerContext::new("orders", Some(b"abc"), 10);
+/// context.sticky_partition = 3;
 /// assert_eq!(DefaultPartitioner.partition(&context), 7);
-/// assert_eq!(DefaultPartitioner.partition(&PartitionerContext { key: None, ..context }), 3);
+/// context.key = None;
+/// assert_eq!(DefaultPartitioner.partition(&context), 3);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DefaultPartitioner;
@@ -104,10 +116,9 @@ impl Partitioner for DefaultPartitioner {
 /// ```
 /// use taffrail::producer::{KeySpreadPartitioner, Partitioner, PartitionerContext};
 /// let spread = KeySpreadPartitioner::new(3).only_keys(["abc"]);
-/// let hot =
-///     PartitionerContext { topic: "orders", key: Some(b"abc"), value: None, partitions: 10, sticky_partition: 0 };
+/// let hot = PartitionerContext::new("orders", Some(b"abc"), 10);
 /// assert_eq!([(); 4].map(|()| spread.partition(&hot)), [7, 8, 9, 7]);
-/// let other = PartitionerContext { key: Some(b"21"), ..hot };
+/// let other = PartitionerContext::new("orders", Some(b"21"), 10);
 /// assert_eq!(spread.partition(&other), spread.partition(&other));
 /// ```
 #[derive(Debug)]

@@ -43,6 +43,7 @@ use crate::types::Timestamp;
 
 /// A directory entry, returned by [`Storage::list`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct DirEntry {
     /// The file name, without the directory.
     pub name: String,
@@ -50,6 +51,20 @@ pub struct DirEntry {
     pub len: u64,
     /// Whether the entry is a directory.
     pub is_directory: bool,
+}
+
+impl DirEntry {
+    /// Creates the entry for a file of `len` bytes.
+    #[must_use]
+    pub const fn file(name: String, len: u64) -> Self {
+        Self { name, len, is_directory: false }
+    }
+
+    /// Creates the entry for a directory.
+    #[must_use]
+    pub const fn directory(name: String) -> Self {
+        Self { name, len: 0, is_directory: true }
+    }
 }
 
 /// Identifies one boot of the operating system. Equal values mean that there was no reboot in between.

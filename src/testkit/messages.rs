@@ -10,6 +10,7 @@ use crate::types::NodeId;
 
 /// A message with random field values.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Sample {
     /// The name of the type, such as `FetchRequest`.
     pub name: &'static str,

@@ -277,7 +277,7 @@ impl MetadataModel {
 
     /// Returns the reason why the quorum has not fully recovered, if there is one.
     pub(crate) fn pending_recovery(&self) -> Option<&'static str> {
-        let VoterSet { voters, learners } = self.voter_set_of(&self.committed);
+        let VoterSet { voters, learners, .. } = self.voter_set_of(&self.committed);
         if voters.iter().any(|key| self.wiped.contains(key)) {
             return Some("has not replaced a wiped voter");
         }

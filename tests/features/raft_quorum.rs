@@ -1,9 +1,7 @@
 //! Runs the conformance suites on `RaftQuorum`, and sends it forged messages.
 
 use std::ops::Range;
-use std::time::Duration;
 
-use bytes::Bytes;
 use taffrail::cluster::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
 use taffrail::testkit::fuzzing::forged_quorum_messages;
 use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
@@ -24,15 +22,9 @@ fn create(context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String
 #[test]
 fn single_voter_conforms() {
     quorum_suite(seeds(), &|log, seed| {
-        let context = QuorumContext {
-            local: ReplicaKey { node_id: NodeId(7), directory_id: [7; 16] },
-            initial_voters: &[NodeId(7)],
-            log,
-            snapshot: Bytes::new(),
-            election_timeout: Duration::from_secs(1),
-            max_message_bytes: 1024,
-            seed,
-        };
+        let local = ReplicaKey { node_id: NodeId(7), directory_id: [7; 16] };
+        let mut context = QuorumContext::new(local, &[NodeId(7)], log, seed);
+        context.max_message_bytes = 1024;
         create(&context).unwrap()
     });
 }

@@ -4,13 +4,14 @@ use std::fmt::Debug;
 use std::hash::Hash;
 use std::io;
 use std::iter::FusedIterator;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use taffrail::cluster::{quorum, transport};
 use taffrail::types::{NodeId, ParseError, ProducerId};
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 use taffrail::{admin, clock, config, consumer, lag, partition, producer, record, storage};
+
+use crate::support::clients::{ClientFixture, Mode};
 
 /// Fails to compile unless each type has the bounds.
 macro_rules! assert_impl {
@@ -94,11 +95,12 @@ fn ids_parse_their_own_output() {
 
 #[test]
 fn error_converts_to_io_error_and_back() {
-    let io = |kind: io::ErrorKind| Error::Io { operation: "write", path: "a".into(), source: Arc::new(kind.into()) };
+    let io = |kind: io::ErrorKind| Error::io("write", "a", kind.into());
+    let fixture = ClientFixture::new(Mode::Local);
     let cases = [
         (io(io::ErrorKind::StorageFull), io::ErrorKind::StorageFull),
         (io(io::ErrorKind::Interrupted), io::ErrorKind::Other),
-        (Error::UnknownTopic { name: "t".to_owned() }, io::ErrorKind::NotFound),
+        (fixture.log.describe_topic("t").unwrap_err(), io::ErrorKind::NotFound),
         (Error::InvalidRecord("empty"), io::ErrorKind::InvalidInput),
         (Error::TimedOut, io::ErrorKind::TimedOut),
         (Error::Forked, io::ErrorKind::Other),

@@ -227,8 +227,11 @@ fn future_timestamp_that_blocks_cleanup_is_reported() {
             partition.roll().unwrap();
         }
         assert_eq!(stall_after(MINUTE), (None, 0));
-        let stall = CleanupStall::FutureTimestamp { base_offset: Offset(1), timestamp: START_IN_MICROS };
-        assert_eq!(stall_after(8 * DAY), (Some(stall), 1));
+        let stall = stall_after(8 * DAY);
+        let (Some(CleanupStall::FutureTimestamp { base_offset, timestamp, .. }), 1) = stall else {
+            panic!("{stall:?}")
+        };
+        assert_eq!((base_offset, timestamp), (Offset(1), START_IN_MICROS));
         partition.advance_log_start_offset(Offset(2)).unwrap();
         assert_eq!(stall_after(MINUTE), (None, 0));
     }

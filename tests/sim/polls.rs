@@ -269,7 +269,7 @@ impl World {
         error: &Error,
     ) -> bool {
         match error {
-            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
+            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset, .. } => {
                 let state = self.member_error_state(group_index, member_index, states, partition);
                 let expected = state.map(|state| (state.position, state.start, state.end));
                 assert_eq!(expected, Some((requested.0, log_start_offset.0, log_end_offset.0)), "{error}");

@@ -411,7 +411,7 @@ impl World {
     /// Checks a poll error and handles it as an application would. Returns whether more records may be available.
     fn on_reader_poll_error(&mut self, index: usize, states: &[FetchState], error: &Error) -> bool {
         match error {
-            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
+            Error::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset, .. } => {
                 let state = self.reader_error_state(index, states, partition);
                 let expected = state.map(|state| (state.position.offset, state.start, state.end));
                 assert_eq!(
@@ -431,7 +431,7 @@ impl World {
                 self.readers[index].saved_positions.remove(&lost.partition_id);
                 self.seek_reader_to(index, partition, (*divergent_offset).into());
             }
-            Error::UnknownTopic { name } => {
+            Error::UnknownTopic { name, .. } => {
                 let topic = &self.model.topics[name];
                 let may_be_deleted = !topic.is_certainly_present() || topic.was_ever_deleted();
                 assert!(may_be_deleted, "reader {index}: {error}, but the topic was never deleted");

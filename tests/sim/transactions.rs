@@ -286,7 +286,7 @@ impl World {
                 self.trace.log(format_args!("{id}/{instance_index} fails to send {serial} to {name}: {error}"));
                 self.model.transactions[txn_index].has_failed = true;
                 let cause = match &error {
-                    Error::TransactionAbortable { cause } => (**cause).clone(),
+                    Error::TransactionAbortable { cause, .. } => (**cause).clone(),
                     other => other.clone(),
                 };
                 self.check_txn_send_error(actor_index, instance_index, &cause);

@@ -43,7 +43,7 @@ impl World {
 
     fn check_send_offsets_error(&mut self, actor_index: usize, instance_index: usize, fenced: Fenced, error: &Error) {
         let cause = match error {
-            Error::TransactionAbortable { cause } => (**cause).clone(),
+            Error::TransactionAbortable { cause, .. } => (**cause).clone(),
             other => other.clone(),
         };
         match &cause {

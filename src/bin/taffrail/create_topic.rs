@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::json;
-use taffrail::{Error, Log, TopicConfig};
+use taffrail::{Log, TopicConfig};
 
 use crate::Result;
 use crate::directory::{self, PausedLog};
@@ -43,7 +43,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
         }
         if directory::preview(dir)?.topic(topic).is_ok() {
-            return Err(Error::TopicExists { name: topic.clone() }.into());
+            return Err(format!("topic {topic:?} already exists").into());
         }
     }
     let paused = PausedLog::open(dir)?;

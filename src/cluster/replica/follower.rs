@@ -352,7 +352,8 @@ impl Follower {
             FollowerAction::Retry => return Ok(false),
             FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
                 return Err(Error::ReplicationViolation {
-                    reason: "the `Replication` implementation returned an action that contradicts the leader's response",
+                    reason: "the `Replication` implementation returned an action that contradicts the leader's \
+                             response",
                 });
             }
         }

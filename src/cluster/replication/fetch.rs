@@ -4,6 +4,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// A follower's fetch for one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Fetch {
     /// The node that sent the fetch.
     pub follower: NodeId,
@@ -13,8 +14,17 @@ pub struct Fetch {
     pub position: FetchPosition,
 }
 
+impl Fetch {
+    /// Creates a fetch, for example to test an implementation.
+    #[must_use]
+    pub const fn new(follower: NodeId, node_epoch: u64, position: FetchPosition) -> Self {
+        Self { follower, node_epoch, position }
+    }
+}
+
 /// The state of a follower's log, as reported to the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FetchPosition {
     /// The first offset to fetch.
     pub offset: Offset,
@@ -44,6 +54,7 @@ pub enum FetchDecision {
 
 /// The leader's response for one partition, without the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct FetchResponse {
     /// The leader's decision.
     pub decision: FetchDecision,
@@ -53,6 +64,19 @@ pub struct FetchResponse {
     pub log_end_offset: Offset,
     /// The leader's high watermark.
     pub high_watermark: Offset,
+}
+
+impl FetchResponse {
+    /// Creates a response, for example to test an implementation.
+    #[must_use]
+    pub const fn new(
+        decision: FetchDecision,
+        log_start_offset: Offset,
+        log_end_offset: Offset,
+        high_watermark: Offset,
+    ) -> Self {
+        Self { decision, log_start_offset, log_end_offset, high_watermark }
+    }
 }
 
 /// The action that a follower takes on a response before it fetches again.

@@ -6,6 +6,7 @@ use crate::types::{LeaderEpoch, Offset};
 
 /// The offsets and leader epochs of the local log. The default value describes a new, empty log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LogView<'a> {
     /// The first offset in the log.
     pub log_start_offset: Offset,

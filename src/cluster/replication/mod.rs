@@ -173,6 +173,7 @@ impl ReplicationContext {
 
 /// The cluster metadata that concerns one partition. The controller may already have newer metadata.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct PartitionMetadata<'a> {
     /// The replicas, the ISR, the leader and the epochs.
     pub state: &'a PartitionState,
@@ -184,8 +185,21 @@ pub struct PartitionMetadata<'a> {
     pub active_nodes: &'a BTreeMap<NodeId, u64>,
 }
 
+impl<'a> PartitionMetadata<'a> {
+    /// Creates the metadata, for example to test an implementation.
+    #[must_use]
+    pub const fn new(
+        state: &'a PartitionState,
+        min_insync_replicas: usize,
+        active_nodes: &'a BTreeMap<NodeId, u64>,
+    ) -> Self {
+        Self { state, min_insync_replicas, active_nodes }
+    }
+}
+
 /// The result of [`Replication::poll`]. The default value requests nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LeaderOutput {
     /// The offset to advance the high watermark to. Has no effect unless it is above the current high watermark.
     pub high_watermark: Offset,
@@ -195,11 +209,20 @@ pub struct LeaderOutput {
     pub deadline: Option<MonotonicTime>,
 }
 
+impl LeaderOutput {
+    /// Creates an output that advances the high watermark, with no ISR change and no deadline.
+    #[must_use]
+    pub const fn new(high_watermark: Offset) -> Self {
+        Self { high_watermark, isr_change: None, deadline: None }
+    }
+}
+
 /// A request to replace the ISR (Kafka: `AlterPartition`).
 ///
 /// The controller accepts it only if all of its epochs are current, and then increments the partition epoch, even if
 /// the ISR is the same. At most one change per partition epoch can therefore succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct IsrChange {
     /// The leader epoch of the state to change.
     pub leader_epoch: LeaderEpoch,
@@ -207,6 +230,14 @@ pub struct IsrChange {
     pub partition_epoch: u32,
     /// The members of the new ISR, with their node epochs (KIP-903).
     pub isr: Vec<(NodeId, u64)>,
+}
+
+impl IsrChange {
+    /// Creates a request to replace the ISR of the state that has these epochs.
+    #[must_use]
+    pub const fn new(leader_epoch: LeaderEpoch, partition_epoch: u32, isr: Vec<(NodeId, u64)>) -> Self {
+        Self { leader_epoch, partition_epoch, isr }
+    }
 }
 
 /// The outcome of an [`IsrChange`]. It implies nothing about earlier changes whose outcome is unknown.

@@ -47,6 +47,7 @@ pub enum CompactionStopReason {
     Interrupted,
     /// The disk is full. No records are lost: segments that were already replaced stay compacted, and the rest are
     /// unchanged.
+    #[non_exhaustive]
     DiskFull {
         /// The file that could not be written.
         path: PathBuf,
@@ -95,6 +96,7 @@ pub enum CompactionStatus {
     /// There is nothing to do at the moment.
     Idle,
     /// The budget is used up. The next call continues the round.
+    #[non_exhaustive]
     InProgress {
         /// Number of bytes read and written by this call.
         bytes: u64,

@@ -107,7 +107,8 @@ impl Partition {
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
         if !self.inner.dir.is_standalone() {
             return Err(Error::ManagedPartition {
-                reason: "cannot set user metadata on a partition that belongs to a log; store the value in a compacted topic",
+                reason: "cannot set user metadata on a partition that belongs to a log; store the value in a \
+                         compacted topic",
             });
         }
         if value.len() > MAX_BYTES {

@@ -62,8 +62,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing the epoch
-    /// checkpoint. The role is then unchanged.
+    /// Returns [`Error::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing the
+    /// epoch checkpoint. The role is then unchanged.
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
         let start = self.inner.lock_writer()?.become_leader(epoch)?;
         self.inner.published.notify();

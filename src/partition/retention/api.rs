@@ -55,8 +55,9 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include deletion, or [`Error::OffsetPinned`]
-    /// if any of the records are pinned. Otherwise fails like [`Partition::advance_log_start_offset`].
+    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include deletion, or
+    /// [`Error::OffsetPinned`] if any of the records are pinned. Otherwise fails like
+    /// [`Partition::advance_log_start_offset`].
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
         self.inner.retention.delete_records(offset)

@@ -18,6 +18,7 @@ const MAX_AHEAD_MS: i64 = 3_600_000;
 pub enum CleanupStall {
     /// The next segment to delete or compact has a timestamp more than an hour in the future. Retention by age and
     /// `min_compaction_lag` keep that segment and all later ones until the timestamp is old enough.
+    #[non_exhaustive]
     FutureTimestamp {
         /// The segment's base offset.
         base_offset: Offset,

@@ -21,6 +21,7 @@ const MAX_STORAGE_OPERATIONS: u64 = 20_000;
 
 /// The result of [`wire`].
 #[derive(Debug, Default)]
+#[non_exhaustive]
 pub struct WireReport {
     /// The number of requests that were rejected as malformed or unsupported.
     pub invalid_requests: usize,

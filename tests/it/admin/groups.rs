@@ -110,7 +110,10 @@ fn resets_offsets_to_each_target(mode: Mode) {
     };
     let orders = || PartitionSelector::Topic("orders");
     let result = fixture.log.reset_group_offsets("g", PartitionSelector::All, OffsetResetTarget::Earliest);
-    assert!(matches!(result, Err(Error::UnknownGroup { group }) if group == "g"), "the group has no committed offsets");
+    assert!(
+        matches!(result, Err(Error::UnknownGroup { group, .. }) if group == "g"),
+        "the group has no committed offsets"
+    );
     assert_eq!(reset(orders(), OffsetResetTarget::Latest), [(0, 10), (1, 10)]);
     assert_eq!(reset(PartitionSelector::Partition("orders", 1), OffsetResetTarget::Shift(-4)), [(1, 6)]);
     assert_eq!(reset(PartitionSelector::All, OffsetResetTarget::Shift(-2)), [(0, 8), (1, 4)]);

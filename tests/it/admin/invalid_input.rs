@@ -107,11 +107,11 @@ fn rejects_invalid_topic_names(mode: Mode) {
 fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
     let (fixture, log) = setup(mode);
     let error = assert_rejected(&fixture, |log| log.create_topic("orders", TopicConfig::new()));
-    assert!(matches!(&error, Error::TopicExists { name } if name == "orders"), "{error}");
+    assert!(matches!(&error, Error::TopicExists { name, .. } if name == "orders"), "{error}");
     log.create_topic("a.b", TopicConfig::new()).unwrap();
     let error = assert_rejected(&fixture, |log| log.create_topic("a_b", TopicConfig::new()));
     assert!(
-        matches!(&error, Error::TopicNameCollision { name, existing } if name == "a_b" && existing == "a.b"),
+        matches!(&error, Error::TopicNameCollision { name, existing, .. } if name == "a_b" && existing == "a.b"),
         "{error}"
     );
     log.delete_topic("a.b").unwrap();
@@ -178,7 +178,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     let producer = log.producer().open().unwrap();
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let unknown_topic =
-        |error: Error| assert!(matches!(&error, Error::UnknownTopic { name } if name == "none"), "{error}");
+        |error: Error| assert!(matches!(&error, Error::UnknownTopic { name, .. } if name == "none"), "{error}");
     unknown_topic(assert_rejected(&fixture, |log| log.partition("none", 0)));
     unknown_topic(assert_rejected(&fixture, |log| log.describe_topic("none")));
     unknown_topic(assert_rejected(&fixture, |log| log.delete_topic("none")));
@@ -192,7 +192,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
 
     let unknown_partition = |error: Error| {
         let is_expected =
-            matches!(&error, Error::UnknownPartition { topic, partition: 3, partitions: 3 } if topic == "orders");
+            matches!(&error, Error::UnknownPartition { topic, partition: 3, partitions: 3, .. } if topic == "orders");
         assert!(is_expected, "{error}");
     };
     unknown_partition(assert_rejected(&fixture, |log| log.partition("orders", 3)));
@@ -201,7 +201,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     unknown_partition(assert_rejected(&fixture, |log| log.reader().partitions([("orders", 3)]).open()));
     unknown_partition(assert_rejected(&fixture, |_| reader.seek("orders", 3, Offset(0))));
     let error = assert_rejected(&fixture, |_| reader.seek("other", 0, Offset(0)));
-    assert!(matches!(&error, Error::NotAssigned { topic, partition: Some(0) } if topic == "other"), "{error}");
+    assert!(matches!(&error, Error::NotAssigned { topic, partition: Some(0), .. } if topic == "other"), "{error}");
     let error = assert_rejected(&fixture, |log| log.reader().open());
     assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
     // An out-of-range seek is reported by the next poll of that partition, and the position is not reset.
@@ -235,7 +235,7 @@ fn rejects_oversized_records(mode: Mode) {
     let error = assert_rejected(&fixture, |_| {
         producer.send("small", Record::new(&value[..2_000])).and_then(taffrail::producer::Delivery::wait)
     });
-    assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
+    assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000, .. }), "{error}");
     assert_eq!(fixture.partition("small", 0).log_end_offset(), end);
     let next = producer.send("small", Record::new("fits")).unwrap().wait().unwrap();
     assert_eq!(next.offset, end);
@@ -256,7 +256,7 @@ fn full_buffer_fails_immediately_with_fail_policy(mode: Mode) {
     let sent: Vec<_> = (0..2).map(|n| producer.send("orders", Record::new("v").partition(n)).unwrap()).collect();
     let before = snapshot_files(&fixture);
     let error = producer.send("orders", Record::new("v").partition(2)).unwrap_err();
-    assert!(matches!(error, Error::BufferExhausted { limit: 2_000 }), "{error}");
+    assert!(matches!(error, Error::BufferExhausted { limit: 2_000, .. }), "{error}");
     assert_eq!(error.kind(), ErrorKind::Retriable);
     assert!(snapshot_files(&fixture) == before);
     for delivery in sent {
@@ -315,7 +315,7 @@ fn full_buffer_times_out_with_block_policy() {
         clock.reached.wait();
         let before = snapshot_storage(&storage);
         let error = producer.send("orders", Record::new("v").partition(1)).unwrap_err();
-        assert!(matches!(error, Error::BufferExhausted { limit: 1_000 }), "{error}");
+        assert!(matches!(error, Error::BufferExhausted { limit: 1_000, .. }), "{error}");
         assert!(snapshot_storage(&storage) == before);
         clock.released.wait();
         slow.join().unwrap().unwrap();
@@ -432,7 +432,7 @@ fn only_a_new_log_rejects_unrelated_subdirectories() {
             let before = snapshot_directory(&path);
             let error = Log::open(&path).unwrap_err();
             assert!(
-                matches!(&error, Error::InvalidLogDir { path, reason: LogDirProblem::NotAPartition(_) }
+                matches!(&error, Error::InvalidLogDir { path, reason: LogDirProblem::NotAPartition(_), .. }
                     if *path == foreign),
                 "{error}"
             );

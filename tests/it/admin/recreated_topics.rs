@@ -169,7 +169,7 @@ fn commit_for_unknown_topic_is_rejected(mode: Mode) {
     log.create_topic("bills", TopicConfig::new()).unwrap();
     let mut consumer = log.consumer("billing").assign([("bills", 0)]).open().unwrap();
     let result = consumer.commit_offsets([(("orders", 0), Offset(5))]);
-    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "orders"));
+    assert!(matches!(result, Err(Error::UnknownTopic { name, .. }) if name == "orders"));
     log.create_topic("orders", TopicConfig::new()).unwrap();
     assert!(consumer.committed([("orders", 0)]).unwrap().is_empty());
 }

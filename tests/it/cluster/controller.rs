@@ -135,10 +135,10 @@ fn cluster_id_can_be_corrected_until_the_node_has_joined() {
 fn directory_belongs_to_one_node() {
     let storage = MemoryStorage::new(1);
     assert_eq!(open(&storage, 1, config()).unwrap().cluster_id(), "test");
-    assert_eq!(
+    assert!(matches!(
         expect_log_dir_problem(open(&storage, 2, config())),
-        LogDirProblem::WrongNodeId { found: NodeId(1), expected: NodeId(2) }
-    );
+        LogDirProblem::WrongNodeId { found: NodeId(1), expected: NodeId(2), .. }
+    ));
     assert_eq!(expect_log_dir_problem(builder(&storage).open()), LogDirProblem::InCluster);
 }
 
@@ -257,7 +257,7 @@ fn topics_are_administered_from_any_node() {
         assert_eq!(three.describe_topic("t").unwrap().config, changed);
 
         let too_many = one.create_topic("u", config().replication_factor(4));
-        assert!(matches!(too_many, Err(Error::InvalidReplicationFactor { requested: 4, nodes: 3 })));
+        assert!(matches!(too_many, Err(Error::InvalidReplicationFactor { requested: 4, nodes: 3, .. })));
         assert!(matches!(one.create_topic("__consumer_offsets", config()), Err(Error::InvalidName { .. })));
         two.delete_topic("t").unwrap();
         assert!(two.list_topics().is_empty() && files(&cluster.storage(2), "t-0").is_empty());
@@ -462,7 +462,7 @@ fn duplicate_node_id_is_refused() {
     cluster.try_restart(1, config()).unwrap();
     assert!(matches!(
         cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE),
-        Err(Error::DuplicateNodeId { node: NodeId(1) })
+        Err(Error::DuplicateNodeId { node: NodeId(1), .. })
     ));
     assert!(matches!(cluster.log(1).create_topic("t", TopicConfig::new()), Err(Error::DuplicateNodeId { .. })));
     assert_eq!(active_nodes(&cluster.log(0)), [0, 1]);

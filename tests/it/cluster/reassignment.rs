@@ -77,7 +77,7 @@ fn has_directory(cluster: &TestCluster, node: u32) -> bool {
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     let error = result.unwrap_err();
-    assert!(matches!(&error, Error::InvalidReassignment { reason } if reason.contains(expected)), "{error:?}");
+    assert!(matches!(&error, Error::InvalidReassignment { reason, .. } if reason.contains(expected)), "{error:?}");
 }
 
 #[test]

@@ -447,7 +447,9 @@ impl Replication for FaultyReplication {
     fn on_isr_outcome(&mut self, _: &IsrChange, _: IsrOutcome, _: MonotonicTime) {}
 
     fn poll(&mut self, _: &LogView<'_>, now: MonotonicTime) -> LeaderOutput {
-        LeaderOutput { high_watermark: Offset::MAX, isr_change: None, deadline: Some(now) }
+        let mut output = LeaderOutput::new(Offset::MAX);
+        output.deadline = Some(now);
+        output
     }
 }
 

@@ -649,7 +649,7 @@ fn full_disk_leaves_old_segments_intact() {
     storage.set_disk_full();
     let report = partition.compact_all(clock.now()).unwrap();
     assert!(
-        matches!(&report.stop_reason, CompactionStopReason::DiskFull { path } if path.starts_with(PATH)),
+        matches!(&report.stop_reason, CompactionStopReason::DiskFull { path, .. } if path.starts_with(PATH)),
         "{report}"
     );
     assert_eq!((report.segments_before, report.cleaned_offset), (0, Offset(0)));

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime, SystemClock};
-use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, StartOffset};
+use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, Position, StartOffset};
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::types::LeaderEpoch;
 use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
@@ -110,8 +110,8 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     fixture.send("orders", 0, 5);
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
-    let with_metadata =
-        CommittedOffset { offset: Offset(2), leader_epoch: Some(LeaderEpoch(0)), metadata: "as far as May".to_owned() };
+    let with_metadata = CommittedOffset::from(Position { offset: Offset(2), leader_epoch: Some(LeaderEpoch(0)) })
+        .metadata("as far as May");
     consumer.commit_offsets([(("orders", 0), with_metadata.clone())]).unwrap();
     assert_eq!(
         consumer.committed([("orders", 0), ("orders", 1)]).unwrap(),
@@ -127,7 +127,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     consumer.commit_offsets([(("orders", 0), CommittedOffset::from(Offset(1)).metadata("m".repeat(4096)))]).unwrap();
     // A commit that names an unknown partition is rejected as a whole.
     let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("a/b", 0), Offset(1))]);
-    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "a/b"));
+    assert!(matches!(result, Err(Error::UnknownTopic { name, .. }) if name == "a/b"));
     let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("orders", 9), Offset(1))]);
     assert!(matches!(result, Err(Error::UnknownPartition { partition: 9, .. })));
     let commits = consumer.committed([("orders", 0)]).unwrap();

@@ -160,7 +160,7 @@ fn directory_of_another_cluster_is_rejected() {
         let before = snapshot_directory(directory.path());
         let error = Log::builder(directory.path()).cluster_id(OTHER_CLUSTER).open().unwrap_err();
         assert!(
-            matches!(&error, Error::InconsistentClusterId { path, found, expected }
+            matches!(&error, Error::InconsistentClusterId { path, found, expected, .. }
                 if path == directory.path() && found.contains(CLUSTER) && expected.contains(OTHER_CLUSTER)),
             "{error}"
         );
@@ -416,7 +416,7 @@ fn conflicting_path_is_reported_before_metadata_changes() {
     std::fs::create_dir(path.join("orders-3")).unwrap();
     std::fs::copy(path.join("bills-0/partition.metadata"), path.join("orders-3/partition.metadata")).unwrap();
     let is_conflict = |error: &Error, name: &str| match error {
-        Error::InvalidLogDir { path, reason: LogDirProblem::PathExists } => path.ends_with(name),
+        Error::InvalidLogDir { path, reason: LogDirProblem::PathExists, .. } => path.ends_with(name),
         _ => false,
     };
     let error = log.create_topic("files", TopicConfig::new().partitions(2)).unwrap_err();

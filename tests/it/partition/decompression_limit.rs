@@ -39,7 +39,7 @@ fn append_enforces_exact_decompression_limit() {
     let _ = partition.append(&mut batch_of_size(1000)).unwrap();
     let mut oversized = batch_of_size(1001);
     let result = partition.append(&mut oversized).map(drop);
-    assert!(matches!(result, Err(Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000 })), "{result:?}");
+    assert!(matches!(result, Err(Error::DecompressedSizeExceeded { codec: "lz4", limit: 1000, .. })), "{result:?}");
     assert_eq!((partition.log_end_offset(), oversized.len()), (Offset(1), 1), "the builder keeps its records");
     let _ = partition.append(&mut batch(5000, Compression::None)).unwrap();
     partition.sync().unwrap();

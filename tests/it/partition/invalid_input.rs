@@ -54,7 +54,7 @@ fn rejects_oversized_batch() {
     let partition = open(PartitionConfig::new().max_message_bytes(1_000));
     let value = vec![0; 2_000];
     let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
-    assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000 }), "{error}");
+    assert!(matches!(error, Error::BatchTooLarge { size: 2_000.., limit: 1_000, .. }), "{error}");
     let partition = open(PartitionConfig::new().segment_bytes(500));
     let error = assert_rejected(&partition, &mut batch(&[Record::new(&value)]));
     assert!(matches!(error, Error::BatchTooLarge { limit: 500, .. }), "{error}");
@@ -70,7 +70,7 @@ fn rejects_empty_batch() {
 fn rejects_null_key_on_compacted_partition() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
     let error = assert_rejected(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
-    assert!(matches!(error, Error::NullKey { index: 1 }), "{error}");
+    assert!(matches!(error, Error::NullKey { index: 1, .. }), "{error}");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn rejects_disabled_codec() {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
     builder.push(&Record::new("v")).unwrap();
     let error = open(PartitionConfig::new()).append(&mut builder).unwrap_err();
-    assert!(matches!(error, Error::CodecDisabled { codec: "zstd" }), "{error}");
+    assert!(matches!(error, Error::CodecDisabled { codec: "zstd", .. }), "{error}");
 }
 
 #[cfg(feature = "zstd")]

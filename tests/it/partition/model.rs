@@ -227,7 +227,7 @@ impl Model {
                 assert_eq!(offsets_past_end, 0);
                 self.push(batch);
             }
-            Err(Error::LogEndOffsetMismatch { expected: reported, actual }) => {
+            Err(Error::LogEndOffsetMismatch { expected: reported, actual, .. }) => {
                 assert!(offsets_past_end > 0 && reported == expected && actual == Offset(batch.base));
             }
             Err(error) => panic!("{error}"),

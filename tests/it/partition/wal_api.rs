@@ -51,7 +51,7 @@ fn append_at_checks_log_end_offset() {
     let partition = open_on(&MemoryStorage::new(1), PartitionConfig::new());
     let _ = partition.append_at(Offset(0), &mut batch(2, 10, 1)).unwrap();
     let error = partition.append_at(Offset(0), &mut batch(2, 10, 1)).unwrap_err();
-    assert!(matches!(error, Error::LogEndOffsetMismatch { expected: Offset(0), actual: Offset(2) }), "{error}");
+    assert!(matches!(error, Error::LogEndOffsetMismatch { expected: Offset(0), actual: Offset(2), .. }), "{error}");
     let _ = partition.append_at(Offset(2), &mut batch(1, 10, 1)).unwrap();
 }
 

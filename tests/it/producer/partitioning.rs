@@ -6,13 +6,7 @@ use std::path::Path;
 use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
 
 fn partition_for(key: &str, partitions: u32) -> u32 {
-    let context = PartitionerContext {
-        topic: "flights",
-        key: Some(key.as_bytes()),
-        value: None,
-        partitions,
-        sticky_partition: 0,
-    };
+    let context = PartitionerContext::new("flights", Some(key.as_bytes()), partitions);
     DefaultPartitioner.partition(&context)
 }
 

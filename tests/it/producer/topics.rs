@@ -16,13 +16,7 @@ local_and_remote!(
 );
 
 fn default_partition(key: &str, partitions: u32) -> u32 {
-    DefaultPartitioner.partition(&PartitionerContext {
-        topic: "orders",
-        key: Some(key.as_bytes()),
-        value: None,
-        partitions,
-        sticky_partition: 0,
-    })
+    DefaultPartitioner.partition(&PartitionerContext::new("orders", Some(key.as_bytes()), partitions))
 }
 
 fn adding_partitions_keeps_open_batches(mode: Mode) {

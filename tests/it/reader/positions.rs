@@ -148,14 +148,14 @@ fn rejects_unknown_and_unassigned_partitions(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     create_topic(&fixture, "other", 1);
     let result = fixture.log.reader().topics(["t", "nothing"]).open();
-    assert!(matches!(result, Err(Error::UnknownTopic { name }) if name == "nothing"));
+    assert!(matches!(result, Err(Error::UnknownTopic { name, .. }) if name == "nothing"));
     let result = fixture.log.reader().partitions([("t", 1)]).open();
     assert!(matches!(result, Err(Error::UnknownPartition { partition: 1, partitions: 1, .. })));
     assert!(matches!(fixture.log.reader().open(), Err(Error::InvalidConfig { setting: "topics", .. })));
 
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
     let result = reader.seek("other", 0, Offset(0));
-    assert!(matches!(result, Err(Error::NotAssigned { topic, partition: Some(0) }) if topic == "other"));
+    assert!(matches!(result, Err(Error::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"));
     assert!(matches!(reader.seek("nothing", 0, Offset(0)), Err(Error::UnknownTopic { .. })));
     assert!(matches!(reader.position("t", 3), Err(Error::UnknownPartition { partition: 3, .. })));
     assert!(matches!(reader.pause("other"), Err(Error::NotAssigned { partition: None, .. })));

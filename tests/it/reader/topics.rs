@@ -76,7 +76,7 @@ fn deleted_topic_fails_without_blocking_others(mode: Mode) {
     append(&fixture, "t", 0, 1);
     let mut reader = fixture.log.reader().topics(["gone", "t"]).open().unwrap();
     fixture.log.delete_topic("gone").unwrap();
-    assert!(matches!(poll_once(&fixture, &mut reader), Err(Error::UnknownTopic { name }) if name == "gone"));
+    assert!(matches!(poll_once(&fixture, &mut reader), Err(Error::UnknownTopic { name, .. }) if name == "gone"));
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), Some(("t".to_owned(), 0, vec![0])));
     assert!(matches!(poll_once(&fixture, &mut reader), Err(Error::UnknownTopic { .. })));
     reader.seek_to_beginning(PartitionSelector::All).unwrap();

@@ -111,7 +111,7 @@ fn rejects_truncated_payload_with_valid_checksum() {
 #[test]
 fn rejects_zeroed_header() {
     assert_eq!(BatchHeader::parse(&[0; 100]), Err(Corruption::Length(0)));
-    assert_eq!(BatchHeader::parse(&[0; 16]), Err(Corruption::Truncated { needed: 61, available: 16 }));
+    assert!(matches!(BatchHeader::parse(&[0; 16]), Err(Corruption::Truncated { needed: 61, available: 16, .. })));
 }
 
 #[test]
@@ -123,9 +123,12 @@ fn validates_each_header_field() {
         changed[position..position + bytes.len()].copy_from_slice(bytes);
         BatchHeader::parse(&changed)
     };
-    let field = |field, value| Err(Corruption::Header { field, value });
-    assert_eq!(parse_patched(0, &(-1_i64).to_be_bytes()), field("baseOffset", -1));
-    assert_eq!(parse_patched(0, &i64::MAX.to_be_bytes()), field("lastOffsetDelta", 1));
+    let invalid_field = |position: usize, bytes: &[u8]| match parse_patched(position, bytes) {
+        Err(Corruption::Header { field, value, .. }) => (field, value),
+        other => panic!("expected an invalid header field, got {other:?}"),
+    };
+    assert_eq!(invalid_field(0, &(-1_i64).to_be_bytes()), ("baseOffset", -1));
+    assert_eq!(invalid_field(0, &i64::MAX.to_be_bytes()), ("lastOffsetDelta", 1));
     assert!(parse_patched(0, &(i64::MAX - 1).to_be_bytes()).is_ok());
     assert_eq!(parse_patched(8, &48_i32.to_be_bytes()), Err(Corruption::Length(48)));
     assert_eq!(parse_patched(8, &(-1_i32).to_be_bytes()), Err(Corruption::Length(-1)));
@@ -134,15 +137,15 @@ fn validates_each_header_field() {
         assert_eq!(parse_patched(16, &magic.to_be_bytes()), Err(Corruption::Magic(magic)));
     }
     for codec in 5..8_i16 {
-        assert_eq!(parse_patched(21, &codec.to_be_bytes()), field("attributes", i64::from(codec)));
+        assert_eq!(invalid_field(21, &codec.to_be_bytes()), ("attributes", i64::from(codec)));
     }
-    assert_eq!(parse_patched(23, &(-5_i32).to_be_bytes()), field("lastOffsetDelta", -5));
-    assert_eq!(parse_patched(43, &(-2_i64).to_be_bytes()), field("producerId", -2));
-    assert_eq!(parse_patched(51, &(-1_i16).to_be_bytes()), field("producerEpoch", -1));
-    assert_eq!(parse_patched(53, &(-2_i32).to_be_bytes()), field("baseSequence", -2));
-    assert_eq!(parse_patched(57, &(-1_i32).to_be_bytes()), field("recordCount", -1));
-    assert_eq!(parse_patched(57, &3_i32.to_be_bytes()), field("recordCount", 3));
-    assert_eq!(parse_patched(57, &i32::MAX.to_be_bytes()), field("recordCount", i64::from(i32::MAX)));
+    assert_eq!(invalid_field(23, &(-5_i32).to_be_bytes()), ("lastOffsetDelta", -5));
+    assert_eq!(invalid_field(43, &(-2_i64).to_be_bytes()), ("producerId", -2));
+    assert_eq!(invalid_field(51, &(-1_i16).to_be_bytes()), ("producerEpoch", -1));
+    assert_eq!(invalid_field(53, &(-2_i32).to_be_bytes()), ("baseSequence", -2));
+    assert_eq!(invalid_field(57, &(-1_i32).to_be_bytes()), ("recordCount", -1));
+    assert_eq!(invalid_field(57, &3_i32.to_be_bytes()), ("recordCount", 3));
+    assert_eq!(invalid_field(57, &i32::MAX.to_be_bytes()), ("recordCount", i64::from(i32::MAX)));
 }
 
 #[test]
@@ -219,7 +222,7 @@ fn rejects_decompression_bomb() {
             let bytes = builder.encode().unwrap();
             assert!(bytes.len() < size / 10, "expected a high compression ratio, got {} bytes", bytes.len());
             match parse(bytes) {
-                Err(Error::DecompressedSizeExceeded { codec: reported, limit }) => {
+                Err(Error::DecompressedSizeExceeded { codec: reported, limit, .. }) => {
                     assert_eq!((reported, limit), (codec.name(), MAX_DECOMPRESSED_BYTES));
                 }
                 other => panic!("{}: {other:?}", codec.name()),
@@ -238,7 +241,7 @@ fn rejects_invalid_compressed_data() {
                     assert_eq!(reported, codec);
                 }
                 Err(Error::InvalidBatch { reason: Corruption::Record { .. }, .. }) => {} // The output was empty.
-                Err(Error::CodecDisabled { codec: reported }) => assert_eq!(reported, codec),
+                Err(Error::CodecDisabled { codec: reported, .. }) => assert_eq!(reported, codec),
                 other => panic!("{codec}: {other:?}"),
             }
         }

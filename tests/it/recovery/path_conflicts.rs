@@ -4,7 +4,6 @@
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
@@ -100,8 +99,8 @@ fn rejects_overlong_paths_and_symlink_loops() {
 #[test]
 fn read_only_file_system_is_not_retriable() {
     // Error 30 is `EROFS`.
-    let source = Arc::new(io::Error::from_raw_os_error(30));
-    let error = Error::Io { operation: "write", path: "/mnt/wal-0/.lock".into(), source };
+    let source = io::Error::from_raw_os_error(30);
+    let error = Error::io("write", "/mnt/wal-0/.lock", source);
     assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     assert!(error.to_string().contains("/mnt/wal-0/.lock"), "{error}");
 }
@@ -116,7 +115,7 @@ fn rejects_path_with_nul_byte() {
 #[test]
 fn permanent_io_errors_are_not_retriable() {
     for kind in [io::ErrorKind::InvalidInput, io::ErrorKind::CrossesDevices, io::ErrorKind::PermissionDenied] {
-        let error = Error::Io { operation: "link", path: "/mnt/wal-0".into(), source: Arc::new(kind.into()) };
+        let error = Error::io("link", "/mnt/wal-0", kind.into());
         assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     }
 }

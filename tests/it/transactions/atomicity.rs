@@ -166,7 +166,7 @@ fn failed_send_forces_abort(mode: Mode) {
     assert!(matches!(transaction.send("none", Record::new("b")), Err(Error::UnknownTopic { .. })));
     assert!(matches!(transaction.send("orders", Record::new("c")), Err(Error::TransactionAbortable { .. })));
     let result = transaction.commit();
-    let Err(Error::TransactionAbortable { cause }) = result else { panic!("{result:?}") };
+    let Err(Error::TransactionAbortable { cause, .. }) = result else { panic!("{result:?}") };
     assert!(matches!(*cause, Error::UnknownTopic { .. }));
     commit_one(&mut producer, "d");
     assert_eq!(committed_values(&fixture, "orders"), set(&["d"]));

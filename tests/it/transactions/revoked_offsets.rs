@@ -129,7 +129,7 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
         let revoked = u32::from(first.assignment()[0].partition == 0);
         if recovery == "seek after rejection" || recovery == "continue after rejection" {
             let result = transaction.send_offsets(first.transaction_offsets());
-            let is_expected_error = matches!(&result, Err(Error::RevokedBeforeCommit { group, partition })
+            let is_expected_error = matches!(&result, Err(Error::RevokedBeforeCommit { group, partition, .. })
                 if group == "g" && partition.to_string() == format!("orders-{revoked}"));
             assert!(is_expected_error, "{result:?}");
             assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));

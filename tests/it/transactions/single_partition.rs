@@ -118,7 +118,10 @@ fn transaction_v1_state_transitions() {
     assert_eq!(txn_index_entries(&storage).len(), 1, "an empty transaction must not be indexed");
     let stale_coordinator = append_marker(&partition, Committed, 0, 2, V1);
     assert!(
-        matches!(stale_coordinator, Err(Error::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3 })),
+        matches!(
+            stale_coordinator,
+            Err(Error::CoordinatorFenced { producer_id: PRODUCER_ID, epoch: 2, current: 3, .. })
+        ),
         "{stale_coordinator:?}"
     );
     assert_eq!(append_marker(&partition, Aborted, 1, 4, V1).unwrap(), (104, 105));
@@ -127,7 +130,7 @@ fn transaction_v1_state_transitions() {
     let epoch = ProducerEpoch(0);
     let current = ProducerEpoch(1);
     assert!(
-        matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c })
+        matches!(fenced, Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: e, current: c, .. })
             if (e, c) == (epoch, current)),
         "{fenced:?}"
     );
@@ -135,7 +138,7 @@ fn transaction_v1_state_transitions() {
     assert!(
         matches!(
             out_of_order,
-            Err(Error::OutOfOrderSequence { producer_id: PRODUCER_ID, expected: Sequence(0), found: Sequence(2) })
+            Err(Error::OutOfOrderSequence { producer_id: PRODUCER_ID, expected: Sequence(0), found: Sequence(2), .. })
         ),
         "{out_of_order:?}"
     );
@@ -159,7 +162,12 @@ fn transaction_v2_state_transitions() {
     assert!(
         matches!(
             same_epoch,
-            Err(Error::ProducerFenced { producer_id: PRODUCER_ID, epoch: ProducerEpoch(0), current: ProducerEpoch(0) })
+            Err(Error::ProducerFenced {
+                producer_id: PRODUCER_ID,
+                epoch: ProducerEpoch(0),
+                current: ProducerEpoch(0),
+                ..
+            })
         ),
         "this could be a delayed marker of the previous transaction: {same_epoch:?}"
     );

@@ -219,5 +219,5 @@ impl Summary {
 }
 
 fn io_error(operation: &'static str, path: &Path, source: io::Error) -> taffrail::Error {
-    taffrail::Error::Io { operation, path: path.to_owned(), source: std::sync::Arc::new(source) }
+    taffrail::Error::io(operation, path, source)
 }

@@ -21,7 +21,7 @@ pub(crate) fn report_error(error: &(dyn std::error::Error + 'static)) -> ExitCod
 pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
     let Some(error) = error.downcast_ref::<Error>() else { return error.to_string() };
     match error {
-        Error::InvalidLogDir { path, reason } => {
+        Error::InvalidLogDir { path, reason, .. } => {
             let reason = match reason {
                 LogDirProblem::IsPartition => "it is a partition directory; specify its parent",
                 LogDirProblem::UnfinishedRepair => "its repair was interrupted; run `taffrail repair --write` again",
@@ -40,7 +40,7 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
             };
             format!("cannot use {}: {reason}", path.display())
         }
-        Error::Locked { path, owner } => {
+        Error::Locked { path, owner, .. } => {
             let owner = match owner {
                 Some(id) => format!("process {id}"),
                 None => "another process".to_owned(),
@@ -48,13 +48,13 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
             let directory = path.parent().unwrap_or(path).display();
             format!("{directory} is in use by {owner}; stop that process first, because this command locks the log")
         }
-        Error::CorruptMetadataLog { path, offset, reason } => {
+        Error::CorruptMetadataLog { path, offset, reason, .. } => {
             format!("metadata log in {} is corrupt at offset {offset}: {reason}; run `taffrail repair`", path.display())
         }
-        Error::PartitionOffline { partition, cause } => {
+        Error::PartitionOffline { partition, cause, .. } => {
             format!("{partition} is offline because {cause}; restore the file from a backup, or run `taffrail repair`")
         }
-        Error::UnacknowledgedLoss { partition, reason } => format!(
+        Error::UnacknowledgedLoss { partition, reason, .. } => format!(
             "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
              `taffrail repair --write`"
         ),

@@ -155,7 +155,7 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     while !interrupt.is_requested() {
         match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
-            Err(Error::WaitTimedOut { condition }) => {
+            Err(Error::WaitTimedOut { condition, .. }) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
                     note(format_args!("waiting for {condition}\n{}", transport.status()));
                     noted_at = Instant::now();

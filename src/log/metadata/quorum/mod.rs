@@ -30,6 +30,7 @@ pub type QuorumFactory = dyn Fn(&QuorumContext<'_>) -> Result<Box<dyn MetadataQu
 
 /// The stored state and the settings from which a [`QuorumFactory`] creates a quorum.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct QuorumContext<'a> {
     /// The identity of this node.
     pub local: ReplicaKey,
@@ -46,6 +47,23 @@ pub struct QuorumContext<'a> {
     pub max_message_bytes: usize,
     /// The seed for all random choices. It differs for each node and each start.
     pub seed: u64,
+}
+
+impl<'a> QuorumContext<'a> {
+    /// Creates a context for a test, with an empty snapshot, an election timeout of 1 second and messages of at most 1
+    /// MiB.
+    #[must_use]
+    pub const fn new(local: ReplicaKey, initial_voters: &'a [NodeId], log: &'a RaftLog, seed: u64) -> Self {
+        Self {
+            local,
+            initial_voters,
+            log,
+            snapshot: Bytes::new(),
+            election_timeout: Duration::from_secs(1),
+            max_message_bytes: 1 << 20,
+            seed,
+        }
+    }
 }
 
 /// A sans-IO consensus protocol that agrees on one sequence of entries.
@@ -166,6 +184,7 @@ pub enum Output {
 
 /// State that must be written to the log atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Persist {
     /// The sequence number, which starts at 1 and increases by one with each write.
     pub seq: PersistSeq,
@@ -175,12 +194,21 @@ pub struct Persist {
     pub entries: Vec<Entry>,
 }
 
+impl Persist {
+    /// Creates a write of `entries`, and of the hard state if it changed.
+    #[must_use]
+    pub const fn new(seq: PersistSeq, hard_state: Option<HardState>, entries: Vec<Entry>) -> Self {
+        Self { seq, hard_state, entries }
+    }
+}
+
 /// The sequence number of a [`Persist`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PersistSeq(pub u64);
 
 /// An entry in the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Entry {
     /// The index in the log. Indexes are consecutive and start at 0.
     pub index: Offset,
@@ -193,6 +221,12 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Creates an entry that does not change the voter set.
+    #[must_use]
+    pub const fn new(index: Offset, epoch: LeaderEpoch, payload: Bytes) -> Self {
+        Self { index, epoch, payload, voter_set: None }
+    }
+
     /// Returns the entry's index and epoch.
     #[must_use]
     pub const fn id(&self) -> EntryId {
@@ -217,6 +251,7 @@ impl fmt::Display for EntryId {
 
 /// The election state that a voter must persist: Raft's `currentTerm` and `votedFor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HardState {
     /// The latest epoch that the node has seen.
     pub epoch: LeaderEpoch,
@@ -229,6 +264,7 @@ pub struct HardState {
 
 /// The state of the quorum as seen by one node.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct QuorumStatus {
     /// The latest epoch that is durable on this node.
     pub epoch: LeaderEpoch,
@@ -247,8 +283,17 @@ pub struct QuorumStatus {
     pub error: Option<Error>,
 }
 
+impl QuorumStatus {
+    /// Creates a status with no voters, no learners and no error.
+    #[must_use]
+    pub const fn new(epoch: LeaderEpoch, leader: Option<NodeId>, role: Role, high_watermark: Offset) -> Self {
+        Self { epoch, leader, role, high_watermark, voters: Vec::new(), learners: Vec::new(), error: None }
+    }
+}
+
 /// The identity and progress of a voter or learner. Equivalent to Kafka's `QuorumInfo.ReplicaState`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReplicaStatus {
     /// The id of the node.
     pub node_id: NodeId,
@@ -284,6 +329,7 @@ pub enum Role {
     "this node is not the leader of the requested epoch; the current epoch is {epoch}{}",
     leader.map(|id| format!(", led by node {id}")).unwrap_or_default()
 )]
+#[non_exhaustive]
 pub struct NotLeader {
     /// The latest epoch known to this node.
     pub epoch: LeaderEpoch,
@@ -291,12 +337,29 @@ pub struct NotLeader {
     pub leader: Option<NodeId>,
 }
 
+impl NotLeader {
+    /// Creates the error from the latest epoch and leader that this node knows.
+    #[must_use]
+    pub const fn new(epoch: LeaderEpoch, leader: Option<NodeId>) -> Self {
+        Self { epoch, leader }
+    }
+}
+
 /// The error returned for a message that is malformed or does not belong to this quorum.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid quorum message from node {from}: {reason}")]
+#[non_exhaustive]
 pub struct InvalidMessage {
     /// The sender.
     pub from: NodeId,
     /// The reason that the message was rejected.
     pub reason: String,
+}
+
+impl InvalidMessage {
+    /// Creates the error for a message that the node `from` sent.
+    #[must_use]
+    pub const fn new(from: NodeId, reason: String) -> Self {
+        Self { from, reason }
+    }
 }

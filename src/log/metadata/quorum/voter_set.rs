@@ -37,6 +37,7 @@ impl ReplicaKey {
 /// Each list is sorted, names a node at most once, and has at most 255 members. While a node's lost directory is being
 /// replaced, the node is in both lists with different directory ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct VoterSet {
     /// The members that count towards a majority. A stored voter set has at least one.
     pub voters: Vec<ReplicaKey>,
