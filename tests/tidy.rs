@@ -15,7 +15,8 @@ const LAYERS: &[&[&str]] = &[
     &["util"],
     &["config", "clock"],
     &["record", "storage", "cluster::transport"],
-    &["protocol", "segment", "partition::journal", "partition::metadata::leader_epochs", "log::state_machine"],
+    &["protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
+    &["partition::journal"],
     &[
         "partition",
         "log::group::state_machine",

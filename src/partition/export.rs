@@ -33,7 +33,7 @@ use super::retention::pins::RetentionPin;
 use super::write::writer::Writer;
 use crate::config::CorruptionPolicy;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::segment::SegmentReader;
+use crate::segment::{SegmentFileName, SegmentReader};
 use crate::storage::directory::restrict_access;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::sync::{self, Mutex};
@@ -139,14 +139,14 @@ impl ExportSource {
         let Some(active) = self.view.segments.last() else { return Ok(()) };
         let sealed_count = self.view.segments.len() - 1;
         for segment in self.view.segments.range(0..sealed_count) {
-            let link_path = segment_file_path(target, segment, "log");
+            let link_path = segment_file_path(target, segment, ".log");
             let writer = writer.lock();
             self.check_unchanged(&writer)?;
             storage.link(&segment.path(), &link_path).map_err(|error| Error::io("link", segment.path(), error))?;
         }
-        active.copy_range(0..self.active_bytes, &segment_file_path(target, active, "log"), storage)?;
+        active.copy_range(0..self.active_bytes, &segment_file_path(target, active, ".log"), storage)?;
         for segment in self.view.segments.iter() {
-            segment.copy_txn_index(self.end, &segment_file_path(target, segment, "txnindex"), storage)?;
+            segment.copy_txn_index(self.end, &segment_file_path(target, segment, ".txnindex"), storage)?;
         }
         Ok(())
     }
@@ -180,6 +180,6 @@ impl ExportSource {
 }
 
 /// Returns the path that one of the files of `segment` has in `dir`.
-fn segment_file_path(dir: &PartitionDir, segment: &SegmentReader, extension: &str) -> PathBuf {
-    dir.join(&format!("{:020}.{extension}", segment.base_offset().0))
+fn segment_file_path(dir: &PartitionDir, segment: &SegmentReader, suffix: &str) -> PathBuf {
+    SegmentFileName::new(segment.base_offset(), suffix).path_in(&dir.path)
 }

@@ -15,6 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use super::file_name::SegmentFileName;
 use crate::error::{Error, Result};
 use crate::record::header::HEADER_BYTES;
 use crate::storage::{Storage, StorageFile};
@@ -35,12 +36,12 @@ impl FileKind {
     const ALL: [Self; 4] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
     const INDEXES: [Self; 3] = [Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
 
-    const fn extension(self) -> &'static str {
+    pub(super) const fn suffix(self) -> &'static str {
         match self {
-            Self::Log => "log",
-            Self::OffsetIndex => "index",
-            Self::TimeIndex => "timeindex",
-            Self::TxnIndex => "txnindex",
+            Self::Log => ".log",
+            Self::OffsetIndex => ".index",
+            Self::TimeIndex => ".timeindex",
+            Self::TxnIndex => ".txnindex",
         }
     }
 }
@@ -77,32 +78,14 @@ pub(super) enum FileState {
     Deleted(u64),
 }
 
-/// Returns Kafka's name for a segment file: the base offset padded to 20 digits, and an extension.
-fn file_name(base_offset: Offset, kind: FileKind) -> String {
-    format!("{:020}.{}", base_offset.0, kind.extension())
-}
-
 fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> String {
-    let name = file_name(base_offset, kind);
+    let name = SegmentFileName::new(base_offset, kind.suffix());
     match state {
-        FileState::Live => name,
+        FileState::Live => name.to_string(),
         FileState::Cleaned => format!("{name}.cleaned"),
         FileState::Swap => format!("{name}.swap"),
         FileState::Deleted(serial) => format!("{name}.{serial}.deleted"),
     }
-}
-
-/// Parses the base offset from the name of a `.log` file.
-pub(super) fn parse_base_offset(log_name: &str) -> Option<Offset> {
-    let digits = log_name.strip_suffix(".log")?;
-    if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let base_offset = Offset(digits.parse().ok()?);
-    if base_offset > Offset::MAX {
-        return None;
-    }
-    Some(base_offset)
 }
 
 /// Treats a missing file as success.

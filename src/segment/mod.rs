@@ -29,6 +29,7 @@
 
 mod bounds;
 mod config;
+mod file_name;
 mod file_scan;
 mod files;
 mod index;
@@ -48,6 +49,7 @@ mod writer;
 pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
 pub use config::SegmentConfig;
+pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub use index::time_index::{TimeIndex, TimeIndexEntry};

@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use super::bounds::ReadBounds;
 use super::config::SegmentConfig;
-use super::files::{FileKind, SegmentFiles, parse_base_offset};
+use super::file_name::SegmentFileName;
+use super::files::{FileKind, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
 use super::index::cache::LoadedIndexes;
 use super::index::offset_index::OffsetIndex;
@@ -121,7 +122,7 @@ impl Segment {
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let Some(base_offset) = parse_base_offset(&name) else {
+        let Some(base_offset) = SegmentFileName::parse_offset(&name, ".log") else {
             return Err(Error::InvalidName { name, reason: "expected a 20-digit base offset followed by .log" });
         };
         let directory = match path.parent() {

@@ -45,10 +45,3 @@ pub(crate) fn for_each_batch(
     }
     Ok(true)
 }
-
-/// Returns the base offset in a file name such as `00000000000000000042.log`, if the name ends in `suffix`.
-pub(crate) fn base_offset(name: &str, suffix: &str) -> Option<Offset> {
-    let stem = name.strip_suffix(suffix)?;
-    let digits = stem.get(..20)?;
-    digits.parse().ok().map(Offset)
-}

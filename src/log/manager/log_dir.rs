@@ -27,6 +27,7 @@ use std::sync::Arc;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
 use crate::storage::directory::{
@@ -35,7 +36,7 @@ use crate::storage::directory::{
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::tools::backup_dir;
-use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -234,7 +235,7 @@ impl LogDir {
 
     /// Returns `true` if no partition of `topic` has ever held a record.
     pub(crate) fn is_unwritten(&self, topic: &str) -> Result<bool> {
-        let first_segment = format!("{:020}.log", 0);
+        let first_segment = SegmentFileName::log(Offset::ZERO).to_string();
         let is_written =
             |entry: &DirEntry| entry.name.ends_with(".log") && (entry.len > 0 || entry.name != first_segment);
         for name in self.list_partitions()?.iter().filter(|name| name.topic == topic) {
@@ -574,8 +575,7 @@ fn check_is_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
 /// Returns `true` for a segment, `partition.metadata` or a lock file. Only the lock file also occurs in a log
 /// directory.
 fn is_partition_file(name: &str) -> bool {
-    let is_base_offset = |base: &str| base.len() == 20 && base.bytes().all(|byte| byte.is_ascii_digit());
-    name.strip_suffix(".log").is_some_and(is_base_offset) || name == partition_metadata::NAME || name == LOCK_FILE_NAME
+    SegmentFileName::resembles_log(name) || name == partition_metadata::NAME || name == LOCK_FILE_NAME
 }
 
 fn check_subdirectory_names(directory: &Path, entries: &[DirEntry]) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
 
-use super::batch_file::{base_offset, for_each_batch};
+use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, Result};
@@ -8,6 +8,7 @@ use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
 use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
 use crate::log::state_machine::partition_for::partition_for;
+use crate::segment::SegmentFileName;
 use crate::storage::directory::list;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -94,7 +95,7 @@ fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&s
     let storage = &*log_dir.storage;
     let directory = log_dir.path(&name.to_string());
     for segment in list(storage, &directory)? {
-        let Some(base) = base_offset(&segment.name, ".log") else { continue };
+        let Some(base) = SegmentFileName::parse_leading_offset(&segment.name, ".log") else { continue };
         let result = for_each_batch(storage, &directory.join(&segment.name), base, &mut |batch| {
             if batch.header().is_control() {
                 return Ok(());

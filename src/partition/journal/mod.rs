@@ -36,6 +36,7 @@ use std::sync::{Arc, Weak};
 
 use crate::config::JournalConfig;
 use crate::error::{Error, Result};
+use crate::segment::SegmentFileName;
 use crate::storage::directory::sync_directory;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
@@ -119,7 +120,7 @@ impl Commit {
         if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
             let marker = Marker::new(client.directory(), entry.marker_id);
             slot.insert(Dependent { marker, client: weak_client });
-            self.new_sources.push(client.directory().join(format!("{:020}.log", entry.base_offset.0)));
+            self.new_sources.push(client.directory().join(SegmentFileName::log(entry.base_offset).to_string()));
         }
         self.participants.push(Participant { client, end, generation });
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::format::{Entry, FILE_NAMES, Marker, VERSION};
 use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
 use crate::storage::{DirEntry, Storage, StorageFile};
@@ -117,7 +118,7 @@ impl JournalContents {
         };
         entries.chunk_by(|a, b| a.base_offset == b.base_offset).map(|entries| {
             let base_offset = entries[0].base_offset;
-            let path = marker.directory.join(format!("{:020}.log", base_offset.0));
+            let path = SegmentFileName::log(base_offset).path_in(&marker.directory);
             SegmentEntries { base_offset, path, entries }
         })
     }

@@ -73,6 +73,7 @@ use crate::error::{Corruption, Error, LogDirProblem, Result};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
 use crate::partition::replica::history::ReplicaHistory;
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
@@ -862,20 +863,11 @@ pub(crate) fn local_entry(entries: &SortedMap<TopicPartition, Offset>, name: &To
     entry.copied()
 }
 
-/// Parses a file name that consists of a 20-digit offset followed by `suffix`.
-pub(crate) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
-    let digits = name.strip_suffix(suffix)?;
-    let is_well_formed = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_well_formed {
-        return None;
-    }
-    let base = Offset(digits.parse().ok()?);
-    if base <= Offset::MAX { Some(base) } else { None }
-}
-
 /// Returns the offset in the name of a log, index or producer snapshot file.
 pub(crate) fn file_base_offset(name: &str) -> Option<Offset> {
-    [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().find_map(|suffix| parse_base_offset(name, suffix))
+    [".log", ".index", ".timeindex", ".txnindex", ".snapshot"]
+        .iter()
+        .find_map(|suffix| SegmentFileName::parse_offset(name, suffix))
 }
 
 /// Returns whether an entry of a partition's directory is a file that Kafka or taffrail creates there. Any other entry
@@ -888,7 +880,7 @@ pub(crate) fn is_own_file(entry: &DirEntry) -> bool {
     }
     let name = entry.name.as_str();
     let is_set_aside = name.split_once('.').is_some_and(|(base, suffix)| {
-        parse_base_offset(base, "").is_some() && (suffix.starts_with("cut-") || suffix.ends_with(".kept"))
+        SegmentFileName::parse_offset(base, "").is_some() && (suffix.starts_with("cut-") || suffix.ends_with(".kept"))
     });
     NAMES.contains(&name)
         || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
@@ -940,5 +932,5 @@ fn is_written_atomically(name: &str) -> bool {
     ];
     NAMES.contains(&name)
         || CheckpointKind::ALL.iter().any(|kind| kind.file_name() == name)
-        || parse_base_offset(name, ".snapshot").is_some()
+        || SegmentFileName::parse_offset(name, ".snapshot").is_some()
 }

@@ -25,8 +25,9 @@ use std::path::PathBuf;
 use super::snapshot_codec;
 use super::state::{ProducerState, ProducerStateEntry};
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::{PartitionDir, parse_base_offset};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
+use crate::segment::SegmentFileName;
 use crate::storage::{DirEntry, checkpoint};
 use crate::types::{Offset, ProducerId};
 use crate::util::collections::SortedSet;
@@ -69,7 +70,8 @@ impl SnapshotFiles {
     /// Collects the snapshots in a directory listing.
     pub(crate) fn from_entries(entries: &[DirEntry]) -> Self {
         let files = entries.iter().filter(|entry| !entry.is_directory);
-        let offsets: SortedSet<_> = files.filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect();
+        let offsets: SortedSet<_> =
+            files.filter_map(|entry| SegmentFileName::parse_offset(&entry.name, ".snapshot")).collect();
         Self { unchecked: offsets.clone(), offsets, unsynced: SortedSet::new() }
     }
 
@@ -276,7 +278,7 @@ pub(crate) fn sync(dir: &PartitionDir, offset: Offset) -> Result<bool> {
 }
 
 pub(crate) fn file_name(offset: Offset) -> String {
-    format!("{:020}.snapshot", offset.0)
+    SegmentFileName::new(offset, ".snapshot").to_string()
 }
 
 fn file_path(dir: &PartitionDir, offset: Offset) -> PathBuf {

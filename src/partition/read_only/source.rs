@@ -12,12 +12,12 @@ use crate::partition::journal::{self, Marker, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
-    EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, parse_base_offset,
-    read_findings,
+    EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, read_findings,
 };
 use crate::partition::recovery::integrity_check::end_of_lost_directory;
 use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
 use crate::partition::recovery::report::CorruptRange;
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
@@ -223,7 +223,10 @@ impl PartitionSource {
         }
         Ok(PartitionFiles {
             storage: Arc::clone(&self.log.storage),
-            snapshots: entries.iter().filter_map(|entry| parse_base_offset(&entry.name, ".snapshot")).collect(),
+            snapshots: entries
+                .iter()
+                .filter_map(|entry| SegmentFileName::parse_offset(&entry.name, ".snapshot"))
+                .collect(),
             epochs: epochs.unwrap_or_default(),
             directory,
             segments,
@@ -281,7 +284,7 @@ fn apply_merges(segments: &mut Vec<SegmentFile>, merges: &[Merge]) {
 fn segment_files(directory: &Path, entries: &[DirEntry], suffix: &str) -> Vec<SegmentFile> {
     let mut files = Vec::new();
     for entry in entries {
-        if let Some(base_offset) = parse_base_offset(&entry.name, suffix) {
+        if let Some(base_offset) = SegmentFileName::parse_offset(&entry.name, suffix) {
             let path = directory.join(&entry.name);
             files.push(SegmentFile { base_offset, path, sealed_size: entry.len, is_merged: false });
         }

@@ -12,7 +12,7 @@ use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState}
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir};
 
-use crate::segment::{Decoding, ReadBounds, Segment};
+use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
 use crate::types::Offset;
 
 const READ_BYTES: usize = 1 << 20;
@@ -263,7 +263,7 @@ fn create_missing_segments(
     for offsets in incomplete {
         let base = offsets.start;
         if let Err(index) = files.binary_search_by_key(&base, |&(file_base, _)| file_base) {
-            let path = dir.join(&format!("{:020}.log", base.0));
+            let path = SegmentFileName::log(base).path_in(&dir.path);
             dir.storage.create(&path, 0).map_err(|error| Error::io("create", path, error))?;
             files.insert(index, (base, 0));
         }

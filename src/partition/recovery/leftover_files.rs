@@ -22,11 +22,11 @@ use super::merged_segments::swap_end_offset;
 use crate::error::{Error, Result};
 use crate::partition::journal::Marker;
 use crate::partition::metadata::partition_dir::{
-    FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover, parse_base_offset,
+    FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover,
 };
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::write::batch_split;
-use crate::segment::Segment;
+use crate::segment::{Segment, SegmentFileName};
 use crate::storage::DirEntry;
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
@@ -75,7 +75,9 @@ pub(crate) fn clean_up_directory(
     let has_flags = entries.iter().any(|entry| entry.name == FLAGS_FILE);
     let has_failed_sync = entries.iter().any(|entry| entry.name == SYNC_FAILED_FILE);
     let has_active_txn_index = match segment_files.last() {
-        Some(&(base, _)) => file_names(&entries).any(|name| parse_base_offset(name, ".txnindex") == Some(base)),
+        Some(&(base, _)) => {
+            file_names(&entries).any(|name| SegmentFileName::parse_offset(name, ".txnindex") == Some(base))
+        }
         None => false,
     };
     Ok(DirectoryContents {
@@ -93,7 +95,7 @@ fn as_segment_file(entry: &DirEntry) -> Option<(Offset, u64)> {
     if entry.is_directory {
         return None;
     }
-    let base = parse_base_offset(&entry.name, ".log")?;
+    let base = SegmentFileName::parse_offset(&entry.name, ".log")?;
     Some((base, entry.len))
 }
 
@@ -121,8 +123,9 @@ fn remove_orphaned_indexes(dir: &PartitionDir, entries: &[DirEntry], segment_fil
     let log_bases: SortedSet<_> = segment_files.iter().map(|(base, _)| *base).collect();
     let mut changed = false;
     for entry in entries {
-        let index_base =
-            [".index", ".timeindex", ".txnindex"].iter().find_map(|suffix| parse_base_offset(&entry.name, suffix));
+        let index_base = [".index", ".timeindex", ".txnindex"]
+            .iter()
+            .find_map(|suffix| SegmentFileName::parse_offset(&entry.name, suffix));
         if index_base.is_some_and(|base| !log_bases.contains(&base)) {
             dir.remove(&entry.name)?;
             changed = true;
@@ -204,7 +207,7 @@ impl<'a> SwapFiles<'a> {
                 all.push(SwapFile { name, base });
             }
         }
-        let log_bases = all.iter().filter_map(|file| parse_base_offset(file.name, ".log.swap")).collect();
+        let log_bases = all.iter().filter_map(|file| SegmentFileName::parse_offset(file.name, ".log.swap")).collect();
         Self { all, log_bases }
     }
 
@@ -260,7 +263,7 @@ impl<'a> SwapFiles<'a> {
         let sync_each_rename = self.log_bases.iter().any(|base| !self.has_index(*base));
         let sorted_bases: SortedSet<Offset> = self.log_bases.iter().copied().collect();
         for base in sorted_bases {
-            remove_swap_suffix(dir, &format!("{:020}.log.swap", base.0))?;
+            remove_swap_suffix(dir, &SegmentFileName::new(base, ".log.swap").to_string())?;
             if sync_each_rename {
                 dir.sync_directory()?;
             }

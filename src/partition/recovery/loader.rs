@@ -42,7 +42,7 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::segment_list::SegmentList;
 use crate::partition::write::local_log::LocalLogFiles;
-use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentReader};
+use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::storage::directory::parent_of;
 use crate::types::{LeaderEpoch, Offset};
@@ -322,7 +322,7 @@ impl LogLoader<'_> {
         }
         for (base, _) in obsolete {
             for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
-                self.dir.remove(&format!("{:020}{suffix}", base.0))?;
+                self.dir.remove(&SegmentFileName::new(*base, suffix).to_string())?;
             }
         }
         self.dir.sync_directory()
@@ -331,8 +331,8 @@ impl LogLoader<'_> {
     /// Sets a segment aside by renaming it to `.kept`.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
         let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
-        for extension in ["log", "txnindex"] {
-            let name = format!("{:020}.{extension}", base.0);
+        for suffix in [".log", ".txnindex"] {
+            let name = SegmentFileName::new(base, suffix).to_string();
             if !names.contains(&name) {
                 continue;
             }
@@ -606,7 +606,8 @@ impl LogLoader<'_> {
 
     /// Copies the bytes from `position` onwards to a file next to the segment.
     fn save_tail(&self, segment: &Segment, position: u64) -> Result<PathBuf> {
-        let path = self.dir.join(&format!("{:020}.cut-{position}", segment.base_offset().0));
+        let suffix = format!(".cut-{position}");
+        let path = SegmentFileName::new(segment.base_offset(), &suffix).path_in(&self.dir.path);
         if let Err(error) = self.dir.storage.remove(&path)
             && error.kind() != std::io::ErrorKind::NotFound
         {

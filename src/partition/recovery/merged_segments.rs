@@ -22,7 +22,7 @@ use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
-use crate::segment::{FileScan, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig};
+use crate::segment::{FileScan, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig, SegmentFileName};
 use crate::storage::checkpoint::read_all;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
@@ -200,11 +200,11 @@ pub(crate) fn replace_sources(
     // The indexes may still be those of the first source. Without later producer snapshots, recovery replays the merged
     // segment and rebuilds its transaction index.
     snapshots.remove_above(dir, base)?;
-    dir.remove(&format!("{:020}.index", base.0))?;
-    dir.remove(&format!("{:020}.timeindex", base.0))?;
+    dir.remove(&SegmentFileName::new(base, ".index").to_string())?;
+    dir.remove(&SegmentFileName::new(base, ".timeindex").to_string())?;
     dir.sync_directory()?;
     for source in &merge.replaced {
-        let name = format!("{:020}.log", source.base_offset.0);
+        let name = SegmentFileName::log(source.base_offset).to_string();
         if source.is_duplicate {
             trace::info(&dir.join(&name), || format!("deleting a segment that was merged into segment {base}"));
             dir.remove(&name)?;
@@ -228,7 +228,7 @@ fn shorten_merged_segment(dir: &PartitionDir, merge: &Merge, config: &SegmentCon
     let copy = path.with_extension("log.cleaned");
     segment.reader().copy_range(0..merge.len, &copy, &dir.storage)?;
     drop(segment);
-    dir.remove(&format!("{:020}.txnindex", base.0))?;
+    dir.remove(&SegmentFileName::new(base, ".txnindex").to_string())?;
     dir.sync_directory()?;
     dir.storage.rename(&copy, &path).map_err(|error| Error::io("rename", copy, error))?;
     dir.sync_directory()
@@ -277,8 +277,8 @@ struct ScannedFile {
 
 impl ScannedFile {
     fn open(storage: &dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
-        let path = directory.join(format!("{:020}.log{suffix}", base_offset.0));
-        let index_path = directory.join(format!("{:020}.index{suffix}", base_offset.0));
+        let path = SegmentFileName::new(base_offset, &format!(".log{suffix}")).path_in(directory);
+        let index_path = SegmentFileName::new(base_offset, &format!(".index{suffix}")).path_in(directory);
         let file = storage.open_read_only(&path).map_err(|error| Error::io("open", &path, error))?;
         Ok(Self { base_offset, path, index_path, file })
     }

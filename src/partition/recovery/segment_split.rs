@@ -7,7 +7,7 @@
 use super::leftover_files::DirectoryContents;
 use crate::error::{Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
-use crate::segment::{Segment, SegmentConfig};
+use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::types::Offset;
 use crate::util::trace;
 
@@ -31,15 +31,15 @@ pub(crate) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, c
         // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
         contents.snapshots.remove_above(dir, base)?;
         dir.invalidate_manifest()?;
-        let path = |base: Offset, suffix| dir.join(&format!("{:020}.log.{suffix}", base.0));
+        let path = |base: Offset, suffix| SegmentFileName::new(base, suffix).path_in(&dir.path);
         for (index, &(base, start)) in parts.iter().enumerate() {
             let end = parts.get(index + 1).map_or(size, |(_, position)| *position);
-            segment.reader().copy_range(start..end, &path(base, "cleaned"), &dir.storage)?;
+            segment.reader().copy_range(start..end, &path(base, ".log.cleaned"), &dir.storage)?;
         }
         for &(base, _) in parts.iter().rev() {
             dir.sync_directory()?;
-            let from = path(base, "cleaned");
-            dir.storage.rename(&from, &path(base, "swap")).map_err(|error| Error::io("rename", from, error))?;
+            let from = path(base, ".log.cleaned");
+            dir.storage.rename(&from, &path(base, ".log.swap")).map_err(|error| Error::io("rename", from, error))?;
         }
         return Ok(true);
     }

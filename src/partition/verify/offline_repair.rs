@@ -10,9 +10,10 @@ use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::partition::corruption::findings::FINDINGS_FILE;
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::manifest::ManifestWriter;
-use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, parse_base_offset, read_findings};
+use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
 use crate::partition::open::{LogContext, PartitionBuilder};
 use crate::partition::recovery::report::CorruptRange;
+use crate::segment::SegmentFileName;
 use crate::storage::Storage;
 use crate::storage::checkpoint::clean_shutdown_file;
 use crate::types::Offset;
@@ -127,7 +128,7 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
     let last_base = verified.segments.last().and_then(|path| base_offset(path));
     let mut end = verified.summary.offsets.end;
     for entry in dir.list()? {
-        if let Some(swap_base) = parse_base_offset(&entry.name, ".log.swap")
+        if let Some(swap_base) = SegmentFileName::parse_offset(&entry.name, ".log.swap")
             && Some(swap_base) >= last_base
         {
             end = end.min(swap_base);

@@ -11,7 +11,7 @@ use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
     EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags, local_entry,
-    parse_base_offset, read_findings,
+    read_findings,
 };
 use crate::partition::metadata::user_metadata;
 use crate::partition::producers::snapshot_codec;
@@ -19,6 +19,7 @@ use crate::partition::producers::snapshot_files::MAX_SNAPSHOT_BYTES;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::integrity_check::end_of_lost_directory;
 use crate::partition::recovery::merged_segments::{Merge, find_merges};
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
@@ -202,7 +203,7 @@ impl StoredState {
             if !self.is_clean && offset >= self.recovery_point {
                 continue;
             }
-            let path = directory.join(format!("{:020}.snapshot", offset.0));
+            let path = SegmentFileName::new(offset, ".snapshot").path_in(directory);
             let bytes = Problem::record_if_invalid(&mut self.problems, read_all(storage, &path, MAX_SNAPSHOT_BYTES))?;
             if let Some(bytes) = bytes
                 && let Err(reason) = snapshot_codec::parse(&bytes, offset)
@@ -217,7 +218,7 @@ impl StoredState {
 /// Returns the offset and size of each file that is named after an offset and ends in `suffix`.
 fn files(entries: &[DirEntry], suffix: &str) -> impl Iterator<Item = (Offset, u64)> {
     let files = entries.iter().filter(|entry| !entry.is_directory);
-    files.filter_map(move |entry| Some((parse_base_offset(&entry.name, suffix)?, entry.len)))
+    files.filter_map(move |entry| Some((SegmentFileName::parse_offset(&entry.name, suffix)?, entry.len)))
 }
 
 /// Reads the partition's flags. An invalid file is added to `problems`, and counts as empty.

@@ -16,7 +16,7 @@ use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
-use crate::segment::{FileScan, ReadBounds, Region};
+use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::partition_metadata;
 use crate::storage::directory::file_exists;
@@ -122,7 +122,7 @@ impl<'a> Scan<'a> {
                 leader_epochs: Some(epochs.entries()),
                 ..ReadBounds::default()
             };
-            let path = verifier.path.join(format!("{:020}.log", base.0));
+            let path = SegmentFileName::log(base).path_in(&verifier.path);
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
             let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
@@ -219,7 +219,7 @@ impl<'a> Scan<'a> {
         {
             let is_cleanly_sealed = state.is_clean && next_base.is_some();
             for (extension, description) in indexes.finish(end.max(self.next_offset), is_cleanly_sealed) {
-                self.report_file(&format!("{:020}.{extension}", base.0), &description);
+                self.report_file(&SegmentFileName::new(base, &format!(".{extension}")).to_string(), &description);
             }
         }
         Ok(valid_bytes)

@@ -12,12 +12,12 @@ use crate::config::PartitionConfig;
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
-use crate::partition::metadata::partition_dir::{PartitionDir, parse_base_offset};
+use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::retention::pending_deletes::PendingDeletes;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
-use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentReader};
+use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
@@ -396,7 +396,7 @@ impl LocalLog {
         }
         let mut removed_any = false;
         for entry in self.dir.list()? {
-            let base = parse_base_offset(&entry.name, ".log");
+            let base = SegmentFileName::parse_offset(&entry.name, ".log");
             if base.is_some_and(|base| view.segments.find(base).is_none()) {
                 self.dir.remove(&entry.name)?;
                 removed_any = true;

@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 
 use crate::error::Result;
 use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset};
-use crate::segment::{Segment, SegmentConfig};
+use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::storage::directory::restrict_access;
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
@@ -112,8 +112,8 @@ fn can_batch_renames(dir: &PartitionDir, new: &[Segment]) -> Result<bool> {
     }
     let names: SortedSet<_> = dir.list()?.into_iter().map(|entry| entry.name).collect();
     let has_index = |segment: &Segment| {
-        let swap_name = |extension: &str| format!("{:020}.{extension}.swap", segment.base_offset().0);
-        names.contains(&swap_name("index")) || names.contains(&swap_name("timeindex"))
+        let swap_name = |suffix: &str| SegmentFileName::new(segment.base_offset(), suffix).to_string();
+        names.contains(&swap_name(".index.swap")) || names.contains(&swap_name(".timeindex.swap"))
     };
     Ok(new.iter().all(has_index))
 }

@@ -8,7 +8,7 @@ use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::TopicImage;
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
-use crate::segment::IndexEntry;
+use crate::segment::{IndexEntry, SegmentFileName};
 use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::collections::SortedMap;
@@ -236,7 +236,7 @@ const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
 }
 
 fn segment_name(base: Offset) -> String {
-    format!("{:020}.log", base.0)
+    SegmentFileName::log(base).to_string()
 }
 
 /// Returns the base offset in the name of a segment file, or `None` for any other file.

@@ -9,6 +9,7 @@ use crate::log::manager::batch_file::for_each_batch;
 use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::partition::CheckpointKind;
 use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
 use crate::storage::{LockMode, Storage, StorageLock};
@@ -87,7 +88,7 @@ impl<'a> Target<'a> {
     }
 
     pub(super) fn segment_path(&self, name: &TopicPartition, base_offset: Offset) -> PathBuf {
-        self.directory.join(name.to_string()).join(format!("{:020}.log", base_offset.0))
+        self.directory.join(name.to_string()).join(SegmentFileName::log(base_offset).to_string())
     }
 
     /// Writes a whole segment, and syncs the partition's directory.

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Corruption, Error, Result};
-use crate::log::manager::batch_file::{base_offset, for_each_batch};
+use crate::log::manager::batch_file::for_each_batch;
 use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
 use crate::record::Batch;
+use crate::segment::SegmentFileName;
 use crate::storage::{DirEntry, Storage};
 use crate::tools::kafka_metadata::{
     ABORT_TRANSACTION, BEGIN_TRANSACTION, BROKER_RESOURCE, CONFIG, END_TRANSACTION, FRAME_VERSION, PARTITION,
@@ -49,7 +50,9 @@ impl BrokerMetadata {
     /// after a clean shutdown.
     pub(super) fn read(storage: &dyn Storage, directory: &Path, files: &[DirEntry], was_clean: bool) -> Result<Self> {
         let with_suffix = |suffix: &'static str| {
-            files.iter().filter_map(move |file| Some((base_offset(&file.name, suffix)?, directory.join(&file.name))))
+            files.iter().filter_map(move |file| {
+                Some((SegmentFileName::parse_leading_offset(&file.name, suffix)?, directory.join(&file.name)))
+            })
         };
         let mut replay = Replay::default();
         if let Some((end_offset, path)) = with_suffix(".checkpoint").max() {

@@ -6,10 +6,10 @@ use super::metadata::BrokerMetadata;
 use super::report::{ImportReport, ImportedTopic};
 use super::settings::topic_config;
 use crate::error::{Error, LogDirProblem, Result};
-use crate::log::manager::batch_file::base_offset;
 use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::is_internal;
+use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
 use crate::storage::directory::{file_exists, list};
@@ -124,7 +124,7 @@ impl<'a> Source<'a> {
 
 /// Returns the name of the last segment in `files`, without its extension.
 fn last_segment(files: &[DirEntry]) -> Option<&str> {
-    let segment = files.iter().rfind(|file| base_offset(&file.name, ".log").is_some())?;
+    let segment = files.iter().rfind(|file| SegmentFileName::parse_leading_offset(&file.name, ".log").is_some())?;
     segment.name.strip_suffix(".log")
 }
 

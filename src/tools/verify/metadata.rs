@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::report::LostSettings;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::manager::batch_file::base_offset;
 use crate::log::metadata::feed::{Snapshot, decode_entry, encode_entry};
 use crate::log::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION, parse_snapshot,
@@ -20,7 +19,7 @@ use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
-use crate::segment::{FileScan, ReadBounds, Region};
+use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
@@ -276,7 +275,8 @@ impl Records {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             result => result?,
         };
-        let base = base_offset(&path.file_name().unwrap_or_default().to_string_lossy(), ".log").unwrap_or_default();
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let base = SegmentFileName::parse_leading_offset(&name, ".log").unwrap_or_default();
         let mut scan = FileScan::new(&*file, base, &ReadBounds { contiguous: true, ..ReadBounds::default() })?;
         while let Some((bytes, region)) = scan.next_region()? {
             match region {

@@ -13,6 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use taffrail::partition::LeaderEpochCache;
+use taffrail::segment::SegmentFileName;
 use taffrail::types::{LeaderEpoch, TopicId};
 use taffrail::{Offset, Result, TopicPartition};
 
@@ -118,17 +119,17 @@ impl PartitionFiles {
 
     fn add_file(&mut self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        match split_file_name(name) {
-            Some((base, "log")) => {
+        match SegmentFileName::parse(name) {
+            Some(SegmentFileName { offset: base, suffix: ".log", .. }) => {
                 let len = fs::metadata(&path).map_err(|error| io_error("stat", &path, error))?.len();
                 self.segments.push(SegmentFile { name: name.to_owned(), path, base, len });
             }
-            Some((_, "snapshot")) => {
+            Some(SegmentFileName { suffix: ".snapshot", .. }) => {
                 if let Ok(producers) = parse_snapshot(&read_file(&path)?) {
                     self.snapshots.push(Snapshot { name: name.to_owned(), producers });
                 }
             }
-            Some((_, "index" | "timeindex" | "txnindex")) => {}
+            Some(SegmentFileName { suffix: ".index" | ".timeindex" | ".txnindex", .. }) => {}
             _ => match name {
                 LEADER_EPOCH_FILE => self.read_leader_epochs(&path)?,
                 METADATA_FILE => self.topic_id = parse_topic_id(&read_file(&path)?).ok(),
@@ -196,18 +197,8 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|error| io_error("read", path, error))
 }
 
-/// Splits the name of a segment, index or snapshot file into its offset, which has 20 digits, and its extension.
-fn split_file_name(name: &str) -> Option<(Offset, &str)> {
-    let (digits, extension) = name.split_once('.')?;
-    if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let offset = Offset::from_i64(digits.parse().ok()?)?;
-    Some((offset, extension))
-}
-
 fn is_segment_file(name: &str) -> bool {
-    matches!(split_file_name(name), Some((_, "log")))
+    matches!(SegmentFileName::parse(name), Some(SegmentFileName { suffix: ".log", .. }))
 }
 
 /// Returns `true` for the expected files that are either read separately or not shown.
