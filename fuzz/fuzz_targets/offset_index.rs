@@ -2,10 +2,8 @@
 //! affect reads.
 #![no_main]
 
-use std::path::Path;
-
 use libfuzzer_sys::fuzz_target;
-use taffrail::segment::{ReadBounds, SegmentConfig};
+use taffrail::segment::ReadBounds;
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, OffsetIndex, Record, Segment, Timestamp};
 
@@ -24,10 +22,10 @@ fuzz_target!(|data: &[u8]| {
     let log = build_log();
     storage.set_contents(format!("/{BASE_OFFSET:020}.log"), &log).expect("no storage faults are injected");
     storage.set_contents(format!("/{BASE_OFFSET:020}.index"), data).expect("no storage faults are injected");
-    let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE_OFFSET), log.len() as u64, &config);
+    let loaded = Segment::builder("/", Offset(BASE_OFFSET)).storage(storage.shared()).index_interval_bytes(0).open();
     let segment = loaded.expect("no storage faults are injected");
-    let bounds = ReadBounds { contiguous: true, ..ReadBounds::default() };
+    let mut bounds = ReadBounds::default();
+    bounds.contiguous = true;
     for offset in BASE_OFFSET..BASE_OFFSET + 8 {
         let fetched = segment.reader().read(Offset(offset), 1, &bounds).expect("reading a valid log should succeed");
         let batch = fetched.batches.iter().next().expect("every offset should be in a batch");

@@ -2,10 +2,8 @@
 //! affect timestamp searches.
 #![no_main]
 
-use std::path::Path;
-
 use libfuzzer_sys::fuzz_target;
-use taffrail::segment::{ReadBounds, SegmentConfig, TimeIndex};
+use taffrail::segment::{ReadBounds, TimeIndex};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
 
@@ -24,8 +22,7 @@ fuzz_target!(|data: &[u8]| {
     let log = build_log();
     storage.set_contents(format!("/{BASE_OFFSET:020}.log"), &log).expect("no storage faults are injected");
     storage.set_contents(format!("/{BASE_OFFSET:020}.timeindex"), data).expect("no storage faults are injected");
-    let config = SegmentConfig { index_interval_bytes: 0, ..SegmentConfig::default() };
-    let loaded = Segment::load(&storage.shared(), Path::new("/"), Offset(BASE_OFFSET), log.len() as u64, &config);
+    let loaded = Segment::builder("/", Offset(BASE_OFFSET)).storage(storage.shared()).index_interval_bytes(0).open();
     let segment = loaded.expect("no storage faults are injected");
     for timestamp in 0..8 {
         let result = segment.reader().offset_for_timestamp(Timestamp(timestamp), Offset(0), &ReadBounds::default());

@@ -351,12 +351,12 @@ mod tests {
         let storage = MemoryStorage::new(1).shared();
         let config = SegmentConfig::from(&PartitionConfig::new());
         storage.create_directory(Path::new("/log")).unwrap();
-        let mut segment = Segment::create(&storage, Path::new("/log"), base, &config, Timestamp(0)).unwrap();
+        let mut segment = Segment::create_unsynced(&storage, Path::new("/log"), base, &config, Timestamp(0)).unwrap();
         let mut batch = BatchBuilder::new();
         batch.base_offset(base);
         batch.push(&Record::new(&vec![0; random.usize(..50)]).timestamp(Timestamp(random.i64(0..100)))).unwrap();
         let bytes = batch.encode().unwrap();
-        segment.append(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
+        segment.append_unchecked(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
         if random.u8(..8) == 0 {
             let producer_id = ProducerId(1);
             let last_stable_offset = base.plus(1);

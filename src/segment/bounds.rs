@@ -8,10 +8,12 @@ use crate::types::{LeaderEpoch, Offset};
 /// ```
 /// use taffrail::segment::ReadBounds;
 /// use taffrail::Offset;
-/// let bounds = ReadBounds { up_to: Offset(100), ..ReadBounds::default() };
+/// let mut bounds = ReadBounds::default();
+/// bounds.up_to = Offset(100);
 /// assert_eq!(bounds.next_base_offset, None);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReadBounds<'a> {
     /// Exclusive upper limit. Only batches that are entirely below this offset are returned.
     pub up_to: Offset,
@@ -77,6 +79,7 @@ pub(crate) enum Decoding {
 
 /// The result of [`SegmentReader::read`](super::SegmentReader::read).
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct SegmentBatches {
     /// The validated batches, starting with the first whose last offset is at or after the requested offset.
     pub batches: Batches,

@@ -4,15 +4,15 @@ use crate::config::PartitionConfig;
 
 /// The subset of [`PartitionConfig`] that applies to a segment, with the same defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SegmentConfig {
+pub(crate) struct SegmentConfig {
     /// Maximum size of the segment in bytes before it rolls (Kafka: `segment.bytes`).
-    pub segment_bytes: u32,
+    pub(crate) segment_bytes: u32,
     /// Number of log bytes between index entries (Kafka: `index.interval.bytes`).
-    pub index_interval_bytes: u32,
+    pub(crate) index_interval_bytes: u32,
     /// Maximum size of an index in bytes before the segment rolls (Kafka: `segment.index.bytes`).
-    pub segment_index_bytes: u32,
+    pub(crate) segment_index_bytes: u32,
     /// Maximum decompressed size of one batch, in bytes.
-    pub max_decompressed_bytes: usize,
+    pub(crate) max_decompressed_bytes: usize,
 }
 
 impl Default for SegmentConfig {

@@ -66,6 +66,7 @@ pub enum Region<'a> {
     /// A valid batch: its header and all of its bytes.
     Batch(BatchHeader, &'a [u8]),
     /// Invalid bytes up to the next valid batch, or to the end of the file.
+    #[non_exhaustive]
     Corrupt {
         /// The reason that no valid batch starts at the first of these bytes.
         reason: Corruption,

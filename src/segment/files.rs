@@ -33,7 +33,7 @@ pub(crate) enum FileKind {
 }
 
 impl FileKind {
-    const ALL: [Self; 4] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
+    pub(super) const ALL: [Self; 4] = [Self::Log, Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
     const INDEXES: [Self; 3] = [Self::OffsetIndex, Self::TimeIndex, Self::TxnIndex];
 
     pub(super) const fn suffix(self) -> &'static str {
@@ -43,6 +43,21 @@ impl FileKind {
             Self::TimeIndex => ".timeindex",
             Self::TxnIndex => ".txnindex",
         }
+    }
+
+    /// Parses the base offset from the path of a file of this kind.
+    pub(super) fn parse_base_offset(self, path: &Path) -> Result<Offset> {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        if let Some(base_offset) = SegmentFileName::parse_offset(&name, self.suffix()) {
+            return Ok(base_offset);
+        }
+        let reason = match self {
+            Self::Log => "expected a 20-digit base offset followed by .log",
+            Self::OffsetIndex => "expected a 20-digit base offset followed by .index",
+            Self::TimeIndex => "expected a 20-digit base offset followed by .timeindex",
+            Self::TxnIndex => "expected a 20-digit base offset followed by .txnindex",
+        };
+        Err(Error::InvalidName { name, reason })
     }
 }
 

@@ -7,7 +7,7 @@
 //!
 //! | File | Contents | Type |
 //! |---|---|---|
-//! | `.log` | record batches | [`Segment`] to create, open and append; [`SegmentReader`] to read |
+//! | `.log` | record batches | [`Segment`] to append and read; [`SegmentReader`] for batches and searches |
 //! | `.index` | offsets and their byte positions | [`OffsetIndex`] |
 //! | `.timeindex` | timestamps and their offsets | [`TimeIndex`] |
 //! | `.txnindex` | aborted transactions | [`TxnIndex`] |
@@ -24,10 +24,11 @@
 //!
 //! # Limits
 //!
-//! A segment on its own does not assign offsets, roll over when it is full, filter out aborted transactions, or remove
-//! a torn write after a crash. It also takes no file lock, so do not open a segment that a log or a broker is using.
+//! A segment on its own does not roll over when it is full, track transactions, or remove a torn write after a crash.
+//! It also takes no file lock, so do not open a segment that a log or a broker is using.
 
 mod bounds;
+mod builder;
 mod config;
 mod file_name;
 mod file_scan;
@@ -37,6 +38,7 @@ mod log_file;
 mod offset_search;
 mod read_batches;
 mod reader;
+mod records;
 mod recovery;
 mod roll;
 mod scan;
@@ -48,13 +50,15 @@ mod writer;
 
 pub(crate) use bounds::Decoding;
 pub use bounds::{ReadBounds, SegmentBatches};
-pub use config::SegmentConfig;
+pub use builder::SegmentBuilder;
+pub(crate) use config::SegmentConfig;
 pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub use index::time_index::{TimeIndex, TimeIndexEntry};
 pub use index::txn_index::{AbortedTransaction, TxnIndex};
 pub use reader::SegmentReader;
+pub use records::SegmentRecords;
 pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
 pub(crate) use roll::RollParams;
 pub use writer::Segment;

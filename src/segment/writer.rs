@@ -13,13 +13,15 @@
 //! not indicate the size of the data.
 
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::bounds::ReadBounds;
 use super::config::SegmentConfig;
-use super::file_name::SegmentFileName;
 use super::files::{FileKind, SegmentFiles};
 use super::index::active_indexes::ActiveIndexes;
 use super::index::cache::LoadedIndexes;
@@ -29,12 +31,15 @@ use super::index::txn_index::AbortedTransaction;
 use super::index::txn_index_writer::TxnIndexWriter;
 use super::log_file::LogFile;
 use super::reader::SegmentReader;
+use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
-use super::validator::BatchValidator;
-use crate::error::{Error, Result};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::{Corruption, Error, Result};
+use crate::record::batches::Batches;
+use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
-use crate::storage::{FileStorage, Storage};
+use crate::storage::Storage;
 use crate::types::{Offset, Timestamp};
 
 /// Index entries store byte positions as `i32`, which limits the size of a segment.
@@ -42,41 +47,24 @@ const MAX_SEGMENT_BYTES: u64 = i32::MAX.unsigned_abs() as u64;
 
 /// A `.log` file of record batches, and its indexes (Kafka: `LogSegment`).
 ///
-/// This is the writer's handle. Reads go through [`Segment::reader`]. See the [module documentation](super) for what a
-/// segment leaves to the caller.
+/// See the [module documentation](super) for what a segment leaves to the caller.
 ///
 /// # Examples
 ///
 /// ```
-/// use std::sync::Arc;
-/// use taffrail::record::BatchHeader;
-/// use taffrail::segment::{ReadBounds, SegmentConfig};
-/// use taffrail::storage::{FileStorage, Storage};
-/// use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
+/// use taffrail::{BatchBuilder, Offset, Record, Segment};
+/// # let directory = tempfile::tempdir()?;
 ///
-/// let dir = tempfile::tempdir()?;
-/// let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
-/// let mut segment = Segment::create(&storage, dir.path(), Offset(100), &SegmentConfig::default(), Timestamp(0))?;
-/// for offset in 100..300 {
-///     let mut batch = BatchBuilder::new();
-///     batch.base_offset(Offset(offset));
-///     batch.push(&Record::new(&format!("order {offset}")))?;
-///     let bytes = batch.encode()?;
-///     segment.append(bytes, &[BatchHeader::parse(bytes)?])?;
+/// let mut segment = Segment::create(&directory, Offset(100))?;
+/// let mut batch = BatchBuilder::new();
+/// batch.push(&Record::new("placed"))?;
+/// segment.append(&mut batch)?;
+/// segment.close()?;
+///
+/// let segment = Segment::open(&directory, Offset(100))?;
+/// for record in segment.read(Offset(100)) {
+///     assert_eq!(record?.value_str(), Some("placed"));
 /// }
-/// segment.seal()?;
-/// segment.sync()?;
-/// drop(segment);
-///
-/// let segment = Segment::open(dir.path().join("00000000000000000100.log"))?;
-/// let fetched = segment.reader().read(Offset(298), 1 << 20, &ReadBounds::default())?;
-/// let records = fetched.batches.iter().flat_map(|batch| batch.records());
-/// let values: Vec<_> = records.filter_map(|record| record.value()).collect();
-/// assert_eq!(values, [b"order 298", b"order 299"]);
-///
-/// // The index is sparse, so a lookup returns a nearby batch to scan from.
-/// let entry = segment.offset_index().lookup(Offset(298));
-/// assert!(entry.offset <= Offset(298) && entry.position > 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -91,10 +79,20 @@ pub struct Segment {
     /// Set by a truncation, which may remove the final time index entry. `seal` must then add that entry again.
     was_truncated: bool,
     txn_writer: TxnIndexWriter,
+    last_append: LastAppend,
+}
+
+/// The outcome of the last public append. A partition tracks its offsets and failures itself, and uses only the
+/// crate-private methods, which do not update this.
+#[derive(Debug)]
+enum LastAppend {
+    None,
+    EndedAt(Offset),
+    Poisoned(Box<Error>),
 }
 
 impl Segment {
-    /// Creates an empty segment in `directory`.
+    /// Creates an empty segment in `directory`, without syncing the directory.
     ///
     /// `created` is the current wall-clock time. The segment's age is measured from it if the first batch has no
     /// timestamp.
@@ -102,7 +100,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file already exists or cannot be created.
-    pub fn create(
+    pub(crate) fn create_unsynced(
         storage: &Arc<dyn Storage>,
         directory: &Path,
         base_offset: Offset,
@@ -113,34 +111,13 @@ impl Segment {
         Ok(segment.init_empty(created))
     }
 
-    /// Opens the `.log` file at `path` with default settings. The file length is used as the segment size.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidName`] if the file name is not a 20-digit base offset followed by `.log`, or
-    /// [`Error::Io`] if the file cannot be opened.
-    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
-        let path = path.as_ref();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let Some(base_offset) = SegmentFileName::parse_offset(&name, ".log") else {
-            return Err(Error::InvalidName { name, reason: "expected a 20-digit base offset followed by .log" });
-        };
-        let directory = match path.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
-        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
-        let len = storage.open(path, 0).and_then(|file| file.len()).map_err(|e| Error::io("open", path, e))?;
-        Self::load(&storage, directory, base_offset, len, &SegmentConfig::default())
-    }
-
     /// Opens an existing segment without reading its records or indexes. `len` is the length of the `.log` file in
     /// bytes, and is used as the segment size.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be opened.
-    pub fn load(
+    pub(crate) fn load(
         storage: &Arc<dyn Storage>,
         directory: &Path,
         base_offset: Offset,
@@ -182,6 +159,95 @@ impl Segment {
         result.unwrap_or_else(|_| Arc::new(TimeIndex::new(self.base_offset())))
     }
 
+    /// Returns the offset after the last batch, or the base offset if the segment is empty.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::CorruptFile`] if the file does not end with a complete batch, as can happen after a crash. Open the
+    ///   directory as a [`Partition`](crate::Partition) to recover it.
+    /// - [`Error::Poisoned`] if a failed append could not be rolled back.
+    /// - [`Error::Io`] if the file cannot be read.
+    pub fn end_offset(&self) -> Result<Offset> {
+        match &self.last_append {
+            LastAppend::EndedAt(offset) => Ok(*offset),
+            LastAppend::Poisoned(error) => Err(Error::clone(error)),
+            LastAppend::None => self.clean_end_offset()?.ok_or_else(|| {
+                let reason = "it does not end with a complete batch; open the directory as a partition to recover it";
+                Error::CorruptFile { path: self.reader.path(), reason: Corruption::Malformed(reason.to_owned()) }
+            }),
+        }
+    }
+
+    /// Returns an iterator over the records at or after `from`. It skips control records, but not the records of
+    /// aborted transactions. Use [`Segment::reader`] to read whole batches.
+    pub fn read(&self, from: Offset) -> SegmentRecords {
+        SegmentRecords::new(Arc::clone(&self.reader), from)
+    }
+
+    /// Appends a batch at the [end offset](Self::end_offset), clears the builder, and returns the offsets of the
+    /// records. They are durable after [`Segment::sync`] or [`Segment::close`].
+    ///
+    /// This replaces the builder's base offset. Use [`Segment::append_encoded`] to choose the offsets.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`BatchBuilder::encode`] and [`Segment::append_encoded`]. The builder keeps its records.
+    pub fn append(&mut self, batch: &mut BatchBuilder) -> Result<Range<Offset>> {
+        batch.base_offset(self.end_offset()?);
+        let offsets = self.append_encoded(batch.encode()?)?;
+        batch.clear();
+        Ok(offsets)
+    }
+
+    /// Validates encoded batches, appends them unchanged without syncing, and returns the offsets that they span.
+    ///
+    /// The offsets must increase, starting at or after the [end offset](Self::end_offset), and be at most 2^31 − 1
+    /// above the base offset. Gaps are allowed, as in a compacted log.
+    ///
+    /// # Errors
+    ///
+    /// After an error, none of the batches is appended.
+    ///
+    /// - [`Error::InvalidBatch`] if a batch is corrupt or incomplete, or its offsets are out of order or out of range.
+    /// - [`Error::InvalidRecord`] if `bytes` is empty.
+    /// - [`Error::BatchTooLarge`] if the segment would exceed 2^31 − 1 bytes.
+    /// - [`Error::Io`] if the write fails.
+    /// - [`Error::Poisoned`] if a failed write could not be removed from the file. All later appends fail too.
+    /// - The errors of [`Segment::end_offset`] and [`Batches::parse`].
+    pub fn append_encoded(&mut self, bytes: &[u8]) -> Result<Range<Offset>> {
+        let headers = self.validate_batches(bytes)?;
+        let (Some(first), Some(last)) = (headers.first(), headers.last()) else {
+            return Err(Error::InvalidRecord("there is no batch to append"));
+        };
+        if let Err(error) = self.append_unchecked(bytes, &headers) {
+            if matches!(error, Error::Poisoned { .. }) {
+                self.last_append = LastAppend::Poisoned(Box::new(error.clone()));
+            }
+            return Err(error);
+        }
+        self.last_append = LastAppend::EndedAt(last.next_offset());
+        Ok(first.base_offset()..last.next_offset())
+    }
+
+    /// Checks that a read would accept the batches in `bytes` at the end of the segment, and returns their headers.
+    fn validate_batches(&self, bytes: &[u8]) -> Result<Vec<BatchHeader>> {
+        let validator = BatchValidator::new(self.base_offset());
+        let mut expected = ExpectedOffset { offset: self.end_offset()?, exact: false };
+        let batches = Batches::parse(Bytes::copy_from_slice(bytes), self.config.max_decompressed_bytes)?;
+        let mut headers = Vec::with_capacity(batches.len());
+        let mut position = 0;
+        for batch in &batches {
+            let header = batch.header();
+            if let Err(reason) = validator.validate(header, batch.bytes(), expected) {
+                return Err(Error::InvalidBatch { position, reason });
+            }
+            expected = validator.expected_after(header);
+            position += header.size();
+            headers.push(*header);
+        }
+        Ok(headers)
+    }
+
     /// Appends batches in a single write, without syncing. Readers see either all of them or none.
     ///
     /// `headers` must match the batches in `bytes`, in order and including their assigned offsets. Offsets must
@@ -196,7 +262,7 @@ impl Segment {
     ///   again.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
-    pub fn append(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
+    pub(crate) fn append_unchecked(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<()> {
         let position = self.size();
         let size = bytes.len() as u64;
         debug_assert_eq!(headers.iter().map(BatchHeader::size).sum::<u64>(), size);
@@ -216,8 +282,6 @@ impl Segment {
     }
 
     /// Syncs the `.log` file and the transaction index to disk.
-    ///
-    /// A newly created segment survives a power loss only after [`Storage::sync_directory`] has also been called.
     ///
     /// # Errors
     ///
@@ -244,6 +308,16 @@ impl Segment {
             indexes.seal(&self.reader.indexes);
         }
         Ok(())
+    }
+
+    /// [Seals](Self::seal) and [syncs](Self::sync) the segment. Dropping a segment does neither.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if a file operation fails.
+    pub fn close(mut self) -> Result<()> {
+        self.seal()?;
+        self.sync()
     }
 
     /// Creates a `.cleaned` segment to hold the output of compaction. Dropping it deletes its files.
@@ -301,6 +375,7 @@ impl Segment {
             active_indexes: None,
             was_truncated: false,
             txn_writer: TxnIndexWriter::default(),
+            last_append: LastAppend::None,
         }
     }
 

@@ -1,13 +1,14 @@
-//! Tests segments on instrumented storage. Most segment tests are unit tests, in `src/segment/tests`.
+//! Tests the public API of segments. Most segment tests are unit tests, in `src/segment/tests`.
 
+use std::fs;
 use std::io::IoSlice;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::record::BatchHeader;
-use taffrail::segment::SegmentConfig;
-use taffrail::storage::{FileStorage, MemoryStorage, Storage};
-use taffrail::{BatchBuilder, Offset, Record, Segment, Timestamp};
+use taffrail::segment::{AbortedTransaction, SegmentFileName, TimeIndex, TxnIndex};
+use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::types::ProducerId;
+use taffrail::{BatchBuilder, Error, Offset, OffsetIndex, Record, Segment};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 
@@ -23,7 +24,7 @@ fn overlapping_sync_makes_txn_index_durable() {
     storage.create(Path::new("/00000000000000000000.log"), 0).unwrap();
     storage.create(Path::new(TXN_INDEX), 0).unwrap().write(0, &[IoSlice::new(&[0; TXN_INDEX_ENTRY_BYTES])]).unwrap();
     storage.sync_directory(Path::new("/")).unwrap();
-    let segment = Arc::new(Segment::load(&storage, Path::new("/"), Offset(0), 0, &SegmentConfig::default()).unwrap());
+    let segment = Arc::new(Segment::builder("/", Offset(0)).storage(storage).open().unwrap());
 
     let same_segment = Arc::clone(&segment);
     hooks.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| {
@@ -37,16 +38,14 @@ fn overlapping_sync_makes_txn_index_durable() {
 #[test]
 fn sealed_index_of_several_blocks_finds_the_closest_entry() {
     let directory = tempfile::tempdir().unwrap();
-    let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
-    let config = SegmentConfig::default();
-    let mut segment = Segment::create(&storage, directory.path(), Offset(0), &config, Timestamp(0)).unwrap();
+    let mut segment = Segment::create(&directory, Offset(0)).unwrap();
     let value = [7; 2100];
     for offset in 0..3000 {
         let mut batch = BatchBuilder::new();
         batch.base_offset(Offset(offset));
         batch.push(&Record::new(&value)).unwrap();
         let bytes = batch.encode().unwrap();
-        segment.append(bytes, &[BatchHeader::parse(bytes).unwrap()]).unwrap();
+        segment.append_encoded(bytes).unwrap();
     }
     let batch_bytes = segment.size() / 3000;
     segment.seal().unwrap();
@@ -55,4 +54,135 @@ fn sealed_index_of_several_blocks_finds_the_closest_entry() {
     for offset in 0..3000 {
         assert_eq!(index.lookup(Offset(offset)).position, offset / 2 * 2 * batch_bytes, "{offset}");
     }
+}
+
+/// Returns a batch of two records.
+fn batch() -> BatchBuilder {
+    let mut batch = BatchBuilder::new();
+    for _ in 0..2 {
+        batch.push(&Record::new(&[7_u8; 500])).unwrap();
+    }
+    batch
+}
+
+fn encoded_batch(base_offset: u64) -> Vec<u8> {
+    let mut batch = batch();
+    batch.base_offset(Offset(base_offset));
+    batch.encode().unwrap().to_vec()
+}
+
+fn read_offsets(segment: &Segment, from: u64) -> Vec<u64> {
+    segment.read(Offset(from)).map(|record| record.unwrap().offset().0).collect()
+}
+
+fn file_path(directory: impl AsRef<Path>, suffix: &str) -> PathBuf {
+    SegmentFileName::new(Offset(100), suffix).path_in(directory.as_ref())
+}
+
+#[test]
+fn append_continues_at_the_end_offset_after_reopening() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("new");
+    let mut segment = Segment::create(&directory, Offset(100)).unwrap();
+    assert!(read_offsets(&segment, 0).is_empty());
+    for _ in 0..100 {
+        segment.append(&mut batch()).unwrap();
+    }
+    segment.close().unwrap();
+
+    let mut segment = Segment::open(&directory, Offset(100)).unwrap();
+    let mut last = batch();
+    assert_eq!(segment.append(&mut last).unwrap(), Offset(300)..Offset(302));
+    assert!(last.is_empty());
+    assert_eq!(read_offsets(&segment, 0), (100..302).collect::<Vec<_>>());
+    assert_eq!(read_offsets(&segment, 299), [299, 300, 301]);
+    assert!(read_offsets(&segment, 302).is_empty());
+}
+
+#[test]
+fn invalid_batches_leave_the_segment_unchanged() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut segment = Segment::create(&directory, Offset(100)).unwrap();
+    assert!(matches!(segment.append_encoded(&encoded_batch(99)), Err(Error::InvalidBatch { .. })));
+    segment.append(&mut batch()).unwrap();
+    let mut corrupt = encoded_batch(102);
+    corrupt[200] ^= 1;
+    let cases = [
+        ("overlapping", encoded_batch(101)),
+        ("out of range", encoded_batch(99 + (1 << 31))),
+        ("repeated", encoded_batch(102).repeat(2)),
+        ("incomplete", encoded_batch(102)[..200].to_vec()),
+        ("corrupt", corrupt),
+    ];
+    for (name, bytes) in cases {
+        assert!(matches!(segment.append_encoded(&bytes), Err(Error::InvalidBatch { .. })), "{name}");
+    }
+    assert!(matches!(segment.append_encoded(&[]), Err(Error::InvalidRecord { .. })));
+    assert!(matches!(segment.append(&mut BatchBuilder::new()), Err(Error::InvalidRecord { .. })));
+    let with_gap = [encoded_batch(102), encoded_batch(110)].concat();
+    assert_eq!(segment.append_encoded(&with_gap).unwrap(), Offset(102)..Offset(112));
+    assert_eq!(read_offsets(&segment, 0), [100, 101, 102, 103, 110, 111]);
+}
+
+#[test]
+fn torn_segment_is_readable_but_rejects_appends() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut bytes = [encoded_batch(100), encoded_batch(102)].concat();
+    bytes.pop();
+    fs::write(file_path(&directory, ".log"), bytes).unwrap();
+    let mut segment = Segment::open(&directory, Offset(100)).unwrap();
+    assert!(matches!(segment.append(&mut batch()), Err(Error::CorruptFile { .. })));
+    let results: Vec<_> = segment.read(Offset(100)).collect();
+    assert!(matches!(results[..], [Ok(_), Ok(_), Err(Error::Corrupt { .. })]), "{results:?}");
+}
+
+#[test]
+fn poisoned_segment_rejects_later_appends() {
+    let storage = MemoryStorage::new(1);
+    let mut segment = Segment::builder("/", Offset(100)).storage(storage.shared()).create().unwrap();
+    storage.fail_when(|_| Some(Fault::Io));
+    assert!(matches!(segment.append(&mut batch()), Err(Error::Poisoned { .. })));
+    storage.clear_faults();
+    assert!(matches!(segment.append(&mut batch()), Err(Error::Poisoned { .. })));
+}
+
+#[test]
+fn create_rejects_existing_files_and_invalid_offsets() {
+    for suffix in [".log", ".txnindex"] {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(file_path(&directory, suffix), "old").unwrap();
+        assert!(matches!(Segment::create(&directory, Offset(100)), Err(Error::Io { .. })));
+        assert!(matches!(Segment::create(&directory, Offset(u64::MAX)), Err(Error::InvalidConfig { .. })));
+        assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn indexes_open_from_their_paths() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |suffix| file_path(&directory, suffix);
+    let mut segment = Segment::create(&directory, Offset(100)).unwrap();
+    for _ in 0..20 {
+        segment.append(&mut batch()).unwrap();
+    }
+    segment.seal().unwrap();
+    let entries = segment.offset_index().entries();
+    assert!(!entries.is_empty());
+    assert_eq!(OffsetIndex::open(path(".index")).unwrap().entries(), entries);
+    assert_eq!(TimeIndex::open(path(".timeindex")).unwrap().entries(), segment.time_index().entries());
+    segment.close().unwrap();
+
+    let mut padded = fs::read(path(".index")).unwrap();
+    padded.resize(800, 0);
+    fs::write(path(".index"), &padded).unwrap();
+    assert_eq!(OffsetIndex::open(path(".index")).unwrap().entries(), entries);
+    fs::write(path(".index"), &padded[..11]).unwrap();
+    assert!(matches!(OffsetIndex::open(path(".index")), Err(Error::CorruptFile { .. })));
+    assert!(matches!(OffsetIndex::open(path(".timeindex")), Err(Error::InvalidName { .. })));
+
+    assert!(matches!(TxnIndex::open(path(".txnindex")), Err(Error::Io { .. })));
+    let mut aborted = TxnIndex::new(Offset(100));
+    assert!(aborted.append(AbortedTransaction::new(ProducerId(1), Offset(100), Offset(102), Offset(103))));
+    fs::write(path(".txnindex"), aborted.to_bytes()).unwrap();
+    assert_eq!(TxnIndex::open(path(".txnindex")).unwrap().entries(), aborted.entries());
 }

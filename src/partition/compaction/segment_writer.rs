@@ -112,7 +112,7 @@ impl CleanedSegmentWriter {
             let size = chunk.iter().map(BatchHeader::size).sum::<u64>();
             let chunk_len = usize::try_from(size).unwrap_or(usize::MAX).min(bytes.len());
             let (chunk_bytes, rest_bytes) = bytes.split_at(chunk_len);
-            self.current.append(chunk_bytes, chunk)?;
+            self.current.append_unchecked(chunk_bytes, chunk)?;
             self.write_txn_index_entries(chunk)?;
             self.maybe_sync(size)?;
             headers = rest;

@@ -475,7 +475,7 @@ impl LogLoader<'_> {
     }
 
     fn create_segment(&self, base: Offset) -> Result<Segment> {
-        Segment::create(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
+        Segment::create_unsynced(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
     }
 
     /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.

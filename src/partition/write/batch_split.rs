@@ -67,7 +67,7 @@ impl BatchSplit {
         let bytes = rewriter.finish()?;
         let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
         let mut segment = segment_swap::create(dir, original.start, config, &[source.path()])?;
-        segment.append(bytes, &[header])?;
+        segment.append_unchecked(bytes, &[header])?;
         segment.seal()?;
         segment.sync()?;
         Ok(Self { original, segment })

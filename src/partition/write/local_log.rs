@@ -116,7 +116,7 @@ impl LocalLog {
         headers: &[BatchHeader],
         indexed_abort: Option<AbortedTransaction>,
     ) -> Result<()> {
-        if let Err(error) = self.files.active.append(bytes, headers) {
+        if let Err(error) = self.files.active.append_unchecked(bytes, headers) {
             if indexed_abort.is_some() {
                 self.files.active.remove_last_txn_entry().map_err(|error| self.health.poison(error))?;
             }
@@ -156,7 +156,7 @@ impl LocalLog {
         let is_empty = self.files.active.reader().size() == 0;
         let dir = &self.dir;
         let created = self.clock.wall();
-        let next = match Segment::create(&dir.storage, &dir.path, base, &self.segment_config, created) {
+        let next = match Segment::create_unsynced(&dir.storage, &dir.path, base, &self.segment_config, created) {
             Ok(next) => next,
             Err(error) => {
                 self.may_have_stray_segments = true;
@@ -421,7 +421,8 @@ impl LocalLog {
     /// Creates an empty segment at `new_end` after truncation has deleted all others.
     pub(crate) fn create_first_segment(&mut self, new_end: Offset) -> Result<()> {
         let dir = &self.dir;
-        self.files.active = Segment::create(&dir.storage, &dir.path, new_end, &self.segment_config, self.clock.wall())?;
+        self.files.active =
+            Segment::create_unsynced(&dir.storage, &dir.path, new_end, &self.segment_config, self.clock.wall())?;
         dir.sync_directory()
     }
 

@@ -11,14 +11,17 @@
 //! verified on use, and an invalid index is rebuilt from the `.log`. Kafka can write one entry for several batches that
 //! were appended together, using the last offset of the last batch.
 
+use std::path::Path;
+
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use super::table::{TableEntry, read_field};
-use crate::error::Corruption;
+use crate::error::{Corruption, Error};
 use crate::segment::files::FileKind;
 use crate::types::Offset;
 
 /// An entry in an [`OffsetIndex`]: the batch that ends at `offset` starts at byte `position`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct IndexEntry {
     /// The last offset of the batch, or of a run of batches that Kafka appended together.
     pub offset: Offset,
@@ -26,20 +29,38 @@ pub struct IndexEntry {
     pub position: u64,
 }
 
+impl IndexEntry {
+    /// Creates an entry.
+    #[must_use]
+    pub const fn new(offset: Offset, position: u64) -> Self {
+        Self { offset, position }
+    }
+}
+
 /// A sparse index from offsets to byte positions (Kafka: `OffsetIndex`).
 ///
-/// Get the index of a segment from [`Segment::offset_index`](crate::segment::Segment::offset_index), parse an `.index` file with
-/// [`OffsetIndex::from_bytes`], or build one in memory.
+/// Read an `.index` file with [`OffsetIndex::open`], or get the index of an open segment from
+/// [`Segment::offset_index`](crate::Segment::offset_index).
 ///
 /// # Examples
+///
+/// ```no_run
+/// use taffrail::{Offset, OffsetIndex};
+///
+/// let index = OffsetIndex::open("orders-0/00000000000000001000.index")?;
+/// println!("scan from byte {}", index.lookup(Offset(1015)).position);
+/// # Ok::<(), taffrail::Error>(())
+/// ```
+///
+/// An index can also be built in memory:
 ///
 /// ```
 /// use taffrail::segment::IndexEntry;
 /// use taffrail::{Offset, OffsetIndex};
 ///
 /// let mut index = OffsetIndex::new(Offset(1000));
-/// assert!(index.append(IndexEntry { offset: Offset(1010), position: 4200 }));
-/// assert!(index.append(IndexEntry { offset: Offset(1019), position: 8450 }));
+/// assert!(index.append(IndexEntry::new(Offset(1010), 4200)));
+/// assert!(index.append(IndexEntry::new(Offset(1019), 8450)));
 ///
 /// // A lookup returns the byte position from which to scan for the offset.
 /// assert_eq!(index.lookup(Offset(1015)).position, 4200);
@@ -116,6 +137,19 @@ impl OffsetIndex {
         Self(SparseIndex::new(base_offset))
     }
 
+    /// Reads the `.index` file at `path` into memory. The file is never changed, and is not compared with the `.log`.
+    ///
+    /// The zeros with which a Kafka broker preallocates the file are ignored.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidName`] unless the name is a 20-digit base offset and `.index`.
+    /// - [`Error::CorruptFile`] if an entry is malformed or out of order.
+    /// - [`Error::Io`] if the file does not exist or cannot be read.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        SparseIndex::open(path.as_ref()).map(Self)
+    }
+
     /// Parses the contents of an `.index` file.
     ///
     /// # Errors
@@ -185,6 +219,7 @@ impl OffsetIndex {
     ///
     /// The offset and position must be greater than those of the last entry. The position, and the offset relative to
     /// the base offset, must be between 0 and 2^31 − 1.
+    #[must_use = "the entry may have been rejected"]
     pub fn append(&mut self, entry: IndexEntry) -> bool {
         self.0.push(entry)
     }

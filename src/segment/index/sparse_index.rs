@@ -5,10 +5,12 @@
 //! append and on load.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
+use super::file::{read_index, trim_padding};
 use super::table::{IndexTable, TableEntry};
-use crate::error::Corruption;
+use crate::error::{Corruption, Error};
 use crate::segment::files::{FileKind, SegmentFiles};
 use crate::types::Offset;
 use crate::util::trace;
@@ -59,6 +61,11 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
         let bytes = file.read(0..len)?;
         let Ok(entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
         Ok(Some(Self { base_offset, table: IndexTable::from_file(files, E::KIND, entries.len()) }))
+    }
+
+    /// Reads the file at `path` into an in-memory index.
+    pub(crate) fn open(path: &Path) -> Result<Self, Error> {
+        read_index(path, E::KIND, |base_offset, bytes| Self::from_bytes(base_offset, trim_padding(bytes, E::BYTES)))
     }
 
     /// Parses the contents of an index file into an in-memory index.

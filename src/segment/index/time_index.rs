@@ -11,19 +11,30 @@
 //! and offsets never decrease. The last entry of a sealed segment holds its largest timestamp. Like the offset index,
 //! the file is only a hint and can be rebuilt.
 
+use std::path::Path;
+
 use super::sparse_index::{RelativeEntry, SparseIndex, absolute_offset, relative_offset};
 use super::table::{TableEntry, read_field};
-use crate::error::Corruption;
+use crate::error::{Corruption, Error};
 use crate::segment::files::FileKind;
 use crate::types::{Offset, Timestamp};
 
 /// An entry in a [`TimeIndex`]: no record up to `offset` has a timestamp after `timestamp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct TimeIndexEntry {
     /// The largest timestamp in the segment up to `offset`.
     pub timestamp: Timestamp,
     /// The last offset of the first batch with that timestamp.
     pub offset: Offset,
+}
+
+impl TimeIndexEntry {
+    /// Creates an entry.
+    #[must_use]
+    pub const fn new(timestamp: Timestamp, offset: Offset) -> Self {
+        Self { timestamp, offset }
+    }
 }
 
 /// A sparse index from timestamps to offsets (Kafka: `TimeIndex`).
@@ -32,9 +43,9 @@ pub struct TimeIndexEntry {
 /// use taffrail::segment::{TimeIndex, TimeIndexEntry};
 /// use taffrail::{Offset, Timestamp};
 /// let mut index = TimeIndex::new(Offset(1000));
-/// let entry = TimeIndexEntry { timestamp: Timestamp(50), offset: Offset(1010) };
+/// let entry = TimeIndexEntry::new(Timestamp(50), Offset(1010));
 /// assert!(index.append(entry));
-/// assert!(!index.append(TimeIndexEntry { timestamp: Timestamp(50), offset: Offset(1015) }));
+/// assert!(!index.append(TimeIndexEntry::new(Timestamp(50), Offset(1015))));
 /// assert_eq!(index.lookup(Timestamp(60)), Some(entry));
 /// assert_eq!(index.lookup(Timestamp(49)), None);
 /// ```
@@ -96,6 +107,20 @@ impl TimeIndex {
         Self(SparseIndex::new(base_offset))
     }
 
+    /// Reads the `.timeindex` file at `path` into memory. The file is never changed, and is not compared with the
+    /// `.log`.
+    ///
+    /// The zeros with which a Kafka broker preallocates the file are ignored.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidName`] unless the name is a 20-digit base offset and `.timeindex`.
+    /// - [`Error::CorruptFile`] if an entry is malformed or out of order.
+    /// - [`Error::Io`] if the file does not exist or cannot be read.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        SparseIndex::open(path.as_ref()).map(Self)
+    }
+
     /// Parses the contents of a `.timeindex` file.
     ///
     /// # Errors
@@ -155,6 +180,7 @@ impl TimeIndex {
     ///
     /// The timestamp must be greater than the last entry's. The offset must be at least the last entry's, and at most
     /// 2^31 − 1 above the base offset.
+    #[must_use = "the entry may have been rejected"]
     pub fn append(&mut self, entry: TimeIndexEntry) -> bool {
         self.0.push(entry)
     }

@@ -16,9 +16,13 @@
 //! Kafka's format has no checksum. The partition stores a checksum separately (`TxnIndexChecksums`) when the segment is
 //! sealed or closed.
 
+use std::path::Path;
+
 use super::append_only_vec::AppendOnlyVec;
+use super::file::read_index;
 use super::table::read_field;
-use crate::error::Corruption;
+use crate::error::{Corruption, Error};
+use crate::segment::files::FileKind;
 use crate::types::{Offset, ProducerId};
 
 /// The size of an entry in the file.
@@ -26,6 +30,7 @@ pub(crate) const ENTRY_BYTES: usize = 34;
 
 /// An aborted transaction that wrote records to the partition (Kafka: `AbortedTxn`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct AbortedTransaction {
     /// The producer that owned the transaction.
     pub producer_id: ProducerId,
@@ -42,6 +47,17 @@ pub struct AbortedTransaction {
 }
 
 impl AbortedTransaction {
+    /// Creates an entry.
+    #[must_use]
+    pub const fn new(
+        producer_id: ProducerId,
+        first_offset: Offset,
+        last_offset: Offset,
+        last_stable_offset: Offset,
+    ) -> Self {
+        Self { producer_id, first_offset, last_offset, last_stable_offset }
+    }
+
     fn as_words(&self) -> [u64; 4] {
         [self.producer_id.0.cast_unsigned(), self.first_offset.0, self.last_offset.0, self.last_stable_offset.0]
     }
@@ -80,12 +96,7 @@ impl AbortedTransaction {
 /// use taffrail::types::ProducerId;
 /// use taffrail::Offset;
 /// let mut index = TxnIndex::new(Offset(1000));
-/// let aborted = AbortedTransaction {
-///     producer_id: ProducerId(1000),
-///     first_offset: Offset(1001),
-///     last_offset: Offset(1012),
-///     last_stable_offset: Offset(1013),
-/// };
+/// let aborted = AbortedTransaction::new(ProducerId(1000), Offset(1001), Offset(1012), Offset(1013));
 /// assert!(index.append(aborted));
 /// assert_eq!(index.overlapping(Offset(1005), Offset(1020)), [aborted]);
 /// assert_eq!(index.overlapping(Offset(1013), Offset(1020)), []);
@@ -101,6 +112,20 @@ impl TxnIndex {
     #[must_use]
     pub fn new(base_offset: Offset) -> Self {
         Self { base_offset, entries: AppendOnlyVec::new() }
+    }
+
+    /// Reads the `.txnindex` file at `path` into memory. The file is never changed, and is not compared with the
+    /// `.log`.
+    ///
+    /// A segment without aborted transactions usually has no such file.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidName`] unless the name is a 20-digit base offset and `.txnindex`.
+    /// - [`Error::CorruptFile`] if an entry is malformed or out of order.
+    /// - [`Error::Io`] if the file does not exist or cannot be read.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
+        read_index(path.as_ref(), FileKind::TxnIndex, Self::from_bytes)
     }
 
     /// Parses the contents of a `.txnindex` file.
@@ -195,6 +220,7 @@ impl TxnIndex {
     ///
     /// The entry's last offset must be greater than that of the previous entry. It must not be less than the entry's
     /// first offset or the segment's base offset.
+    #[must_use = "the entry may have been rejected"]
     pub fn append(&mut self, entry: AbortedTransaction) -> bool {
         self.push(entry)
     }

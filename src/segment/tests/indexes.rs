@@ -50,7 +50,7 @@ fn multi_batch_append_indexes_each_batch() {
     let mut segment = dir.create_segment(0, &config(0));
     let batches: Vec<_> = (0..3).map(|i| batch(i * 2, 2, 100, T0)).collect();
     let headers: Vec<_> = batches.iter().map(|bytes| header(bytes)).collect();
-    segment.append(&batches.concat(), &headers).unwrap();
+    segment.append_unchecked(&batches.concat(), &headers).unwrap();
     assert_eq!(segment.offset_index().entries(), [entry(3, 100), entry(5, 200)]);
 }
 

@@ -194,10 +194,10 @@ fn opens_segment_by_path() {
     let dir = all_backends().remove(1);
     let fixture = load_fixture(&dir, |_| false);
     let path = fixture.segments[3].reader().path();
-    let segment = Segment::open(&path).unwrap();
+    let segment = Segment::open_file(&path).unwrap();
     assert_eq!(segment.base_offset(), Offset(251));
     assert_eq!(segment.offset_index().entries(), fixture.segments[3].offset_index().entries());
-    assert!(Segment::open(path.with_extension("index")).is_err());
+    assert!(Segment::open_file(path.with_extension("index")).is_err());
     let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
     assert!(Segment::load(&storage, dir.directory.as_path(), Offset(1), 0, &config()).is_err());
 }

@@ -222,7 +222,7 @@ fn preallocated_space_is_used_and_trimmed() {
 
     for size in [0, 50, 99] {
         storage.fail_at(storage.operation_count(), Fault::ShortWrite(size));
-        assert!(matches!(segment.append(&batches[1], &[header(&batches[1])]), Err(Error::Io { .. })));
+        assert!(matches!(segment.append_unchecked(&batches[1], &[header(&batches[1])]), Err(Error::Io { .. })));
         let bytes = dir.read_file(0, "log").unwrap();
         assert_eq!(bytes[..100], batches[0]);
         assert_eq!(bytes[100..], [0; 412], "a partial write should be zeroed");
@@ -250,7 +250,7 @@ fn failed_write_rolls_back_or_poisons() {
     for fault in [Fault::NoSpace, Fault::Io, Fault::ShortWrite(70)] {
         storage.fail_at(storage.operation_count(), fault);
         assert!(matches!(
-            segment.append(&batches[1], &[header(&batches[1])]),
+            segment.append_unchecked(&batches[1], &[header(&batches[1])]),
             Err(Error::Io { operation: "write", .. })
         ));
         assert_eq!(dir.read_file(0, "log").unwrap(), batches[0]);
@@ -258,7 +258,7 @@ fn failed_write_rolls_back_or_poisons() {
     }
     append(&mut segment, &batches[1]);
     storage.fail_from(storage.operation_count(), Fault::Io);
-    assert!(matches!(segment.append(&batches[2], &[header(&batches[2])]), Err(Error::Poisoned { .. })));
+    assert!(matches!(segment.append_unchecked(&batches[2], &[header(&batches[2])]), Err(Error::Poisoned { .. })));
     storage.clear_faults();
     assert_eq!(read_all(segment.reader(), Offset(0), 300, &ReadBounds::default()).unwrap(), batches[..2]);
 }

@@ -68,7 +68,7 @@ impl SegmentDir {
     }
 
     pub(super) fn create_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
-        Segment::create(&self.storage, &self.directory, Offset(base), config, Timestamp(0)).unwrap()
+        Segment::create_unsynced(&self.storage, &self.directory, Offset(base), config, Timestamp(0)).unwrap()
     }
 
     pub(super) fn load_segment(&self, base: u64, config: &SegmentConfig) -> Segment {
@@ -116,7 +116,7 @@ pub(super) fn header(bytes: &[u8]) -> BatchHeader {
 /// Appends one batch and returns its header.
 pub(super) fn append(segment: &mut Segment, bytes: &[u8]) -> BatchHeader {
     let header = header(bytes);
-    segment.append(bytes, &[header]).unwrap();
+    segment.append_unchecked(bytes, &[header]).unwrap();
     header
 }
 

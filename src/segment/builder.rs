@@ -1,0 +1,135 @@
+//! Creates and opens a segment that does not belong to a partition.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::config::SegmentConfig;
+use super::file_name::SegmentFileName;
+use super::files::FileKind;
+use super::writer::Segment;
+use crate::error::{Error, Result};
+use crate::storage::checkpoint::parent_directory;
+use crate::storage::directory::{list_or_create, sync_directory};
+use crate::storage::{FileStorage, Storage};
+use crate::types::{Offset, Timestamp};
+
+/// Builder for a [`Segment`] with custom storage or settings, returned by [`Segment::builder`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct SegmentBuilder {
+    directory: PathBuf,
+    base_offset: Offset,
+    storage: Option<Arc<dyn Storage>>,
+    config: SegmentConfig,
+}
+
+impl Segment {
+    /// Durably creates an empty segment in `directory`, with default settings. The directory is created if necessary.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] if `base_offset` is above [`Offset::MAX`].
+    /// - [`Error::Io`] if one of the segment's files already exists, or a file operation fails.
+    pub fn create(directory: impl AsRef<Path>, base_offset: Offset) -> Result<Self> {
+        Self::builder(directory, base_offset).create()
+    }
+
+    /// Opens an existing segment in `directory`, with default settings. This reads neither its records nor its indexes.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] if `base_offset` is above [`Offset::MAX`].
+    /// - [`Error::Io`] if the `.log` file cannot be opened.
+    pub fn open(directory: impl AsRef<Path>, base_offset: Offset) -> Result<Self> {
+        Self::builder(directory, base_offset).open()
+    }
+
+    /// Like [`Segment::open`], but takes the path of the `.log` file.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidName`] if the file name is not a 20-digit base offset followed by `.log`.
+    /// - [`Error::Io`] if the file cannot be opened.
+    pub fn open_file(path: impl AsRef<Path>) -> Result<Self> {
+        let path = path.as_ref();
+        let base_offset = FileKind::Log.parse_base_offset(path)?;
+        Self::open(parent_directory(path), base_offset)
+    }
+
+    /// Returns a builder for creating or opening a segment with custom storage or settings.
+    pub fn builder(directory: impl AsRef<Path>, base_offset: Offset) -> SegmentBuilder {
+        let directory = directory.as_ref().to_owned();
+        SegmentBuilder { directory, base_offset, storage: None, config: SegmentConfig::default() }
+    }
+}
+
+impl SegmentBuilder {
+    /// Sets the storage backend. Defaults to the local file system, [`FileStorage::new`].
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = Some(storage);
+        self
+    }
+
+    /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4 KiB.
+    pub const fn index_interval_bytes(mut self, bytes: u32) -> Self {
+        self.config.index_interval_bytes = bytes;
+        self
+    }
+
+    /// Limits the decompressed size of one batch, in bytes, for reads and appends. The default is that of
+    /// [`PartitionConfig`](crate::PartitionConfig).
+    pub const fn max_decompressed_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_decompressed_bytes = bytes;
+        self
+    }
+
+    /// Creates the segment like [`Segment::create`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Segment::create`].
+    pub fn create(self) -> Result<Segment> {
+        self.validate()?;
+        let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
+        prepare_directory(&*storage, &self.directory, self.base_offset)?;
+        // Only a partition uses the creation time, to roll its segments.
+        let created = Timestamp::default();
+        let segment = Segment::create_unsynced(&storage, &self.directory, self.base_offset, &self.config, created)?;
+        sync_directory(&*storage, &self.directory)?;
+        Ok(segment)
+    }
+
+    /// Opens the segment like [`Segment::open`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Segment::open`].
+    pub fn open(self) -> Result<Segment> {
+        self.validate()?;
+        let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
+        let path = SegmentFileName::log(self.base_offset).path_in(&self.directory);
+        let len = storage.open(&path, 0).and_then(|file| file.len()).map_err(|error| Error::io("open", path, error))?;
+        Segment::load(&storage, &self.directory, self.base_offset, len, &self.config)
+    }
+
+    fn validate(&self) -> Result<()> {
+        if self.base_offset > Offset::MAX {
+            let reason = format!("must be at most {}", Offset::MAX);
+            return Err(Error::InvalidConfig { setting: "base_offset", reason });
+        }
+        Ok(())
+    }
+}
+
+/// Creates `directory`, or checks that it has no file of the segment. A new segment would adopt a leftover index.
+fn prepare_directory(storage: &dyn Storage, directory: &Path, base_offset: Offset) -> Result<()> {
+    let entries = list_or_create(storage, directory)?;
+    for kind in FileKind::ALL {
+        let name = SegmentFileName::new(base_offset, kind.suffix()).to_string();
+        if entries.iter().any(|entry| entry.name == name) {
+            return Err(Error::io("create", directory.join(name), io::ErrorKind::AlreadyExists.into()));
+        }
+    }
+    Ok(())
+}
