@@ -37,8 +37,8 @@ impl Store {
         let mut map = Map::new();
         for record in log.range(..) {
             let record = record?;
-            let key = String::from_utf8_lossy(record.key().unwrap_or_default());
-            apply(&mut map, &key, record.value_str());
+            let key = record.key_str().unwrap_or_default();
+            apply(&mut map, key, record.value_str());
         }
         Ok(Self { map, log, batch: BatchBuilder::new() })
     }

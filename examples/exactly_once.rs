@@ -176,7 +176,7 @@ pub(crate) fn read_results(log: &Log, isolation: IsolationLevel) -> AppResult<(T
             return Ok((totals, count));
         }
         for record in &records {
-            let carrier = str::from_utf8(record.key().ok_or("a result has no key")?)?;
+            let carrier = record.key_str().ok_or("a result has no key")?;
             let result: Value = serde_json::from_slice(record.value().unwrap_or_default())?;
             let total = totals.entry(carrier.to_owned()).or_default();
             total.flights += result["flights"].as_u64().ok_or("a result has no flights")?;

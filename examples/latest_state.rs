@@ -106,8 +106,8 @@ fn rebuild(log: &Log) -> AppResult<State> {
             return Ok(state);
         }
         for record in &records {
-            let key = record.key().ok_or("a record has no key")?;
-            state.apply(str::from_utf8(key)?, record.value_str());
+            let key = record.key_str().ok_or("a record has no key")?;
+            state.apply(key, record.value_str());
         }
     }
 }

@@ -139,7 +139,7 @@ async fn consume(
             orders = consumer.poll() => orders?,
             _ = shutdown.changed() => break,
         };
-        processed.send_modify(|count| *count += orders.iter().count() as u64);
+        processed.send_modify(|count| *count += orders.len() as u64);
     }
     // Commits the processed orders, and passes the partitions on to the other members.
     consumer.close().await

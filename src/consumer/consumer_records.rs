@@ -70,6 +70,13 @@ impl ConsumerRecords {
         self.fetched.high_watermark()
     }
 
+    /// Returns the number of records. This counts them, so it takes linear time.
+    #[must_use]
+    #[doc(alias = "count")]
+    pub fn len(&self) -> usize {
+        self.records().count()
+    }
+
     /// Returns `true` if there are no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {

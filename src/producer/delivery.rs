@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::partition_queue::{BatchCompletion, BatchMetadata, is_too_large};
 use super::standalone_sender::StandaloneSender;
@@ -73,6 +74,26 @@ impl Delivery {
     /// If the error is [retriable](crate::ErrorKind::Retriable), the record was not written and can be sent again.
     pub fn wait(self) -> Result<RecordMetadata> {
         let appended = self.batch.wait()?;
+        self.wait_for_sync(appended)
+    }
+
+    /// Like [`Self::wait`], but returns `None` if the cluster has not acknowledged the record within `timeout`.
+    ///
+    /// `None` is not a failure. The producer keeps trying to deliver the record, so sending it again would duplicate
+    /// it. Wait on this delivery again instead.
+    ///
+    /// The timeout does not interrupt a write or sync on the local disk. A standalone log waits for nothing else, and
+    /// therefore never returns `None`. To avoid blocking on the disk, use
+    /// [`send_with_callback`](crate::Producer::send_with_callback).
+    #[must_use = "the record may have failed, or may still be in flight"]
+    pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<RecordMetadata>> {
+        match self.batch.wait_timeout(timeout)? {
+            Ok(appended) => Some(self.wait_for_sync(appended)),
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    fn wait_for_sync(&self, appended: BatchMetadata) -> Result<RecordMetadata> {
         if let Some((sender, ticket)) = self.required_sync(appended) {
             sender.wait_durable(ticket)?;
         }

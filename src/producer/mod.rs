@@ -57,6 +57,7 @@ mod transaction_manager;
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::error::{Error, Result};
 use crate::log::node::Node;
@@ -310,6 +311,37 @@ impl Producer {
         }
         self.context.report_failures(already_reported)?;
         result
+    }
+
+    /// Like [`Self::flush`], but returns `None` if it is still waiting for the cluster or for callbacks after
+    /// `timeout`. The timeout does not interrupt a write or sync on the local disk.
+    ///
+    /// `None` is not a failure. The producer keeps trying to deliver the records, so sending them again would duplicate
+    /// them. Flush again instead, which also reports any batches that have failed. A failed sync is returned even if
+    /// callbacks are still running.
+    #[must_use = "records may have failed, or may still be in flight"]
+    pub fn flush_timeout(&self, timeout: Duration) -> Option<Result<()>> {
+        let already_reported = self.context.reported_failure_count();
+        let scheduler = self.context.node.scheduler();
+        let executor = scheduler.executor();
+        let deadline = executor.now().after(timeout);
+        let result = if self.is_in_cluster() {
+            let completion = executor.call_then_poll_tasks(|| self.accumulator.send_all());
+            scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
+        } else {
+            self.append_and_sync()
+        };
+        if let Some(thread) = self.context.thread.get() {
+            let has_timed_out = thread.jobs.wait_for_jobs_timeout(deadline.since(executor.now()));
+            // The next flush would not report a failed sync again.
+            if has_timed_out && result.is_ok() {
+                return None;
+            }
+        }
+        if let Err(error) = self.context.report_failures(already_reported) {
+            return Some(Err(error));
+        }
+        Some(result)
     }
 
     /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append

@@ -25,6 +25,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::buffer_pool::Buffer;
 use super::cluster_sender::ClusterSender;
@@ -679,6 +680,22 @@ impl BatchCompletion {
         }
         let result = self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result")));
         result.clone()
+    }
+
+    /// Like [`Self::wait`], but returns `None` if a cluster has not completed the batch within `timeout`.
+    pub(super) fn wait_timeout(&self, timeout: Duration) -> Option<Result<BatchMetadata>> {
+        let Some(sender) = self.queue.cluster_sender() else { return Some(self.wait()) };
+        if self.result.get().is_none() {
+            let scheduler = self.queue.context.node.scheduler();
+            let executor = scheduler.executor();
+            let deadline = executor.now().after(timeout);
+            executor.call_then_poll_tasks(|| self.flush());
+            let completion = sender.until(|| self.result.get().is_some());
+            if let Err(error) = scheduler.block_on(executor.timeout_at(deadline, completion)) {
+                return Some(Err(error));
+            }
+        }
+        self.result.get().cloned()
     }
 
     fn flush(&self) {

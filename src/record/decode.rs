@@ -183,6 +183,12 @@ impl<'a> RecordView<'a> {
         self.raw.value
     }
 
+    /// Returns the key as a string, or `None` if it is null or not valid UTF-8.
+    #[must_use]
+    pub fn key_str(&self) -> Option<&'a str> {
+        self.key().and_then(|key| std::str::from_utf8(key).ok())
+    }
+
     /// Returns the value as a string, or `None` if it is null or not valid UTF-8.
     #[must_use]
     pub fn value_str(&self) -> Option<&'a str> {

@@ -77,6 +77,12 @@ impl OwnedRecord {
         self.view().value()
     }
 
+    /// Returns the key as a string, or `None` if it is null or not valid UTF-8.
+    #[must_use]
+    pub fn key_str(&self) -> Option<&str> {
+        self.view().key_str()
+    }
+
     /// Returns the value as a string, or `None` if it is null or not valid UTF-8.
     #[must_use]
     pub fn value_str(&self) -> Option<&str> {

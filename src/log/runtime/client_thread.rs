@@ -8,8 +8,9 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::ThreadId;
+use std::time::Duration;
 
-use crossbeam_channel::{Sender, bounded, unbounded};
+use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 
 use super::environment::Environment;
 use super::scheduler::Scheduler;
@@ -82,6 +83,17 @@ impl<T: 'static> ClientThread<T> {
         self.submit(move |_| drop(sender));
         // Nothing is ever sent, so this returns an error as soon as the job has dropped the sender.
         let _ = receiver.recv();
+    }
+
+    /// Like [`Self::wait_for_jobs`], but waits at most `timeout`. Returns `true` if the wait timed out.
+    pub(crate) fn wait_for_jobs_timeout(&self, timeout: Duration) -> bool {
+        if self.check_running().is_err() {
+            return false;
+        }
+        let Some(_wait) = ThreadWait::begin(self.id) else { return false };
+        let (sender, receiver) = bounded::<()>(0);
+        self.submit(move |_| drop(sender));
+        receiver.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout)
     }
 }
 

@@ -633,3 +633,21 @@ fn delivery_timeout_mentions_the_followers() {
         assert!(error.to_string().contains("in-sync followers"), "{error}");
     }
 }
+
+#[test]
+fn timed_out_waits_leave_the_record_in_flight() {
+    let (cluster, replicas) = start();
+    let producer = cluster.log(0).producer().open().unwrap();
+    assert_eq!(produce(&producer, "a"), [0]);
+    cluster.block(0, replicas[0]);
+    let delivery = send(&producer, "b");
+    let started = cluster.now();
+    assert!(delivery.wait_timeout(MOMENT).is_none());
+    assert!(producer.flush_timeout(MOMENT).is_none());
+    assert!((2 * MOMENT..SECOND).contains(&cluster.now().since(started)));
+
+    cluster.heal();
+    producer.flush_timeout(Duration::MAX).unwrap().unwrap();
+    assert_eq!(delivery.wait_timeout(Duration::ZERO).unwrap().unwrap().offset.0, 1);
+    wait_for_replica_values(&cluster, &replicas, "ab");
+}

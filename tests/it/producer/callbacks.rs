@@ -252,3 +252,17 @@ fn callback_closes_the_log_while_a_lag_alert_flushes_its_producer() {
     };
     run_in_callbacks(&[producer], vec![Box::new(action)]);
 }
+
+#[test]
+fn flush_times_out_while_a_callback_blocks() {
+    standalone_and_in_cluster(|log| {
+        let producer = log.producer().linger(HOUR).open().unwrap();
+        let delivery = producer.send("t", Record::new("a")).unwrap();
+        assert_eq!(delivery.wait_timeout(WATCHDOG).unwrap().unwrap().offset, Offset(0));
+        let (release, released) = channel::<()>();
+        producer.send_with_callback("t", Record::new("b"), move |_| released.recv().unwrap()).unwrap();
+        assert!(producer.flush_timeout(Duration::from_millis(20)).is_none());
+        release.send(()).unwrap();
+        producer.flush_timeout(WATCHDOG).unwrap().unwrap();
+    });
+}
