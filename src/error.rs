@@ -144,7 +144,7 @@ pub enum LogDirProblem {
     #[error("it is a partition directory; open its parent with `Log::open`, or open it with `Partition::open`")]
     IsPartition,
     /// A log directory was opened as a partition directory.
-    #[error("it is a log directory; open it with `Log::open`, or open one of its partitions")]
+    #[error("it is a log directory; open it with `Log::open` (Cargo feature `log`), or open one of its partitions")]
     IsLog,
     /// The log directory has a subdirectory that is not a partition. The field describes the rule that it violates.
     #[error("{0}; move it out of the log directory")]
@@ -213,7 +213,7 @@ pub enum LogDirProblem {
     #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
     NothingToConvert,
     /// The log directory of a Kafka broker was opened as a log.
-    #[error("it belongs to a Kafka broker; copy it into a new log with `LogBuilder::import_from_kafka`")]
+    #[error("it belongs to a Kafka broker; copy it into a new log with `KafkaImport` (Cargo feature `tools`)")]
     KafkaBroker,
     /// An import into the directory is running or was interrupted, so records are missing.
     #[error("it contains an unfinished import; wait for the import, or run it again if it was interrupted")]
@@ -298,6 +298,12 @@ pub enum LogDirProblem {
     /// The directory to repair is one partition of a log.
     #[error("a single partition of a log cannot be repaired; repair the log's directory")]
     PartitionOfLog,
+    /// The source of a restore is an ordinary log.
+    #[error("it is a log, not a backup; check the path")]
+    NothingToRestore,
+    /// The target of a restore already has data.
+    #[error("it is not empty; move it aside, or restore to another directory")]
+    InvalidRestoreTarget,
 }
 
 /// The reason for an [`Error::Closed`].

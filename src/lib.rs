@@ -48,69 +48,98 @@
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
 //! | Replace the file system or the clock | [`LogBuilder`], [`storage`], [`clock`] |
-//! | Back up a log, or read it from another process | [`Log::backup`], [`Log::open_read_only`] |
-//! | Import a Kafka broker's directory | [`LogBuilder::import_from_kafka`] |
-//! | Find and repair corruption | [`verify::Verifier`] |
+//! | Back up a log, or read it from another process | `Log::backup`, `Log::open_read_only` (feature `tools`) |
+//! | Import a Kafka broker's directory | `tools::KafkaImport` (feature `tools`) |
+//! | Find and repair corruption | `tools::verify::Verifier` (feature `tools`) |
 //! | Handle failures | [`Error`], [`ErrorKind`] |
 //!
 //! # Cargo features
 //!
+//! - `log` (default): [`Log`], with its topics, clients and clusters. Without it, only the engine is compiled:
+//!   [`Partition`], [`Segment`], [`record`] and [`storage`].
+//! - `tracing` (default): events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
+//! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
 //! - `async`: [futures and streams](guide::async_services) for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
-//! - `tcp`: `transport::TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
+//! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
 //! - `wire`: serves Kafka's protocol, so that [Kafka clients](guide::kafka_clients) and tools can use the log.
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
 //!   positions and enums.
-//! - `tracing`: events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `cli`: the `taffrail` [command-line tool](guide::cli).
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
-//!   [`Replication`] and [`quorum::MetadataQuorum`].
+//!   [`Replication`] and [`cluster::quorum::MetadataQuorum`].
+//!
+//! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`.
 //!
 //! Only `zstd` and `tls` compile C code. To build without a C compiler, set `default-features = false` and choose from
-//! the other features, for example `features = ["gzip", "snappy", "lz4"]`.
+//! the other features, for example `features = ["log", "tracing", "gzip", "snappy", "lz4"]`.
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-pub mod admin;
+// The engine, which is always built.
 pub mod clock;
-pub mod cluster;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod config;
-pub mod consumer;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod error;
-#[cfg(any(doc, doctest))]
-pub mod guide;
-pub mod lag;
-mod log;
+#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod partition;
-pub mod producer;
-mod protocol;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod record;
+#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod segment;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
 pub mod storage;
+pub mod types;
+#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+mod util;
+
+// The optional layers.
+#[cfg(feature = "log")]
+pub mod admin;
+#[cfg(feature = "log")]
+pub mod cluster;
+#[cfg(feature = "log")]
+pub mod consumer;
+#[cfg(feature = "log")]
+pub mod lag;
+#[cfg(feature = "log")]
+mod log;
+#[cfg(feature = "log")]
+pub mod producer;
+#[cfg(feature = "log")]
+mod protocol;
 #[cfg(feature = "testkit")]
 pub mod testkit;
+#[cfg(feature = "tools")]
 pub mod tools;
-pub mod types;
-mod util;
 #[cfg(feature = "wire")]
 pub mod wire;
 
+#[cfg(all(feature = "log", any(doc, doctest)))]
+pub mod guide;
+
 /// The `bytes` crate, whose `Bytes` type appears in this API.
 pub use bytes;
-pub use cluster::replication::Replication;
-pub use cluster::transport::Transport;
-pub use config::{PartitionConfig, TopicConfig};
-pub use consumer::{Consumer, Reader};
+pub use config::PartitionConfig;
 pub use error::{Error, ErrorKind, Result};
-pub use log::handle::{Log, LogBuilder};
 pub use partition::{Partition, ReadOptions};
-pub use producer::Producer;
 pub use record::{BatchBuilder, Record};
 pub use segment::{OffsetIndex, Segment};
 pub use types::{Acks, Offset, Timestamp, TopicPartition};
+
+#[cfg(feature = "log")]
+pub use self::{
+    cluster::replication::Replication,
+    cluster::transport::Transport,
+    config::TopicConfig,
+    consumer::{Consumer, Reader},
+    log::handle::{Log, LogBuilder},
+    producer::Producer,
+};
 
 /// Compiles the code in the README. `tests/process/readme.rs` runs it.
 #[cfg(doctest)]

@@ -28,14 +28,13 @@ const LAYERS: &[&[&str]] = &[
     NODE,
     &["producer", "consumer", "lag"],
     &["log::admin::groups", "log::admin::stats", "cluster::admin"],
-    &["tools::read_only::log"],
     &["log::handle"],
-    &["wire"],
+    &["tools", "wire"],
     &["admin", "testkit", "guide"],
 ];
 
 /// The components of a node, which may import from each other.
-const NODE: &[&str] = &["log", "cluster", "tools"];
+const NODE: &[&str] = &["log", "cluster"];
 
 /// Restricted names, each with the files and directories that may use it.
 const RESTRICTED: &[(&str, &[&str])] = &[

@@ -20,12 +20,16 @@
 //! range or conflicts with another.
 
 mod cleaner;
+#[cfg(feature = "log")]
 mod cluster;
 mod disk_quota;
+#[cfg(feature = "log")]
 mod groups;
 mod journal;
 mod retention;
+#[cfg(feature = "log")]
 pub(crate) mod settings;
+#[cfg(feature = "log")]
 mod topic;
 
 use std::time::Duration;
@@ -35,15 +39,20 @@ use crate::types::named_variants;
 
 pub(crate) use cleaner::SLOT_BYTES;
 pub use cleaner::{CleanerConfig, Ratio};
+#[cfg(feature = "log")]
 pub use cluster::ClusterConfig;
 pub use disk_quota::{DiskQuota, QuotaPolicy};
+#[cfg(feature = "log")]
 pub use groups::GroupConfig;
 pub use journal::JournalConfig;
 pub use retention::Retention;
+#[cfg(feature = "log")]
 pub use settings::ConfigDifference;
-#[cfg(feature = "serde")]
+#[cfg(all(feature = "log", feature = "serde"))]
 pub use settings::Settings;
+#[cfg(feature = "log")]
 pub(crate) use topic::MAX_PARTITIONS;
+#[cfg(feature = "log")]
 pub use topic::TopicConfig;
 
 /// Defines when an append is durable on a replica and can be acknowledged.

@@ -14,20 +14,20 @@ use crate::util::metrics::to_f64;
 
 /// A group's committed offset and the partition state needed to compute its lag.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LagInputs {
-    pub(super) partition: TopicPartition,
-    pub(super) committed: Option<Offset>,
+pub(crate) struct LagInputs {
+    pub(crate) partition: TopicPartition,
+    pub(crate) committed: Option<Offset>,
     /// Location of the committed offset. Refers to the log start offset if nothing is committed, or to the truncation
     /// point after a truncation.
-    pub(super) location: OffsetLocation,
+    pub(crate) location: OffsetLocation,
     /// Timestamp of the next unread record, if it exists and is readable.
-    pub(super) next_timestamp: Option<Timestamp>,
-    pub(super) limits: RetentionLimits,
+    pub(crate) next_timestamp: Option<Timestamp>,
+    pub(crate) limits: RetentionLimits,
 }
 
 /// The retention limits that apply at an offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct RetentionLimits {
+pub(crate) struct RetentionLimits {
     pub(super) age: Option<Duration>,
     pub(super) bytes: Option<u64>,
     /// Byte limit of the retention hold, if one covers this offset. A hold keeps records past the other limits until
@@ -38,7 +38,7 @@ pub(super) struct RetentionLimits {
 impl RetentionLimits {
     /// Returns the limits for the next unread record of `group`. `is_held` means that a retention hold covers that
     /// record on behalf of some group. If `group` itself is listed in the hold, the record always counts as covered.
-    pub(super) fn new(config: &TopicConfig, group: &str, is_held: bool) -> Self {
+    pub(crate) fn new(config: &TopicConfig, group: &str, is_held: bool) -> Self {
         let config = config.partition_config();
         if !config.cleanup_policy.deletes() {
             return Self::default();
@@ -100,7 +100,7 @@ impl Headroom {
 
 /// The distance from an offset to each retention limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct RetentionHeadroom {
+pub(crate) struct RetentionHeadroom {
     age: Option<Headroom>,
     size: Option<Headroom>,
     hold: Option<Headroom>,
@@ -164,7 +164,7 @@ impl RetentionHeadroom {
 }
 
 /// Computes a group's lag and retention headroom in one partition.
-pub(super) fn compute_partition_lag(
+pub(crate) fn compute_partition_lag(
     inputs: &LagInputs,
     throughput: Throughput,
     now: Timestamp,
@@ -207,7 +207,7 @@ pub(super) fn compute_partition_lag(
 }
 
 /// Returns the offset from which the group can resume, accounting for truncated and deleted records.
-pub(super) fn resume_offset(committed: Option<Offset>, location: &OffsetLocation) -> Offset {
+pub(crate) fn resume_offset(committed: Option<Offset>, location: &OffsetLocation) -> Offset {
     match location.truncated_at.or(committed) {
         Some(offset) => offset.max(location.log_start_offset),
         None => location.log_start_offset,
@@ -247,7 +247,7 @@ fn time_at_rate(amount: f64, rate: f64) -> Option<Duration> {
 }
 
 /// Aggregates the lag of a group's partitions.
-pub(super) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) -> GroupLag {
+pub(crate) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) -> GroupLag {
     let lost = partitions.iter().filter_map(|lag| lag.lost.as_ref());
     let total = TotalLag {
         records: partitions.iter().map(|lag| lag.records).fold(0, u64::saturating_add),

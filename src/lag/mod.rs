@@ -22,13 +22,12 @@ mod alert;
 mod alert_tracker;
 mod check;
 mod collector;
-mod compute;
+pub(crate) mod compute;
 mod gauges;
 mod hot_partition;
 mod monitor;
 mod query;
-mod read_only;
-mod sampler;
+pub(crate) mod sampler;
 mod series;
 mod settings;
 #[cfg(all(test, not(loom)))]
@@ -43,7 +42,6 @@ pub use alert::{LagAlert, RetentionMargin};
 pub(crate) use monitor::MonitorRegistry;
 pub use monitor::{LagMonitor, LagMonitorBuilder};
 pub(crate) use query::group_lag;
-pub(crate) use read_only::{StoredLag, StoredProgress};
 
 /// The lag of a consumer group. Extends the information shown by `kafka-consumer-groups --describe`.
 #[derive(Clone, Debug, PartialEq)]

@@ -12,7 +12,7 @@ use crate::util::collections::SortedMap;
 
 /// A partition's produce rate and one group's consume rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Throughput {
+pub(crate) struct Throughput {
     pub(super) produce_rate: Option<Rate>,
     pub(super) consume_rate: Option<Rate>,
     /// Records produced in the last two sampling periods (see [`Series`]), or zero if unknown.
@@ -39,7 +39,7 @@ struct GroupSamples {
 
 /// The samples of all partitions and groups within the sliding window.
 #[derive(Debug)]
-pub(super) struct RateSampler {
+pub(crate) struct RateSampler {
     window: Duration,
     produced: SortedMap<TopicPartition, Series>,
     /// In a cluster, the leader epoch in which each partition was sampled.
@@ -48,7 +48,7 @@ pub(super) struct RateSampler {
 }
 
 impl RateSampler {
-    pub(super) fn new(window: Duration) -> Self {
+    pub(crate) fn new(window: Duration) -> Self {
         Self { window, produced: SortedMap::new(), leader_epochs: SortedMap::new(), consumed: SortedMap::new() }
     }
 
@@ -64,13 +64,13 @@ impl RateSampler {
     }
 
     /// Records the total number of records and bytes appended to a partition so far.
-    pub(super) fn record_produced(&mut self, time: MonotonicTime, partition: &TopicPartition, volume: AppendTotals) {
+    pub(crate) fn record_produced(&mut self, time: MonotonicTime, partition: &TopicPartition, volume: AppendTotals) {
         let sample = Sample { time, records: volume.records, bytes: to_signed(volume.bytes) };
         self.produced.entry(partition.clone()).or_default().push(sample, self.window);
     }
 
     /// Records a committed offset. Consumed bytes are derived as appended bytes minus `lag_bytes`.
-    pub(super) fn record_consumed(
+    pub(crate) fn record_consumed(
         &mut self,
         time: MonotonicTime,
         group: &str,
@@ -98,7 +98,7 @@ impl RateSampler {
         self.produced.values().filter_map(|series| series.rate(now, self.window)).reduce(Rate::plus)
     }
 
-    pub(super) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
+    pub(crate) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
         let produce_rate = self.produce_rate(partition, now);
         let consume_rate = self.consume_rate(group, partition, now);
         let recent_records = match self.produced.get(partition) {
@@ -109,7 +109,7 @@ impl RateSampler {
     }
 
     /// Drops every series that has no sample within the window.
-    pub(super) fn prune(&mut self, now: MonotonicTime) {
+    pub(crate) fn prune(&mut self, now: MonotonicTime) {
         let window = self.window;
         self.produced.retain(|_, series| series.is_fresh(now, window));
         self.leader_epochs.retain(|partition, _| self.produced.contains_key(partition));

@@ -23,11 +23,7 @@ use crate::log::node::Node;
 use crate::log::startup::{NodeOptions, format_voter};
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
-use crate::storage::{FileStorage, ReadMode, Storage};
-use crate::tools::backup::{BackupOptions, BackupReport, backup};
-use crate::tools::kafka_export::{ExportOptions, ExportProgress, ExportReport, export_to_kafka};
-use crate::tools::kafka_import::{ImportProgress, ImportReport, import_from_kafka};
-use crate::tools::read_only::stored_log::StoredLog;
+use crate::storage::{FileStorage, Storage};
 use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::sync::ProcessLocal;
@@ -35,7 +31,6 @@ use crate::util::sync::ProcessLocal;
 use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
 use super::admin::stats::LogStats;
 use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescription};
-use crate::tools::read_only::log::ReadOnlyLog;
 
 /// A set of partitioned topics stored in one directory.
 ///
@@ -78,6 +73,7 @@ struct LogInner {
     /// The storage that the application supplied. The node wraps it in a layer that releases the [disk
     /// reserve](LogBuilder::disk_reserve_bytes) when a disk is full. Backups bypass that layer, so that a full backup
     /// disk cannot use up the reserve.
+    #[cfg(feature = "tools")]
     storage: Arc<dyn Storage>,
     monitors: Arc<MonitorRegistry>,
     #[cfg(feature = "wire")]
@@ -296,7 +292,8 @@ impl LogBuilder {
     }
 
     /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
-    /// otherwise to [`SingleNodeQuorum`](crate::log::metadata::quorum::SingleNodeQuorum). All voters must use the same protocol.
+    /// otherwise to [`SingleNodeQuorum`](crate::cluster::quorum::SingleNodeQuorum). All voters must use the same
+    /// protocol.
     ///
     /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
     /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
@@ -327,94 +324,6 @@ impl LogBuilder {
         convert_to_cluster(self.into_options(), node_id, cluster)
     }
 
-    /// Creates a standalone log from a copy of `source`, the log directory of a stopped Kafka broker (`log.dirs`).
-    ///
-    /// The log gets the broker's records, topic ids, partition counts, topic settings, committed offsets and
-    /// transactions, and never reuses its producer ids. It also gets the broker's cluster id, unless this builder sets
-    /// one. `source` is only read, and the new log is left closed. `on_progress` is called at least once per MiB.
-    ///
-    /// Check the report before you delete the source. The [runbook](crate::guide::runbook#import) explains it.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use taffrail::Log;
-    ///
-    /// let report = Log::builder("data").import_from_kafka("/var/lib/kafka", |progress| {
-    ///     eprint!("\r{} of {} bytes", progress.copied_bytes, progress.total_bytes);
-    /// })?;
-    /// assert!(report.has_all_records(), "{report:#?}");
-    /// let log = Log::open("data")?;
-    /// # Ok::<(), taffrail::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// An unfinished import cannot be opened as a log. Call this method again to start it over.
-    ///
-    /// - [`Error::InvalidLogDir`] if `source` has no metadata log or changes during the import, or if this builder's
-    ///   directory is inside `source` or contains anything but an unfinished import.
-    /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
-    /// - [`Error::Locked`] if another import into the directory is running.
-    /// - [`Error::InvalidConfig`] if [`cluster`](Self::cluster) was called.
-    /// - [`Error::Io`] if a file cannot be read or written.
-    pub fn import_from_kafka(
-        mut self,
-        source: impl AsRef<Path>,
-        mut on_progress: impl FnMut(ImportProgress),
-    ) -> Result<ImportReport> {
-        // Reading a mapped file would crash the process if a running broker truncated it.
-        if self.storage.is_none() {
-            self.storage = Some(Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)));
-        }
-        import_from_kafka(&self.into_options(), source.as_ref(), &mut on_progress)
-    }
-
-    /// Copies this closed log into `target`, the log directory of a new Kafka broker (`log.dirs`).
-    ///
-    /// `target` must have been formatted with `kafka-storage.sh format`, for a node that is both a broker and the only
-    /// controller. When that node first starts, it has the log's records at their offsets, and its topic ids, topic
-    /// settings, committed offsets and transactional ids. It never reuses the log's producer ids or leader epochs. An
-    /// open transaction is aborted in the copy, unless its coordinator had already decided to commit it.
-    ///
-    /// The log is locked but not changed. It is verified before anything is written, and is therefore read twice.
-    /// `on_progress` is called during the second read, about once per MiB. The directory can also be a backup, or a
-    /// node of a cluster. See [Moving to Kafka](crate::guide::moving_to_kafka).
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use taffrail::{Log, admin::ExportOptions, types::NodeId};
-    ///
-    /// let options = ExportOptions::new().followers([NodeId(2), NodeId(3)]);
-    /// let report = Log::builder("data").export_to_kafka("/var/lib/kafka", &options, |_| {})?;
-    /// println!("exported {:?}", report.topics);
-    /// # Ok::<(), taffrail::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// These errors leave `target` unchanged:
-    ///
-    /// - [`Error::Locked`] if the log is open, or another export to `target` is running.
-    /// - [`Error::InvalidLogDir`] if `target` is not newly formatted, or if this directory is not a log or may lack
-    ///   committed records.
-    /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
-    /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
-    /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
-    /// - [`Error::InvalidLogDir`] if a producer id or leader epoch is close to its maximum.
-    ///
-    /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Call
-    /// this method again to start it over.
-    pub fn export_to_kafka(
-        self,
-        target: impl AsRef<Path>,
-        options: &ExportOptions,
-        mut on_progress: impl FnMut(ExportProgress),
-    ) -> Result<ExportReport> {
-        export_to_kafka(&self.into_options(), target.as_ref(), options, &mut on_progress)
-    }
-
     /// Opens the log, creating the directory if it does not exist.
     ///
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
@@ -431,7 +340,7 @@ impl LogBuilder {
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
-    ///   [`LogBuilder::import_from_kafka`].
+    ///   [Import](crate::guide::runbook#import).
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
@@ -444,10 +353,12 @@ impl LogBuilder {
         #[cfg(feature = "wire")]
         let client_address = self.client_address.clone();
         let options = self.into_options();
+        #[cfg(feature = "tools")]
         let storage = Arc::clone(&options.storage);
         let node = Node::open(options)?;
         let inner = LogInner {
             node,
+            #[cfg(feature = "tools")]
             storage,
             monitors: Arc::default(),
             #[cfg(feature = "wire")]
@@ -456,17 +367,7 @@ impl LogBuilder {
         Ok(Log { inner: Arc::new(ProcessLocal::new(inner)) })
     }
 
-    /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Log::open_read_only`].
-    pub fn open_read_only(self) -> Result<ReadOnlyLog> {
-        let NodeOptions { storage, directory, clock, .. } = self.into_options();
-        Ok(ReadOnlyLog::new(StoredLog::open(storage, &directory)?, clock))
-    }
-
-    fn into_options(self) -> NodeOptions {
+    pub(crate) fn into_options(self) -> NodeOptions {
         NodeOptions {
             directory: self.directory,
             storage: self.storage.unwrap_or_else(|| Arc::new(FileStorage::new())),
@@ -592,6 +493,12 @@ impl Log {
 
     pub(crate) fn node(&self) -> &Arc<Node> {
         &self.inner.node
+    }
+
+    /// Returns the storage that the application supplied, which never releases the disk reserve.
+    #[cfg(feature = "tools")]
+    pub(crate) fn storage(&self) -> &Arc<dyn Storage> {
+        &self.inner.storage
     }
 
     #[cfg(feature = "wire")]
@@ -742,7 +649,7 @@ impl Log {
     /// on disk and added it to the metadata. These partitions start empty.
     ///
     /// Later opens do not report them again. The partition count is inferred from the highest-numbered directory, so
-    /// missing partitions above it cannot be detected, except in internal topics. [`LogBuilder::import_from_kafka`]
+    /// missing partitions above it cannot be detected, except in internal topics. `tools::KafkaImport`
     /// does not have that limit, and returns its own report.
     #[must_use]
     pub fn absent_partitions(&self) -> Vec<TopicPartition> {
@@ -1160,58 +1067,5 @@ impl Log {
     /// recovers it. In a forked child process, returns [`Error::Forked`] without closing anything.
     pub fn close(self) -> Result<()> {
         self.node().close()
-    }
-}
-
-/// Read-only access and backups.
-impl Log {
-    /// Opens a log for reading, without locking or changing it. This works on a read-only file system, and while
-    /// another process has the log open.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::InvalidLogDir`] if the directory contains no log, or an unfinished backup or import.
-    /// - [`Error::Io`] if it does not exist or cannot be read.
-    pub fn open_read_only(directory: impl AsRef<Path>) -> Result<ReadOnlyLog> {
-        Self::builder(directory).open_read_only()
-    }
-
-    /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
-    ///
-    /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
-    /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
-    /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
-    ///
-    /// To restore a backup, copy it and pass the copy to [`Log::open`].
-    ///
-    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
-    /// [runbook](crate::guide::runbook#backup-and-restore).
-    ///
-    /// # Errors
-    ///
-    /// After an error, `directory` holds either the earlier backup or the new one.
-    ///
-    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
-    ///   it is a backup of another log.
-    /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
-    /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
-    /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
-    ///   [acknowledged](Partition::acknowledge_corruption).
-    /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
-    /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
-    pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
-        self.backup_with(directory, &BackupOptions::new())
-    }
-
-    /// Like [`backup`](Self::backup), with options.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`backup`](Self::backup).
-    pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
-        let node = self.node();
-        node.check_open()?;
-        let files = StoredLog::open(Arc::clone(&self.inner.storage), node.directory())?;
-        backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
     }
 }

@@ -205,7 +205,7 @@ fn lock_directory(
         |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
     // Opening a backup turns it into a log, so reject it first if it cannot be used.
     let is_backup =
-        || options.storage.list(&options.directory).is_ok_and(|all| crate::tools::backup_dir::is_backup(&all));
+        || options.storage.list(&options.directory).is_ok_and(|all| crate::log::manager::backup_dir::is_backup(&all));
     if cluster.is_some() && is_backup() && !exists(NODE_STATE_FILE) {
         return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
     }

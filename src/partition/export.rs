@@ -44,7 +44,7 @@ impl Partition {
     /// `directory` is created if missing. It must be on the same file system, because sealed segments are hard-linked.
     ///
     /// Do not give the copy to a Kafka broker, which would reuse its producer ids. Use
-    /// [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka) for that.
+    /// `tools::KafkaExport` for that.
     ///
     /// A failed export is not cleaned up. Opening it returns [`Error::InvalidLogDir`], and the caller should delete
     /// it.

@@ -30,6 +30,7 @@ mod open;
 mod producers;
 mod published;
 mod read;
+#[cfg(feature = "tools")]
 mod read_only;
 mod reconfigure;
 mod recovery;
@@ -37,6 +38,7 @@ mod replica;
 mod retention;
 mod segment_list;
 mod settings;
+#[cfg(feature = "tools")]
 pub(crate) mod verify;
 mod write;
 
@@ -69,46 +71,57 @@ use write::flusher::Flusher;
 use write::writer::Writer;
 
 pub use crate::partition::metadata::leader_epochs::LeaderEpochCache;
-
-pub(crate) use compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval};
 pub use compaction::{CompactionReport, CompactionStatus, CompactionStopReason};
-pub(crate) use corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange};
-pub(crate) use internal_api::{AppendTicket, ListenerGuard, WeakPartition};
 pub use maintenance::{MaintenanceReport, PartitionStats};
-pub(crate) use metadata::manifest::manifest_for_copy;
-pub(crate) use metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
-pub(crate) use metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, enclosing_log, is_own_file};
-pub(crate) use open::LogContext;
 pub use open::PartitionBuilder;
-#[cfg(feature = "testkit")]
-pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
-pub(crate) use producers::state::{AppendOrigin, OpenTransaction};
 pub use published::ReadLimit;
-pub(crate) use read::fetch::FetchSplitter;
 pub use read::fetch::{FetchData, FetchedRecords, IntoFetchedRecords, OffsetAndTimestamp, ReadOptions};
-pub(crate) use read::offset_location::{AppendTotals, OffsetLocation};
-pub(crate) use read::raw_fetch::{AbortedRange, RawFetch};
 pub use read::record_range::RecordRange;
-pub(crate) use read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, Tail, Visibility};
+#[cfg(feature = "tools")]
 pub use read_only::{PartitionStatus, ReadOnlyPartition};
 pub use recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
-pub(crate) use replica::api::LogState;
-pub(crate) use replica::history::CatchUpPoint;
 pub use retention::cleanup_stall::CleanupStall;
-pub(crate) use retention::clock_monitor::ClockMonitor;
 pub use retention::pins::RetentionPin;
-pub(crate) use retention::rules::GroupProgress;
 pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
-pub(crate) use verify::offline_repair::{is_affected_by_repair, repair_partition};
-pub(crate) use verify::problem::{PartitionSummary, Problem, ProblemKind};
-pub(crate) use verify::stored_state::StoredCheckpoints;
-pub(crate) use verify::verifier::{PartitionVerifier, VerifiedPartition};
 pub use write::append::AppendInfo;
-pub(crate) use write::batch_limits::BatchLimits;
-pub(crate) use write::decompression_slots::DecompressionSlots;
-pub(crate) use write::flush_state::FlushListener;
-pub(crate) use write::quota::{DiskFullHandler, QuotaShare, QuotaUsage};
 pub use write::writer::TruncateMode;
+
+#[cfg(all(feature = "log", feature = "testkit"))]
+pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
+pub(crate) use retention::clock_monitor::ClockMonitor;
+pub(crate) use write::quota::DiskFullHandler;
+
+#[cfg(feature = "log")]
+pub(crate) use self::{
+    compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
+    corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
+    internal_api::{AppendTicket, ListenerGuard, WeakPartition},
+    metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
+    metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file},
+    open::LogContext,
+    producers::state::{AppendOrigin, OpenTransaction},
+    read::fetch::FetchSplitter,
+    read::offset_location::{AppendTotals, OffsetLocation},
+    read::raw_fetch::{AbortedRange, RawFetch},
+    replica::api::LogState,
+    replica::history::CatchUpPoint,
+    retention::rules::GroupProgress,
+    write::batch_limits::BatchLimits,
+    write::decompression_slots::DecompressionSlots,
+    write::flush_state::FlushListener,
+    write::quota::{QuotaShare, QuotaUsage},
+};
+
+#[cfg(feature = "tools")]
+pub(crate) use self::{
+    metadata::manifest::manifest_for_copy,
+    metadata::partition_dir::enclosing_log,
+    read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, Tail, Visibility},
+    verify::offline_repair::{is_affected_by_repair, repair_partition},
+    verify::problem::{PartitionSummary, Problem, ProblemKind},
+    verify::stored_state::StoredCheckpoints,
+    verify::verifier::{PartitionVerifier, VerifiedPartition},
+};
 
 /// A commit log stored in one directory, either standalone or as part of a [`Log`](crate::Log).
 ///

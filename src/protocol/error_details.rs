@@ -169,6 +169,8 @@ variants! {
         IsBackup = 136,
         NoMetadataLog = 137,
         PartitionOfLog = 138,
+        NothingToRestore = 139,
+        InvalidRestoreTarget = 140,
     }
 }
 

@@ -212,7 +212,7 @@ fn variant_codes_are_stable() {
          KafkaBroker UnfinishedImport NothingToImport InvalidImportTarget ChangedDuringImport InvalidExportTarget
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
-         IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog",
+         IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

@@ -33,8 +33,8 @@
 //! });
 //! ```
 //!
-//! To test a custom [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and, with a
-//! single voter, [`quorum_suite`]:
+//! To test a custom [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and,
+//! with a single voter, [`quorum_suite`]:
 //!
 //! ```
 //! use taffrail::cluster::quorum::SingleNodeQuorum;
@@ -46,23 +46,35 @@
 //! });
 //! ```
 
+#[cfg(feature = "log")]
 mod multi_voter;
+#[cfg(feature = "log")]
 mod quorum;
+#[cfg(feature = "log")]
 mod replication;
 mod storage;
+#[cfg(feature = "log")]
 mod transport;
 
 #[doc(hidden)]
+#[cfg(feature = "log")]
 pub mod fuzzing;
 #[doc(hidden)]
+#[cfg(feature = "log")]
 pub mod group_bench;
 #[doc(hidden)]
+#[cfg(feature = "log")]
 pub mod group_records;
 #[doc(hidden)]
+#[cfg(feature = "log")]
 pub mod messages;
 
+#[cfg(feature = "log")]
 pub use multi_voter::multi_voter_quorum_suite;
+#[cfg(feature = "log")]
 pub use quorum::quorum_suite;
+#[cfg(feature = "log")]
 pub use replication::replication_suite;
 pub use storage::storage_suite;
+#[cfg(feature = "log")]
 pub use transport::transport_suite;

@@ -1,9 +1,25 @@
-//! Tools that work on a log's directory: reading, verifying, backing up, and moving to or from Kafka.
+//! Tools that work on a log's directory. Requires the `tools` feature.
+//!
+//! | Task | API |
+//! |---|---|
+//! | Read a log that another process has open | [`Log::open_read_only`](crate::Log::open_read_only) |
+//! | Back up a running log | [`Log::backup`](crate::Log::backup), [`ReadOnlyLog::backup`] |
+//! | Restore a backup | [`ReadOnlyLog::restore`] |
+//! | Find and repair corruption | [`verify::Verifier`] |
+//! | Move from or to a Kafka broker | [`KafkaImport`], [`KafkaExport`] |
 
-pub(crate) mod backup;
-pub(crate) mod backup_dir;
-pub(crate) mod kafka_export;
-pub(crate) mod kafka_import;
-pub(crate) mod kafka_metadata;
-pub(crate) mod read_only;
+mod backup;
+mod kafka_export;
+mod kafka_import;
+mod kafka_metadata;
+mod metadata_files;
+mod read_only;
+mod restore;
 pub mod verify;
+
+pub use crate::log::manager::backup_dir::BackupInfo;
+pub use backup::{BackupOptions, BackupProgress, BackupReport};
+pub use kafka_export::{ExportProgress, ExportReport, KafkaExport};
+pub use kafka_import::{ImportProgress, ImportReport, ImportedTopic, KafkaImport, SkippedSetting};
+pub use read_only::log::ReadOnlyLog;
+pub use read_only::stored_log::StoredTopic;

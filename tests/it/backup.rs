@@ -5,12 +5,12 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::admin::BackupOptions;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
@@ -74,6 +74,38 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
         assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);
     }
     assert!(pipeline.lock().unwrap().count > 0);
+}
+
+#[test]
+fn restore_creates_a_log_and_keeps_the_backup() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    let backed_up = log.backup("backup").unwrap();
+    let backup = builder(&storage, "backup").open_read_only().unwrap();
+    assert_eq!(backup.restore("new").unwrap().end_offsets, backed_up.end_offsets);
+
+    assert!(backup.backup_info().unwrap().is_some());
+    assert_eq!(builder(&storage, "new").open_read_only().unwrap().backup_info().unwrap(), None);
+    assert_eq!(contents(&builder(&storage.crash(1), "new").open().unwrap()), contents(&log));
+}
+
+#[test]
+fn restore_rejects_a_wrong_source_or_target_and_changes_nothing() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    log.backup("backup").unwrap();
+    log.backup("other").unwrap();
+    log.close().unwrap();
+    let before = snapshot_storage(&storage);
+    for (from, to, expected) in [
+        ("data", "new", LogDirProblem::NothingToRestore),
+        ("backup", "data", LogDirProblem::InvalidRestoreTarget),
+        ("backup", "other", LogDirProblem::InvalidRestoreTarget),
+    ] {
+        let error = builder(&storage, from).open_read_only().unwrap().restore(to).unwrap_err();
+        assert!(matches!(&error, Error::InvalidLogDir { reason, .. } if *reason == expected), "{error}");
+    }
+    assert!(snapshot_storage(&storage) == before);
 }
 
 #[test]

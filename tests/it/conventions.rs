@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use taffrail::cluster::{quorum, transport};
 use taffrail::types::{NodeId, ParseError, ProducerId};
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
-use taffrail::{admin, clock, config, consumer, lag, partition, producer, record, storage};
+use taffrail::{clock, config, consumer, lag, partition, producer, record, storage, tools};
 
 use crate::support::clients::{ClientFixture, Mode};
 
@@ -32,7 +32,7 @@ fn handles_and_results_can_move_between_threads() {
         taffrail::Producer, producer::ProducerBuilder, producer::Delivery, producer::TransactionalProducer,
         producer::TransactionalProducerBuilder, producer::Transaction<'_>, taffrail::Reader, consumer::ReaderBuilder,
         taffrail::Segment, taffrail::OffsetIndex, partition::PartitionBuilder, partition::RetentionPin,
-        partition::AppendInfo<'_>, admin::ReadOnlyLog, lag::LagMonitor, storage::FileStorage, clock::ManualClock,
+        partition::AppendInfo<'_>, tools::ReadOnlyLog, lag::LagMonitor, storage::FileStorage, clock::ManualClock,
     );
     // These hold callbacks or codec state that need not be `Sync`.
     assert_impl!([Send + Debug]

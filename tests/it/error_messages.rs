@@ -179,7 +179,7 @@ fn unexpected_subdirectory_is_reported_with_the_violated_rule() {
     let cases = [
         ("photos", "a partition directory must be named <topic>-<partition>, such as orders-0"),
         ("a-01", "partition index must be below 100000 and have no leading zeros"),
-        ("__cluster_metadata-0", "a Kafka broker's metadata log can be read only by `LogBuilder::import_from_kafka`"),
+        ("__cluster_metadata-0", "a Kafka broker's metadata log can be read only by `tools::KafkaImport`"),
         ("photos-2024", "it is named like a partition but contains no partition files"),
     ];
     for (name, rule) in cases {

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::admin::ReadOnlyLog;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadOnlyPartition, TruncateMode};
 use taffrail::storage::MemoryStorage;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Error, Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
 

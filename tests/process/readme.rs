@@ -73,7 +73,8 @@ fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn paths_in_readme_and_guide_exist() {
     // `cargo package` leaves these out.
-    const CHECKOUT_ONLY: [&str; 5] = [".ci/", "fuzz/", "tests/interop/", "benches/micro/", "benches/peers"];
+    const CHECKOUT_ONLY: [&str; 6] =
+        [".ci/", "fuzz/", "tests/engine/", "tests/interop/", "benches/micro/", "benches/peers"];
     let is_checkout = root().join(".ci").exists();
     let mut checked = 0;
     for page in files_in("src/guide", "md").into_iter().chain([root().join("README.md")]) {

@@ -1,13 +1,13 @@
 //! `taffrail backup`: copies a log while it is running.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use indicatif::ProgressStyle;
 use serde_json::json;
 use taffrail::Log;
-use taffrail::admin::{BackupOptions, BackupReport, ReadOnlyLog};
+use taffrail::tools::BackupOptions;
 
 use crate::output::{Output, exit_code, note, plural, progress_bar};
 use crate::{Result, directory};
@@ -31,7 +31,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = Log::open_read_only(&arguments.dir)?;
     directory::check_owner(&arguments.target)?;
-    let report = copy(&log, &arguments.target, BackupOptions::new().hard_links(arguments.hard_links))?;
+    let report = log.backup_with(&arguments.target, &options_with_progress_bar()?.hard_links(arguments.hard_links))?;
     let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
     out.text(format_args!(
         "backed up {} to {}: copied {} of {}",
@@ -55,15 +55,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     Ok(exit_code(missing.is_empty()))
 }
 
-/// Backs up `log` with a progress bar. The bar counts partitions, because the size of the changes is not known in
-/// advance.
-pub(crate) fn copy(log: &ReadOnlyLog, target: &Path, options: BackupOptions) -> Result<BackupReport> {
+/// Returns options that show a progress bar until they are dropped. The bar counts partitions, because the size of the
+/// changes is not known in advance.
+pub(crate) fn options_with_progress_bar() -> Result<BackupOptions> {
     let style = ProgressStyle::with_template("copying [{wide_bar}] {pos} of {len} partitions, {msg}")?;
     let bar = progress_bar("").with_style(style.progress_chars("=> "));
-    let options = options.on_progress(move |progress| {
+    let options = BackupOptions::new().on_progress(move |progress| {
         bar.set_length(progress.partitions as u64);
         bar.set_position(bar.position().max(progress.partitions_done as u64));
         bar.set_message(ByteSize(progress.copied_bytes).to_string());
     });
-    Ok(log.backup_with(target, &options)?)
+    Ok(options)
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use serde_json::json;
-use taffrail::admin::ReadOnlyLog;
 use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::partition::{PartitionStatus, ReadOnlyPartition};
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp, TopicConfig};
 
 use crate::Result;

@@ -8,9 +8,9 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use taffrail::admin::ReadOnlyLog;
 use taffrail::partition::ReadOnlyPartition;
 use taffrail::record::RecordView;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, ReadOptions, TopicPartition};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use taffrail::admin::ReadOnlyLog;
 use taffrail::partition::ReadOnlyPartition;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, TopicPartition};
 
 use crate::Result;

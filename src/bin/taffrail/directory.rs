@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::admin::ReadOnlyLog;
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::config::GroupConfig;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Log, LogBuilder};
 
 use crate::Result;

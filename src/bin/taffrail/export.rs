@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use bytesize::ByteSize;
 use serde_json::json;
 use taffrail::Log;
-use taffrail::admin::ExportOptions;
+use taffrail::tools::KafkaExport;
 use taffrail::types::NodeId;
 
 use crate::output::{Output, note, plural, progress_bar};
@@ -36,12 +36,13 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     directory::check_owner(dir)?;
     directory::check_owner(target)?;
     directory::note_backup(&Log::open_read_only(dir)?)?;
-    let options = ExportOptions::new().topics(topic).followers(followers.iter().copied().map(NodeId));
+    let export = KafkaExport::new(dir, target).topics(topic).followers(followers.iter().copied().map(NodeId));
     let bar = progress_bar("copying");
-    let report = Log::builder(dir).export_to_kafka(target, &options, move |progress| {
+    let export = export.on_progress(move |progress| {
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.copied_bytes);
-    })?;
+    });
+    let report = export.run()?;
 
     let topics = plural(report.topics.len(), "topic");
     let groups = plural(report.groups.len(), "group");

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use taffrail::admin::{GroupDescription, OffsetResetTarget, ReadOnlyLog};
+use taffrail::admin::{GroupDescription, OffsetResetTarget};
 use taffrail::consumer::PartitionSelector;
 use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Offset, TopicPartition};
 
 use crate::Result;

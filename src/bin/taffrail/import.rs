@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
-use taffrail::admin::ImportedTopic;
-use taffrail::{Log, TopicPartition};
+use taffrail::TopicPartition;
+use taffrail::tools::{ImportedTopic, KafkaImport};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
 use crate::{Result, directory, settings};
@@ -27,10 +27,11 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     directory::check_owner(&arguments.dir)?;
     let bar = progress_bar("copying");
-    let report = Log::builder(&arguments.dir).import_from_kafka(&arguments.from, move |progress| {
+    let import = KafkaImport::new(&arguments.from, &arguments.dir).on_progress(move |progress| {
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.copied_bytes);
-    })?;
+    });
+    let report = import.run()?;
     let absent = partition_names(&report.absent_partitions);
     let out_of_sync = partition_names(&report.out_of_sync_partitions);
     let corrupt: Vec<_> = report.recovery_problems.iter().map(|(name, _)| name.to_string()).collect();

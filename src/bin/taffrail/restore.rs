@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use serde_json::json;
-use taffrail::admin::{BackupOptions, ReadOnlyLog};
 use taffrail::error::LogDirProblem;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Log};
 
 use crate::directory::{self, PausedLog};
@@ -43,7 +43,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             Err(error) => return Err(error.into()),
         }
     }
-    // Opening a backup for writing turns it into a log.
+    // With `--in-place`, opening the backup for writing is what turns it into a log.
     let paused = PausedLog::open(dir)?;
     let topics = paused.log.list_topics();
     let corrupt: Vec<_> = paused.log.recovery_problems().iter().map(|(name, _)| name.to_string()).collect();
@@ -63,18 +63,15 @@ fn check_is_backup(log: &ReadOnlyLog, path: &Path) -> Result<()> {
     directory::note_backup(log)
 }
 
-/// Copies the backup in `source` by making another backup of it, so that an interrupted copy cannot be mistaken for a
-/// log.
 fn copy(source: &Path, target: &Path) -> Result<()> {
     let log = Log::open_read_only(source)?;
     check_is_backup(&log, source)?;
-    let is_unfinished = matches!(
-        Log::open_read_only(target),
-        Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedBackup, .. })
-    );
-    if !directory::is_unused(target) && !is_unfinished {
-        return Err(format!("{} is not empty; move it aside, or restore to another directory", target.display()).into());
+    let options = backup::options_with_progress_bar()?;
+    match log.restore_with(target, &options) {
+        Ok(_) => Ok(()),
+        Err(Error::InvalidLogDir { reason: LogDirProblem::InvalidRestoreTarget, .. }) => {
+            Err(format!("{} is not empty; move it aside, or restore to another directory", target.display()).into())
+        }
+        Err(error) => Err(error.into()),
     }
-    backup::copy(&log, target, BackupOptions::new())?;
-    Ok(())
 }

@@ -3,9 +3,9 @@
 use std::str::FromStr;
 use std::time::UNIX_EPOCH;
 
-use taffrail::admin::ReadOnlyLog;
 use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::partition::ReadOnlyPartition;
+use taffrail::tools::ReadOnlyLog;
 use taffrail::{Offset, Timestamp};
 
 use crate::Result;

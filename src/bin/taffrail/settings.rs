@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use taffrail::TopicConfig;
-use taffrail::admin::SkippedSetting;
+use taffrail::tools::SkippedSetting;
 
 use crate::Result;
 use crate::output::Output;

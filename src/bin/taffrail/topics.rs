@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use taffrail::admin::{ReadOnlyLog, StoredTopic};
 use taffrail::partition::PartitionStatus;
+use taffrail::tools::{ReadOnlyLog, StoredTopic};
 
 use crate::output::{Cell, Output, Row, describe_error, exit_code, json_object, note, plural};
 use crate::{Result, directory, settings};

@@ -288,6 +288,7 @@ impl TopicConfig {
     }
 
     /// Returns every stored setting, with `None` for those that are unset.
+    #[cfg(any(feature = "tools", feature = "wire"))]
     pub(crate) fn all_settings(&self) -> impl Iterator<Item = (&'static str, Option<String>)> {
         SETTINGS.iter().map(|setting| (setting.name, (setting.format)(self)))
     }

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::backup_dir;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
@@ -35,7 +36,6 @@ use crate::storage::directory::{
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
-use crate::tools::backup_dir;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -126,6 +126,7 @@ impl LogDir {
     }
 
     /// Locks an existing directory whose contents an import will replace.
+    #[cfg(feature = "tools")]
     pub(crate) fn lock_for_import(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;
@@ -601,7 +602,7 @@ pub(crate) fn parse_partition_dir(entry: &DirEntry) -> std::result::Result<Optio
         return Err("partition index must be below 100000 and have no leading zeros");
     }
     if parsed.topic.starts_with(KAFKA_METADATA_TOPIC) {
-        return Err("a Kafka broker's metadata log can be read only by `LogBuilder::import_from_kafka`");
+        return Err("a Kafka broker's metadata log can be read only by `tools::KafkaImport`");
     }
     Ok(Some(parsed))
 }

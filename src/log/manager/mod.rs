@@ -1,5 +1,7 @@
 //! Manages the log directory and its partitions: opening, flushing, compaction, retention and disk space.
 
+#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "a log opens backups, but only the tools write them"))]
+pub(crate) mod backup_dir;
 pub(crate) mod batch_file;
 pub(crate) mod disk_reserve;
 pub(crate) mod flush_queue;

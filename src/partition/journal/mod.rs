@@ -47,7 +47,9 @@ use crate::util::sync::{Condvar, Mutex};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
-pub(crate) use replay::{JournalContents, LogMarkers, PendingReplays, check_exists, remove_files};
+pub(crate) use replay::{JournalContents, LogMarkers, remove_files};
+#[cfg(feature = "tools")]
+pub(crate) use replay::{PendingReplays, check_exists};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.

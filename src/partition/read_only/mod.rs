@@ -33,7 +33,7 @@ pub(crate) use tail::Tail;
 /// The interval at which a waiting read looks for new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads one partition of a [`ReadOnlyLog`](crate::admin::ReadOnlyLog) from a position that advances with each read.
+/// Reads one partition of a [`ReadOnlyLog`](crate::tools::ReadOnlyLog) from a position that advances with each read.
 ///
 /// Reuse the reader: the first call may scan the active segment, and later calls scan only new batches.
 #[derive(Debug)]

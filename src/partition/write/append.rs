@@ -4,7 +4,9 @@
 use std::ops::Range;
 use std::sync::Weak;
 
+#[cfg(feature = "log")]
 use super::decompression_slots::DecompressionSlots;
+#[cfg(feature = "log")]
 use super::log_validator::{LogValidator, ValidatedBatch};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
@@ -136,6 +138,7 @@ impl Partition {
     ///
     /// Returns [`Error::InvalidBatch`] if it is corrupt, or [`Error::InvalidRecord`] if it is not a batch that a client
     /// may send. Otherwise fails like [`Self::append_sealed`].
+    #[cfg(feature = "log")]
     pub(crate) fn append_encoded(
         &self,
         batch: &[u8],

@@ -1,14 +1,17 @@
 //! The write path: validating, appending, syncing and truncating.
 
 pub(super) mod append;
+#[cfg(feature = "log")]
 pub(super) mod batch_limits;
 pub(super) mod batch_split;
+#[cfg(feature = "log")]
 pub(super) mod decompression_slots;
 pub(super) mod durability_api;
 pub(super) mod flush_state;
 pub(super) mod flusher;
 pub(super) mod journal_state;
 pub(super) mod local_log;
+#[cfg(feature = "log")]
 pub(super) mod log_validator;
 pub(super) mod quota;
 pub(super) mod segment_swap;

@@ -27,6 +27,7 @@
 pub(crate) mod framed;
 pub(crate) mod line_checksum;
 mod metadata;
+#[cfg(feature = "log")]
 pub(crate) mod properties;
 
 use std::fmt::Write as _;

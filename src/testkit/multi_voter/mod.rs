@@ -1,4 +1,4 @@
-//! Conformance suite for a [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum) with several voters.
+//! Conformance suite for a [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum) with several voters.
 //!
 //! The numbers in failure messages refer to the rules documented on that trait.
 
@@ -32,7 +32,8 @@ const MAX_RECOVERY_STEPS: usize = 1000;
 /// The number of sent messages that are kept as templates for forged messages.
 const MAX_RECENT_MESSAGES: usize = 32;
 
-/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::log::metadata::quorum::MetadataQuorum) contract.
+/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum)
+/// contract.
 ///
 /// Each seed runs five nodes in virtual time. One to five are initial voters, and one of those may start with the log
 /// of a single-node quorum. Proposals, snapshots, resignations and voter changes are mixed with these faults:

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use crate::config::PartitionConfig;
 use crate::error::Result;
 use crate::log::group::state_machine::{Event as GroupEvent, GroupCoordinatorShard, OFFSETS_TOPIC};
+use crate::log::manager::backup_dir::FileCopy;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::state_machine::CoordinatorShard;
 use crate::log::transaction::state_machine::{
@@ -22,7 +23,6 @@ use crate::log::transaction::state_machine::{
 use crate::record::batches::Batches;
 use crate::record::control::TransactionResult;
 use crate::record::header::BatchHeader;
-use crate::tools::backup_dir::FileCopy;
 use crate::types::{IsolationLevel, Offset, ProducerId, TopicPartition};
 use crate::util::collections::SortedMap;
 

@@ -29,16 +29,17 @@ mod staging;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::backup_dir::{BackupDir, BackupFile, FileList};
 use super::read_only::stored_log::StoredLog;
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::handle::Log;
+use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
-use crate::log::metadata::metadata_log::files_for_image;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
 use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
 use crate::storage::directory::parent_of;
+use crate::tools::metadata_files::files_for_image;
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
@@ -52,6 +53,47 @@ pub use options::{BackupOptions, BackupProgress, BackupReport};
 const MAX_ATTEMPTS: usize = 100;
 /// The maximum number of dependencies that the three passes may record. Limits their memory to about 200 MiB.
 const MAX_DEPENDENCIES: usize = 1 << 20;
+
+impl Log {
+    /// Copies the log to `directory`, which may be on another file system, without pausing producers or consumers.
+    ///
+    /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
+    /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
+    /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
+    ///
+    /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
+    ///
+    /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
+    /// [runbook](crate::guide::runbook#backup-and-restore).
+    ///
+    /// # Errors
+    ///
+    /// After an error, `directory` holds either the earlier backup or the new one.
+    ///
+    /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`Error::InconsistentClusterId`] if
+    ///   it is a backup of another log.
+    /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
+    /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
+    /// - [`Error::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
+    ///   [acknowledged](crate::Partition::acknowledge_corruption).
+    /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
+    /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
+    pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.backup_with(directory, &BackupOptions::new())
+    }
+
+    /// Like [`backup`](Self::backup), with options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`backup`](Self::backup).
+    pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+        let node = self.node();
+        node.check_open()?;
+        let files = StoredLog::open(Arc::clone(self.storage()), node.directory())?;
+        backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
+    }
+}
 
 /// Backs up `log` to `target`. `node` is the writer, if it is in this process.
 pub(crate) fn backup(

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use crate::types::{Offset, TopicPartition};
 
-/// Options for [`Log::backup_with`](crate::Log::backup_with).
+/// Options for [`Log::backup_with`](crate::Log::backup_with) and
+/// [`ReadOnlyLog::restore_with`](crate::tools::ReadOnlyLog::restore_with).
 #[derive(Clone, Default)]
 #[must_use]
 pub struct BackupOptions {
@@ -54,7 +55,7 @@ pub struct BackupProgress {
     pub copied_bytes: u64,
 }
 
-/// The result of [`Log::backup`](crate::Log::backup).
+/// The result of [`Log::backup`](crate::Log::backup) or [`ReadOnlyLog::restore`](crate::tools::ReadOnlyLog::restore).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupReport {

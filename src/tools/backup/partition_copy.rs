@@ -6,10 +6,10 @@ use std::path::Path;
 use super::cut::{Boundary, Dependencies, Window};
 use super::staging::Staging;
 use crate::error::{Error, Result};
+use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::log::metadata::state_machine::TopicImage;
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
 use crate::segment::{IndexEntry, SegmentFileName};
-use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::collections::SortedMap;
 

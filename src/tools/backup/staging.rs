@@ -4,8 +4,8 @@ use std::io::IoSlice;
 
 use super::options::{BackupOptions, BackupProgress};
 use crate::error::{Error, Result};
+use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::storage::checkpoint::read_all;
-use crate::tools::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 
 /// Combines consecutive appends to a staged file into large writes.
 pub(super) struct Staging<'a> {

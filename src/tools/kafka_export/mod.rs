@@ -18,26 +18,27 @@ mod partition;
 mod settings;
 mod target;
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use self::bootstrap::KafkaTopic;
 use self::coordinators::Coordinators;
-pub use self::options::{ExportOptions, ExportProgress, ExportReport};
+use self::options::ExportOptions;
+pub use self::options::{ExportProgress, ExportReport};
 use self::partition::{Maxima, ScannedPartition};
 use self::target::{Target, encode_batches};
 use super::read_only::stored_log::StoredLog;
-use crate::clock::ClockReading;
+use crate::clock::{Clock, ClockReading, SystemClock};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MARKER_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
-use crate::log::startup::NodeOptions;
 use crate::log::state_machine::{CoordinatorRecord, ProducerIdentity};
 use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::record::{EndTxnMarker, Record, TransactionResult};
-use crate::storage::LockMode;
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
+use crate::storage::{FileStorage, LockMode, Storage};
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
@@ -47,25 +48,123 @@ const MAX_PRODUCER_ID: i64 = i64::MAX - (1 << 40);
 /// The highest leader epoch that an exported log may have used. Leaves Kafka 2^20 elections.
 const MAX_LEADER_EPOCH: i32 = i32::MAX - (1 << 20);
 
-/// Implements [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka).
-pub(crate) fn export_to_kafka(
-    node: &NodeOptions,
-    target: &Path,
-    options: &ExportOptions,
-    on_progress: &mut dyn FnMut(ExportProgress),
-) -> Result<ExportReport> {
-    let storage = &*node.storage;
-    let log = StoredLog::open(Arc::clone(&node.storage), &node.directory)?;
+/// Copies a closed log into the log directory of a new Kafka broker (`log.dirs`).
+///
+/// The target must have been formatted with `kafka-storage.sh format`, for a node that is both a broker and the only
+/// controller. When that node first starts, it has the log's records at their offsets, and its topic ids, topic
+/// settings, committed offsets and transactional ids. It never reuses the log's producer ids or leader epochs. An open
+/// transaction is aborted in the copy, unless its coordinator had already decided to commit it.
+///
+/// The log is locked but not changed. It is verified before anything is written, and is therefore read twice. The
+/// source can also be a backup, or a node of a cluster. See [Moving to Kafka](crate::guide::moving_to_kafka).
+///
+/// # Examples
+///
+/// ```no_run
+/// use taffrail::tools::KafkaExport;
+/// use taffrail::types::NodeId;
+///
+/// let report = KafkaExport::new("data", "/var/lib/kafka").followers([NodeId(2), NodeId(3)]).run()?;
+/// println!("exported {:?}", report.topics);
+/// # Ok::<(), taffrail::Error>(())
+/// ```
+#[must_use]
+pub struct KafkaExport<'a> {
+    options: ExportOptions,
+    on_progress: Box<dyn FnMut(ExportProgress) + 'a>,
+}
+
+impl<'a> KafkaExport<'a> {
+    /// Prepares an export of the log in `source` to the broker's directory `target`.
+    pub fn new(source: impl AsRef<Path>, target: impl AsRef<Path>) -> Self {
+        let options = ExportOptions {
+            source: source.as_ref().to_owned(),
+            target: target.as_ref().to_owned(),
+            storage: Arc::new(FileStorage::new()),
+            clock: Arc::new(SystemClock),
+            topics: Vec::new(),
+            followers: Vec::new(),
+        };
+        Self { options, on_progress: Box::new(|_| {}) }
+    }
+
+    /// Exports only these topics, and only the offsets that were committed for them. Default: empty, which exports all
+    /// topics.
+    pub fn topics(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.topics = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Assigns a replica of every partition to each of these other brokers (Kafka: `node.id`). Default: none.
+    ///
+    /// The brokers start empty, and copy the records from the target. With two or more followers, a topic without a
+    /// minimum ISR size gets `min.insync.replicas=2`.
+    pub fn followers(mut self, brokers: impl IntoIterator<Item = NodeId>) -> Self {
+        self.options.followers = brokers.into_iter().collect();
+        self
+    }
+
+    /// Sets the storage backend of both directories. Defaults to [`FileStorage::new`].
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.options.storage = storage;
+        self
+    }
+
+    /// Sets the time source. Defaults to [`SystemClock`].
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.options.clock = clock;
+        self
+    }
+
+    /// Sets a progress callback. It is called about once per MiB that is copied, after the log has been verified.
+    pub fn on_progress(mut self, callback: impl FnMut(ExportProgress) + 'a) -> Self {
+        self.on_progress = Box::new(callback);
+        self
+    }
+
+    /// Verifies and copies the log, and reports what the broker gets.
+    ///
+    /// # Errors
+    ///
+    /// These errors leave the target unchanged:
+    ///
+    /// - [`Error::Locked`] if the log is open, or another export to the target is running.
+    /// - [`Error::InvalidLogDir`] if the target is not newly formatted, or if the source is not a log or may lack
+    ///   committed records.
+    /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
+    /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
+    /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
+    /// - [`Error::InvalidLogDir`] if a producer id or leader epoch is close to its maximum.
+    ///
+    /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Run the
+    /// export again to start it over.
+    pub fn run(mut self) -> Result<ExportReport> {
+        export_to_kafka(&self.options, &mut *self.on_progress)
+    }
+}
+
+impl fmt::Debug for KafkaExport<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaExport")
+            .field("source", &self.options.source)
+            .field("target", &self.options.target)
+            .finish_non_exhaustive()
+    }
+}
+
+fn export_to_kafka(options: &ExportOptions, on_progress: &mut dyn FnMut(ExportProgress)) -> Result<ExportReport> {
+    let storage = &*options.storage;
+    let log = StoredLog::open(Arc::clone(&options.storage), &options.source)?;
     // Check before locking too, to avoid writing a lock file in a directory that is rejected.
     read_image(&log, options)?;
-    let _lock = acquire_lock(storage, &node.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
+    let _lock = acquire_lock(storage, &options.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
     let image = read_image(&log, options)?;
     let source = Source::new(&log, &image)?;
-    let target = Target::read(storage, target)?;
+    let target = Target::read(storage, &options.target)?;
     let replicas = options.replicas(target.node_id)?;
-    let export = Export::plan(&source, options, replicas, node.clock.now())?;
-    let report = export.write(&node.directory, &target, on_progress)?;
-    trace::info(&node.directory, || {
+    let export = Export::plan(&source, options, replicas, options.clock.now())?;
+    let report = export.write(&options.source, &target, on_progress)?;
+    trace::info(&options.source, || {
         format!("exported {} topics to {}", report.topics.len(), target.directory.display())
     });
     Ok(report)

@@ -1,41 +1,26 @@
 //! The options, the progress and the result of an export.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 
+use crate::clock::Clock;
 use crate::error::{Error, Result};
+use crate::storage::Storage;
 use crate::tools::kafka_import::SkippedSetting;
 use crate::types::{NodeId, Offset, TopicPartition};
 
-/// Options for [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[must_use]
-pub struct ExportOptions {
+/// The settings of a [`KafkaExport`](super::KafkaExport).
+pub(super) struct ExportOptions {
+    pub(super) source: PathBuf,
+    pub(super) target: PathBuf,
+    pub(super) storage: Arc<dyn Storage>,
+    pub(super) clock: Arc<dyn Clock>,
     pub(super) topics: Vec<String>,
-    followers: Vec<NodeId>,
+    pub(super) followers: Vec<NodeId>,
 }
 
 impl ExportOptions {
-    /// Creates options that export all topics to one broker.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Exports only these topics, and only the offsets that were committed for them. Default: empty, which exports all
-    /// topics.
-    pub fn topics(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.topics = names.into_iter().map(Into::into).collect();
-        self
-    }
-
-    /// Assigns a replica of every partition to each of these other brokers (Kafka: `node.id`). Default: none.
-    ///
-    /// The brokers start empty, and copy the records from the target. With two or more followers, a topic without a
-    /// minimum ISR size gets `min.insync.replicas=2`.
-    pub fn followers(mut self, brokers: impl IntoIterator<Item = NodeId>) -> Self {
-        self.followers = brokers.into_iter().collect();
-        self
-    }
-
     /// Returns `target` and the followers.
     pub(super) fn replicas(&self, target: NodeId) -> Result<Vec<NodeId>> {
         let invalid = |reason| Error::InvalidConfig { setting: "followers", reason };
@@ -56,7 +41,7 @@ impl ExportOptions {
     }
 }
 
-/// The progress of [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka).
+/// The progress of a [`KafkaExport`](super::KafkaExport).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExportProgress {
@@ -66,7 +51,7 @@ pub struct ExportProgress {
     pub total_bytes: u64,
 }
 
-/// The result of [`LogBuilder::export_to_kafka`](crate::LogBuilder::export_to_kafka).
+/// The result of a [`KafkaExport`](super::KafkaExport).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExportReport {

@@ -13,40 +13,138 @@ mod report;
 mod settings;
 mod source;
 
+use std::fmt;
 use std::io::IoSlice;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use self::report::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
 use self::source::Source;
+use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR, LogDir};
 use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::Command;
-use crate::log::startup::NodeOptions;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, RecoveryReport};
-use crate::storage::Storage;
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
+use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::trace;
 
 const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Implements [`LogBuilder::import_from_kafka`](crate::LogBuilder::import_from_kafka).
-pub(crate) fn import_from_kafka(
-    options: &NodeOptions,
-    source: &Path,
-    on_progress: &mut dyn FnMut(ImportProgress),
-) -> Result<ImportReport> {
-    if options.member.is_some() {
-        let reason = "an import creates a standalone log; call `Log::convert_to_cluster` afterwards".to_owned();
-        return Err(Error::InvalidConfig { setting: "cluster", reason });
+/// Creates a standalone log from a copy of the log directory of a stopped Kafka broker (`log.dirs`).
+///
+/// The log gets the broker's records, topic ids, partition counts, topic settings, committed offsets and transactions,
+/// and never reuses its producer ids. The broker's directory is only read, and the new log is left closed.
+///
+/// Check the report before you delete the source. The [runbook](crate::guide::runbook#import) explains it.
+///
+/// # Examples
+///
+/// ```no_run
+/// use taffrail::Log;
+/// use taffrail::tools::KafkaImport;
+///
+/// let report = KafkaImport::new("/var/lib/kafka", "data")
+///     .on_progress(|progress| eprint!("\r{} of {} bytes", progress.copied_bytes, progress.total_bytes))
+///     .run()?;
+/// assert!(report.has_all_records(), "{report:#?}");
+/// let log = Log::open("data")?;
+/// # Ok::<(), taffrail::Error>(())
+/// ```
+#[must_use]
+pub struct KafkaImport<'a> {
+    options: ImportOptions,
+    on_progress: Box<dyn FnMut(ImportProgress) + 'a>,
+}
+
+impl<'a> KafkaImport<'a> {
+    /// Prepares an import of the broker's directory `source` into `target`, which must be empty or not exist.
+    pub fn new(source: impl AsRef<Path>, target: impl AsRef<Path>) -> Self {
+        let options = ImportOptions {
+            source: source.as_ref().to_owned(),
+            target: target.as_ref().to_owned(),
+            storage: Arc::new(FileStorage::new().read_mode(ReadMode::Buffered)),
+            clock: Arc::new(SystemClock),
+            cluster_id: None,
+            seed: Random::from_system().below(u64::MAX),
+        };
+        Self { options, on_progress: Box::new(|_| {}) }
     }
+
+    /// Sets the cluster id of the new log. Defaults to the broker's.
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.options.cluster_id = Some(id.into());
+        self
+    }
+
+    /// Seeds the choice of the new directory's id, to make tests reproducible. Defaults to a random seed.
+    pub const fn seed(mut self, seed: u64) -> Self {
+        self.options.seed = seed;
+        self
+    }
+
+    /// Sets the storage backend of both directories. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`],
+    /// because a running broker may truncate a mapped file.
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.options.storage = storage;
+        self
+    }
+
+    /// Sets the time source. Defaults to [`SystemClock`].
+    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
+        self.options.clock = clock;
+        self
+    }
+
+    /// Sets a progress callback. It is called at least once per MiB.
+    pub fn on_progress(mut self, callback: impl FnMut(ImportProgress) + 'a) -> Self {
+        self.on_progress = Box::new(callback);
+        self
+    }
+
+    /// Copies the broker's directory, and reports what the new log contains.
+    ///
+    /// # Errors
+    ///
+    /// An unfinished import cannot be opened as a log. Run the import again to start it over.
+    ///
+    /// - [`Error::InvalidLogDir`] if the source has no metadata log or changes during the import, or if the target is
+    ///   inside the source or contains anything but an unfinished import.
+    /// - [`Error::CorruptFile`] if the broker's metadata log cannot be read.
+    /// - [`Error::Locked`] if another import into the target is running.
+    /// - [`Error::Io`] if a file cannot be read or written.
+    pub fn run(mut self) -> Result<ImportReport> {
+        import_from_kafka(&self.options, &mut *self.on_progress)
+    }
+}
+
+impl fmt::Debug for KafkaImport<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaImport")
+            .field("source", &self.options.source)
+            .field("target", &self.options.target)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The settings of a [`KafkaImport`].
+struct ImportOptions {
+    source: PathBuf,
+    target: PathBuf,
+    storage: Arc<dyn Storage>,
+    clock: Arc<dyn Clock>,
+    cluster_id: Option<String>,
+    seed: u64,
+}
+
+fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(ImportProgress)) -> Result<ImportReport> {
     let storage = &*options.storage;
-    let (source, mut report) = Source::read(storage, source)?;
+    let (source, mut report) = Source::read(storage, &options.source)?;
     let target = prepare_target(options)?;
     restrict_access(storage, &target.directory, &source.directory.join(KAFKA_METADATA_DIR))?;
     OffsetCheckpoints::copy(storage, source.directory, &target.directory, &|name| {
@@ -81,7 +179,7 @@ pub(crate) fn import_from_kafka(
     source.check_unchanged()?;
     import.finish()?;
     report.copied_bytes = total_bytes;
-    trace::info(&options.directory, || {
+    trace::info(&options.target, || {
         let topics = report.topics.len();
         let absent = report.absent_partitions.len();
         format!("imported {topics} topics from {}, with {absent} absent partitions", source.directory.display())
@@ -91,7 +189,7 @@ pub(crate) fn import_from_kafka(
 
 /// An import whose target is locked and marked as unfinished.
 struct Import<'a> {
-    options: &'a NodeOptions,
+    options: &'a ImportOptions,
     source: &'a Source<'a>,
     target: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
@@ -182,9 +280,9 @@ impl Import<'_> {
 
 /// Locks the target, marks it as unfinished, and removes the partitions of an earlier attempt. The other files of that
 /// attempt are overwritten later.
-fn prepare_target(options: &NodeOptions) -> Result<LogDir> {
+fn prepare_target(options: &ImportOptions) -> Result<LogDir> {
     let storage = &*options.storage;
-    let directory = &options.directory;
+    let directory = &options.target;
     check_outside_broker(storage, directory)?;
     // Check before locking too, to avoid creating a lock file in a directory that is rejected.
     leftover_partitions(storage, directory)?;

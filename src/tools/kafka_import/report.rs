@@ -6,7 +6,7 @@ use crate::config::TopicConfig;
 use crate::partition::RecoveryReport;
 use crate::types::{TopicId, TopicPartition};
 
-/// The progress of [`LogBuilder::import_from_kafka`](crate::LogBuilder::import_from_kafka).
+/// The progress of a [`KafkaImport`](super::KafkaImport).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ImportProgress {
@@ -16,7 +16,7 @@ pub struct ImportProgress {
     pub total_bytes: u64,
 }
 
-/// The result of [`LogBuilder::import_from_kafka`](crate::LogBuilder::import_from_kafka).
+/// The result of a [`KafkaImport`](super::KafkaImport).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ImportReport {

@@ -6,20 +6,24 @@ use std::sync::Arc;
 use crate::clock::Clock;
 use crate::consumer::CommittedOffset;
 use crate::error::{Error, Result};
-use crate::lag::{GroupLag, StoredLag, StoredProgress};
+use crate::lag::GroupLag;
 use crate::log::admin::groups::{GroupDescription, GroupListing, GroupOffset, group_description, group_offset};
 use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, TopicsSnapshot};
+use crate::log::handle::{Log, LogBuilder};
+use crate::log::manager::backup_dir::{BackupInfo, backup_info};
 use crate::log::manager::local_topics::TopicNames;
+use crate::log::startup::NodeOptions;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::partition::ReadOnlyPartition;
 use crate::tools::backup::{BackupOptions, BackupReport, backup};
-use crate::tools::backup_dir::{BackupInfo, backup_info};
+use crate::tools::read_only::lag::{StoredLag, StoredProgress};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
+use crate::tools::restore::restore;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
-/// A log that was opened with [`Log::open_read_only`](crate::Log::open_read_only).
+/// A log that was opened with [`Log::open_read_only`].
 ///
 /// It writes nothing, takes no lock, starts no threads and maps no files. Every call reads the current state of the
 /// directory, so a writer in another process can start, stop or crash at any time. Readers do not delay retention.
@@ -65,8 +69,33 @@ pub struct ReadOnlyLog {
     lag: Mutex<StoredLag>,
 }
 
+impl Log {
+    /// Opens a log for reading, without locking or changing it. This works on a read-only file system, and while
+    /// another process has the log open.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or an unfinished backup or import.
+    /// - [`Error::Io`] if it does not exist or cannot be read.
+    pub fn open_read_only(directory: impl AsRef<Path>) -> Result<ReadOnlyLog> {
+        Self::builder(directory).open_read_only()
+    }
+}
+
+impl LogBuilder {
+    /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Log::open_read_only`].
+    pub fn open_read_only(self) -> Result<ReadOnlyLog> {
+        let NodeOptions { storage, directory, clock, .. } = self.into_options();
+        Ok(ReadOnlyLog::new(StoredLog::open(storage, &directory)?, clock))
+    }
+}
+
 impl ReadOnlyLog {
-    pub(crate) fn new(log: StoredLog, clock: Arc<dyn Clock>) -> Self {
+    fn new(log: StoredLog, clock: Arc<dyn Clock>) -> Self {
         Self { log, clock, lag: Mutex::new(StoredLag::new()) }
     }
 
@@ -136,7 +165,7 @@ impl ReadOnlyLog {
         description.ok_or_else(|| Error::UnknownGroup { group: name.to_owned() })
     }
 
-    /// Returns the lag of a group, like [`Log::lag`](crate::Log::lag).
+    /// Returns the lag of a group, like [`Log::lag`].
     ///
     /// Rates are averaged over the calls of the last minute. The first call therefore has no rates, and no estimates
     /// that depend on them.
@@ -180,11 +209,11 @@ impl ReadOnlyLog {
         self.lag.lock().group_lag(&self.log, &topics, group, progress.collect(), self.clock.now())
     }
 
-    /// Backs up the log like [`Log::backup`](crate::Log::backup), even while another process writes it.
+    /// Backs up the log like [`Log::backup`], even while another process writes it.
     ///
     /// # Errors
     ///
-    /// Fails like [`Log::backup`](crate::Log::backup). Also returns [`Error::InvalidLogDir`] for a node of a cluster
+    /// Fails like [`Log::backup`]. Also returns [`Error::InvalidLogDir`] for a node of a cluster
     /// that is not a voter, because its directory has no topic configs.
     pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
         self.backup_with(directory, &BackupOptions::new())
@@ -197,6 +226,41 @@ impl ReadOnlyLog {
     /// Fails like [`backup`](Self::backup).
     pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
         backup(&self.log, None, directory.as_ref(), options, self.clock.wall())
+    }
+
+    /// Creates a log in `directory` from this backup, which stays unchanged. Each batch is verified as it is copied.
+    ///
+    /// The new log is left closed. No records are deleted, but retention applies as soon as it is opened. See the
+    /// [runbook](crate::guide::runbook#restoring).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::Log;
+    ///
+    /// Log::open_read_only("/backups/monday")?.restore("data")?;
+    /// let log = Log::open("data")?;
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidLogDir`] if this log is not a backup, or if `directory` exists and is not empty. Also
+    /// fails like [`Log::backup`].
+    ///
+    /// After an error or a crash, a partial copy cannot be opened as a log. It counts as empty, so the call can be
+    /// repeated.
+    pub fn restore(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
+        self.restore_with(directory, &BackupOptions::new())
+    }
+
+    /// Like [`restore`](Self::restore), with options.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`restore`](Self::restore).
+    pub fn restore_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
+        restore(&self.log, directory.as_ref(), options, self.clock.wall())
     }
 
     /// Describes the backup in this directory, or returns `None` if it is not a backup.

@@ -8,22 +8,22 @@ use crate::config::{Durability, PartitionConfig, TopicConfig};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::coordinator::shard_loader::LoadedShard;
 use crate::log::group::state_machine::{Command, GroupCoordinatorShard, Reply};
+use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{
     METADATA_DIR, NODE_STATE_FILE, check_no_import_needed, is_partition_listing, parse_partition_dir,
     reject_partition_dir,
 };
-use crate::log::metadata::metadata_log::read_image;
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
 use crate::log::state_machine::StateMachine;
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
 use crate::storage::Storage;
 use crate::storage::directory::list;
-use crate::tools::backup_dir;
+use crate::tools::metadata_files::read_image;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{self, Mutex};
 
-/// A topic in a [`ReadOnlyLog`](crate::admin::ReadOnlyLog).
+/// A topic in a [`ReadOnlyLog`](crate::tools::ReadOnlyLog).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredTopic {

@@ -9,6 +9,7 @@ use super::report::{Progress, RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::manager::backup_dir;
 use crate::log::manager::journal_replay::replay_journal;
 use crate::log::manager::log_dir::{
     LogDir, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, VOTER_FILE,
@@ -22,7 +23,6 @@ use crate::partition::{
 };
 use crate::storage::Storage;
 use crate::storage::directory::{list, list_or_create, lock_standalone_partition, parent_of, sync_directory};
-use crate::tools::backup_dir;
 use crate::types::TopicPartition;
 use crate::util::trace;
 

@@ -9,6 +9,7 @@ use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::{Progress, VerifyReport};
 use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{
     IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
     parse_partition_dir,
@@ -19,7 +20,6 @@ use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoint
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
-use crate::tools::backup_dir;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 

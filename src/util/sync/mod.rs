@@ -12,6 +12,7 @@
 mod arc_cell;
 mod event;
 mod group_commit;
+#[cfg(feature = "log")]
 mod notify;
 mod process_local;
 
@@ -20,6 +21,7 @@ pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
 #[cfg(feature = "wire")]
 pub(crate) use notify::NotifyGuard;
+#[cfg(feature = "log")]
 pub(crate) use notify::{Notify, signal_waker};
 pub(crate) use process_local::ProcessLocal;
 

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use taffrail::admin::{ExportOptions, ExportReport};
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchBuilder, Batches, ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::tools::{ExportReport, KafkaExport, KafkaImport};
 use taffrail::types::{LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 
@@ -48,13 +48,17 @@ fn format_broker(storage: &MemoryStorage) {
     }
 }
 
-fn try_export(storage: &MemoryStorage, options: &ExportOptions) -> Result<ExportReport> {
-    builder(storage, DIRECTORY).export_to_kafka(BROKER, options, |_| {})
+fn new_export<'a>(storage: &MemoryStorage) -> KafkaExport<'a> {
+    KafkaExport::new(DIRECTORY, BROKER).storage(storage.shared()).clock(Arc::new(ManualClock::at(NOW)))
+}
+
+fn try_export(storage: &MemoryStorage, followers: &[NodeId]) -> Result<ExportReport> {
+    new_export(storage).followers(followers.iter().copied()).run()
 }
 
 fn export(storage: &MemoryStorage) -> ExportReport {
     format_broker(storage);
-    try_export(storage, &ExportOptions::new()).unwrap()
+    try_export(storage, &[]).unwrap()
 }
 
 /// Returns the files below `directory`, except the lock file.
@@ -66,16 +70,16 @@ fn files(storage: &MemoryStorage, directory: &str) -> Tree {
 
 /// Asserts that an export fails without changing the broker's directory, and returns the error.
 #[track_caller]
-fn rejection(storage: &MemoryStorage, options: &ExportOptions) -> Error {
+fn rejection(storage: &MemoryStorage, followers: &[NodeId]) -> Error {
     let before = files(storage, BROKER);
-    let error = try_export(storage, options).unwrap_err();
+    let error = try_export(storage, followers).unwrap_err();
     assert!(files(storage, BROKER) == before, "{error}");
     error
 }
 
 #[track_caller]
 fn log_dir_problem(storage: &MemoryStorage) -> LogDirProblem {
-    match rejection(storage, &ExportOptions::new().followers([NodeId(2)])) {
+    match rejection(storage, &[NodeId(2)]) {
         Error::InvalidLogDir { reason, .. } => reason,
         other => panic!("{other}"),
     }
@@ -84,7 +88,8 @@ fn log_dir_problem(storage: &MemoryStorage) -> LogDirProblem {
 /// Opens a log that has the broker's state.
 fn open_exported(storage: &MemoryStorage) -> Log {
     storage.set_contents("/broker/__cluster_metadata-0/00000000000000000000.log", &[]).unwrap();
-    let report = builder(storage, "/imported").import_from_kafka(BROKER, |_| {}).unwrap();
+    let import = KafkaImport::new(BROKER, "/imported").storage(storage.shared()).seed(1);
+    let report = import.clock(Arc::new(ManualClock::at(NOW))).run().unwrap();
     assert!(report.has_all_records(), "{report:?}");
     builder(storage, "/imported").open().unwrap()
 }
@@ -170,10 +175,9 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     let before = files(&storage, DIRECTORY);
     format_broker(&storage);
     let mut progress = Vec::new();
-    let report = builder(&storage, DIRECTORY)
-        .export_to_kafka(BROKER, &ExportOptions::new(), |update| {
-            progress.push((update.copied_bytes, update.total_bytes));
-        })
+    let report = new_export(&storage)
+        .on_progress(|update| progress.push((update.copied_bytes, update.total_bytes)))
+        .run()
         .unwrap();
     assert_eq!(progress.last(), Some(&(report.copied_bytes, report.copied_bytes)));
     assert!(files(&storage, DIRECTORY) == before);
@@ -272,7 +276,7 @@ fn corrupt_log_start_checkpoint_is_rejected() {
     log.close().unwrap();
     storage.set_contents(Path::new(DIRECTORY).join("log-start-offset-checkpoint"), b"0\n1\nt 0").unwrap();
     format_broker(&storage);
-    let error = rejection(&storage, &ExportOptions::new());
+    let error = rejection(&storage, &[]);
     assert!(matches!(error, Error::CorruptFile { .. }), "{error}");
 }
 
@@ -326,8 +330,7 @@ fn committed_offsets_move_and_their_retention_restarts() {
     let storage = storage.kill();
     format_broker(&storage);
     let later = Timestamp(NOW.0 + 1000);
-    let source = builder(&storage, DIRECTORY).clock(Arc::new(ManualClock::at(later)));
-    let report = source.export_to_kafka(BROKER, &ExportOptions::new().topics(["t"]), |_| {}).unwrap();
+    let report = new_export(&storage).clock(Arc::new(ManualClock::at(later))).topics(["t"]).run().unwrap();
     assert_eq!((report.topics, report.groups), (vec!["t".to_owned()], vec!["audit".to_owned(), "billing".to_owned()]));
 
     let copy = open_exported(&storage);
@@ -373,10 +376,10 @@ fn followers_start_outside_the_isr() {
     log.close().unwrap();
     format_broker(&storage);
     for invalid in [[1, 2], [2, 2], [2, u32::MAX]] {
-        let error = rejection(&storage, &ExportOptions::new().followers(invalid.map(NodeId)));
+        let error = rejection(&storage, &invalid.map(NodeId));
         assert!(matches!(error, Error::InvalidConfig { setting: "followers", .. }), "{error}");
     }
-    try_export(&storage, &ExportOptions::new().followers([NodeId(2), NodeId(3)])).unwrap();
+    try_export(&storage, &[NodeId(2), NodeId(3)]).unwrap();
     assert_eq!(partition_states(&storage), [(vec![1, 2, 3], vec![1], 1, 1), (vec![2, 3, 1], vec![1], 1, 1)]);
     assert_eq!(settings(&storage, "t")["min.insync.replicas"], "2");
 }
@@ -388,7 +391,7 @@ fn state_that_cannot_move_is_rejected() {
         change(&storage, &log);
         log.close().unwrap();
         format_broker(&storage);
-        rejection(&storage, &ExportOptions::new())
+        rejection(&storage, &[])
     };
     let error =
         reject(TopicConfig::new().retention(Retention::forever().bytes(1).hold_for_groups(["g"], 9)), |_, _| {});
@@ -412,7 +415,7 @@ fn state_that_cannot_move_is_rejected() {
 #[test]
 fn only_a_closed_log_and_an_unused_broker_are_accepted() {
     let (storage, log) = log_with_topic(TopicConfig::new());
-    assert!(matches!(rejection(&storage, &ExportOptions::new()), Error::Locked { .. }));
+    assert!(matches!(rejection(&storage, &[]), Error::Locked { .. }));
     log.close().unwrap();
     assert_eq!(log_dir_problem(&storage), LogDirProblem::InvalidExportTarget);
     format_broker(&storage);
@@ -423,7 +426,7 @@ fn only_a_closed_log_and_an_unused_broker_are_accepted() {
     let broker_only = storage.snapshot();
     broker_only.remove(&Path::new(BROKER).join(BOOTSTRAP_SNAPSHOT)).unwrap();
     assert_eq!(log_dir_problem(&broker_only), LogDirProblem::InvalidExportTarget);
-    try_export(&storage, &ExportOptions::new()).unwrap();
+    try_export(&storage, &[]).unwrap();
     assert_eq!(log_dir_problem(&storage), LogDirProblem::InvalidExportTarget);
 }
 
@@ -436,7 +439,7 @@ fn interrupted_export_cannot_start_and_can_be_repeated() {
     let formatted = files(&source, BROKER);
     let complete = source.snapshot();
     let first = complete.operation_count();
-    try_export(&complete, &ExportOptions::new()).unwrap();
+    try_export(&complete, &[]).unwrap();
     let operations = complete.operation_count() - first;
     let expected = files(&complete, BROKER);
 
@@ -444,12 +447,12 @@ fn interrupted_export_cannot_start_and_can_be_repeated() {
         let storage = source.snapshot();
         storage.crash_at(storage.operation_count() + operation);
         // The crash interrupts the export.
-        let _ = try_export(&storage, &ExportOptions::new());
+        let _ = try_export(&storage, &[]);
         let storage = storage.crash(operation);
         let found = files(&storage, BROKER);
         if found != expected {
             assert!(found == formatted || storage.contents("/broker/meta.properties").is_none(), "at {operation}");
-            try_export(&storage, &ExportOptions::new()).unwrap();
+            try_export(&storage, &[]).unwrap();
             assert!(files(&storage, BROKER) == expected, "at {operation}");
         }
     }
@@ -484,9 +487,9 @@ fn only_a_closed_node_with_all_records_is_accepted() {
     }
 
     let storage = voter_disk(&cluster);
-    let error = rejection(&storage, &ExportOptions::new());
+    let error = rejection(&storage, &[]);
     assert!(matches!(error, Error::InvalidConfig { setting: "min.insync.replicas", .. }), "{error}");
-    try_export(&storage, &ExportOptions::new().followers([NodeId(2), NodeId(3)])).unwrap();
+    try_export(&storage, &[NodeId(2), NodeId(3)]).unwrap();
     assert!(partition_states(&storage)[0].3 > epoch.0);
     assert_eq!(values_below(&open_exported(&storage), "t", 0, Offset::MAX), numbers(0..10));
 }

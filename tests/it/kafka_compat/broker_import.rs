@@ -1,4 +1,4 @@
-//! Tests `import_from_kafka`, which copies the log directory of a Kafka broker into a new log. The fixture comes from a
+//! Tests `KafkaImport`, which copies the log directory of a Kafka broker into a new log. The fixture comes from a
 //! real broker, and `tests/data/kafka-broker/Workload.java` shows what it contains.
 
 use std::path::{Path, PathBuf};
@@ -6,12 +6,12 @@ use std::process::Command;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use taffrail::admin::ImportReport;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Retention, TimestampType};
 use taffrail::error::LogDirProblem;
 use taffrail::record::Batches;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::tools::{ImportReport, KafkaImport};
 use taffrail::types::IsolationLevel;
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, ReadOptions, Record, Result, TopicConfig, TopicPartition,
@@ -69,8 +69,12 @@ fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     Log::builder(directory).storage(storage.shared()).clock(clock()).background_threads(false).seed(1)
 }
 
+fn new_import<'a>(storage: &MemoryStorage, source: &str, target: &str) -> KafkaImport<'a> {
+    KafkaImport::new(source, target).storage(storage.shared()).clock(clock()).seed(1)
+}
+
 fn import(storage: &MemoryStorage) -> Result<ImportReport> {
-    builder(storage, "data").import_from_kafka("broker", |_| {})
+    new_import(storage, "broker", "data").run()
 }
 
 /// Imports the broker's directory, simulates a power loss, and opens the new log.
@@ -183,10 +187,11 @@ fn open_suggests_import_and_broker_directory_is_never_modified() {
     let target = directory.path().join("data");
     let before = snapshot_directory(&source);
     let message = Log::open(&source).unwrap_err().to_string();
-    assert!(message.contains("belongs to a Kafka broker") && message.contains("import_from_kafka"), "{message}");
+    assert!(message.contains("belongs to a Kafka broker") && message.contains("KafkaImport"), "{message}");
+    assert!(message.contains("feature `tools`"), "{message}");
 
     let mut updates = Vec::new();
-    let report = Log::builder(&target).import_from_kafka(&source, |progress| updates.push(progress)).unwrap();
+    let report = KafkaImport::new(&source, &target).on_progress(|progress| updates.push(progress)).run().unwrap();
     assert!(report.has_all_records() && report.clean_shutdown, "{report:?}");
     assert!(updates.is_sorted_by_key(|progress| progress.copied_bytes));
     let last = updates.last().unwrap();
@@ -358,7 +363,7 @@ fn wrong_source_or_target_is_rejected_and_left_unchanged() {
     let storage = load("broker", &[]);
     builder(&storage, "data").open().unwrap().close().unwrap();
     let before = snapshot_storage(&storage);
-    let run = |source, target| builder(&storage, target).import_from_kafka(source, |_| {});
+    let run = |source, target| new_import(&storage, source, target).run();
     for target in ["data", "broker", "broker/new/log"] {
         assert_eq!(expect_log_dir_problem(run("broker", target)), LogDirProblem::InvalidImportTarget);
     }
@@ -370,13 +375,13 @@ fn wrong_source_or_target_is_rejected_and_left_unchanged() {
 #[test]
 fn running_broker_and_concurrent_import_are_detected() {
     let storage = load("broker", &[]);
-    let result = builder(&storage, "data").import_from_kafka("broker", |progress| {
+    let disturbed = new_import(&storage, "broker", "data").on_progress(|progress| {
         if progress.copied_bytes == 0 {
             assert!(matches!(import(&storage), Err(Error::Locked { .. })));
             append_setting(&storage, "orders", "retention.ms", "-1");
         }
     });
-    assert_eq!(expect_log_dir_problem(result), LogDirProblem::ChangedDuringImport);
+    assert_eq!(expect_log_dir_problem(disturbed.run()), LogDirProblem::ChangedDuringImport);
     assert_eq!(expect_log_dir_problem(builder(&storage, "data").open()), LogDirProblem::UnfinishedImport);
     assert!(import(&storage).unwrap().has_all_records());
 }

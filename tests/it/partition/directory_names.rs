@@ -52,5 +52,6 @@ fn log_directory_is_rejected() {
     let files = fixture.storage.paths();
     let error = try_open(&fixture.storage, "data", config()).unwrap_err();
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IsLog, .. }), "{error}");
+    assert!(error.to_string().contains("feature `log`"), "{error}");
     assert_eq!(fixture.storage.paths(), files);
 }

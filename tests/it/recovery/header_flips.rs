@@ -5,12 +5,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use taffrail::admin::ExportOptions;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::partition::FetchData;
 use taffrail::record::BatchHeader;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp,
@@ -179,7 +179,8 @@ impl Case<'_> {
         for (name, bytes) in FORMATTED_BROKER {
             storage.set_contents(Path::new("/broker").join(name), bytes).unwrap();
         }
-        let exported = builder(&storage, self.directory).export_to_kafka("/broker", &ExportOptions::new(), |_| {});
+        let export = KafkaExport::new(self.directory, "/broker").storage(storage.shared());
+        let exported = export.clock(Arc::new(ManualClock::at(NOW))).run();
         self.check_fails("an export to Kafka", exported);
         if Verifier::new(self.directory).storage(storage.shared()).verify().unwrap().problems.is_empty() {
             self.failures.push("the verifier found no problem".to_owned());

@@ -3,9 +3,10 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use taffrail::admin::{ExportOptions, OffsetResetTarget};
+use taffrail::admin::OffsetResetTarget;
 use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::MemoryStorage;
+use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ErrorKind, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
@@ -78,7 +79,7 @@ fn export_to_kafka_fails_until_the_loss_is_repaired() {
         for (name, bytes) in FORMATTED_BROKER {
             storage.set_contents(Path::new("/broker").join(name), bytes).unwrap();
         }
-        let export = || builder(&storage).export_to_kafka("/broker", &ExportOptions::new(), |_| {});
+        let export = || KafkaExport::new("data", "/broker").storage(storage.shared()).run();
         assert_reports_loss(export(), topic);
         Verifier::new("data").storage(storage.shared()).repair(RepairMode::Write).unwrap();
         export().unwrap();

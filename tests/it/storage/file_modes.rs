@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::admin::ExportOptions;
 use taffrail::config::{CleanupPolicy, JournalConfig};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::FileStorage;
 use taffrail::tools::verify::{RepairMode, Verifier};
+use taffrail::tools::{KafkaExport, KafkaImport};
 use taffrail::{Log, Offset, Record, TopicConfig};
 
 use crate::support::kafka::format_broker;
@@ -141,12 +141,12 @@ fn export_to_kafka_and_import_are_as_private_as_the_source() {
     set_mode(&path.join("t-0"), 0o700);
     let broker = root.path().join("broker");
     format_broker(&broker);
-    Log::builder(&path).export_to_kafka(&broker, &ExportOptions::new(), |_| {}).unwrap();
+    KafkaExport::new(&path, &broker).run().unwrap();
     assert_private(&broker);
 
     fs::write(broker.join("__cluster_metadata-0").join(FIRST_SEGMENT), "").unwrap();
     let imported = root.path().join("imported");
-    Log::builder(&imported).import_from_kafka(&broker, |_| {}).unwrap();
+    KafkaImport::new(&broker, &imported).run().unwrap();
     assert_private(&imported);
 }
 

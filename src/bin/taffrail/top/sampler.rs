@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use taffrail::Timestamp;
-use taffrail::admin::{ReadOnlyLog, StoredTopic};
 use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::partition::{PartitionStatus, ReadOnlyPartition};
+use taffrail::tools::{ReadOnlyLog, StoredTopic};
 use taffrail::types::TopicId;
 
 use crate::output::{Cell, Row, describe_error};

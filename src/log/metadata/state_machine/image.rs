@@ -331,6 +331,7 @@ impl MetadataImage {
     }
 
     /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids.
+    #[cfg(feature = "tools")]
     pub(crate) fn to_standalone(&self) -> Self {
         let mut image = Self {
             cluster_id: self.cluster_id.clone(),

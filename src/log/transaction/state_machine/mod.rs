@@ -50,7 +50,9 @@ use crate::types::{ProducerId, TopicPartition};
 pub(crate) use decide::{validate_id, validate_timeout};
 #[cfg(test)]
 use state::PartitionsByTopic;
-pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata, TransactionState};
+#[cfg(any(test, feature = "tools"))]
+pub(crate) use state::TransactionState;
+pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
 
 /// The internal topic that stores transaction state.
 pub(crate) const STATE_TOPIC: &str = "__transaction_state";

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use super::GroupLag;
-use super::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
-use super::sampler::RateSampler;
 use crate::clock::ClockReading;
 use crate::error::Result;
+use crate::lag::GroupLag;
+use crate::lag::compute::{LagInputs, RetentionLimits, aggregate_group_lag, compute_partition_lag, resume_offset};
+use crate::lag::sampler::RateSampler;
 use crate::partition::{AppendTotals, ReadOnlyPartition};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};

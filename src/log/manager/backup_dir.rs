@@ -37,7 +37,8 @@ const MAX_LIST_BYTES: u64 = 1 << 30;
 /// The size of the chunks in which files are copied and compared.
 pub(crate) const COPY_BYTES: u64 = 1 << 20;
 
-/// Describes a backup. Returned by [`ReadOnlyLog::backup_info`](crate::admin::ReadOnlyLog::backup_info).
+/// Describes a backup. Returned by [`ReadOnlyLog::backup_info`](crate::tools::ReadOnlyLog::backup_info).
+#[cfg(feature = "tools")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupInfo {
@@ -344,6 +345,11 @@ pub(crate) fn is_backup(entries: &[DirEntry]) -> bool {
     [COMPLETE_FILE, PENDING_FILE, UNFINISHED_FILE].iter().any(|name| contains(entries, name))
 }
 
+/// Returns `true` if the first backup to a directory with these `entries` has not reached its commit point.
+pub(crate) fn is_unfinished(entries: &[DirEntry]) -> bool {
+    contains(entries, UNFINISHED_FILE) && !contains(entries, PENDING_FILE) && !contains(entries, COMPLETE_FILE)
+}
+
 /// Turns a backup into an ordinary log, which no later backup overwrites.
 pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     let dir = BackupDir::lock(storage, root)?;
@@ -359,7 +365,7 @@ pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
 pub(crate) fn check_readable(root: &Path, entries: &[DirEntry]) -> Result<()> {
     if contains(entries, PENDING_FILE) {
         Err(invalid(root, LogDirProblem::PendingBackup))
-    } else if contains(entries, UNFINISHED_FILE) && !contains(entries, COMPLETE_FILE) {
+    } else if is_unfinished(entries) {
         Err(invalid(root, LogDirProblem::UnfinishedBackup))
     } else {
         Ok(())
@@ -367,6 +373,7 @@ pub(crate) fn check_readable(root: &Path, entries: &[DirEntry]) -> Result<()> {
 }
 
 /// Describes the backup in `root`, if there is one.
+#[cfg(feature = "tools")]
 pub(crate) fn backup_info(storage: &dyn Storage, root: &Path) -> Result<Option<BackupInfo>> {
     let was_interrupted = contains(&list(storage, root)?, UNFINISHED_FILE);
     let complete = FileList::read(storage, root.join(COMPLETE_FILE))?;
