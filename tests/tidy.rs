@@ -394,7 +394,7 @@ fn crate_root_exports_few_names() {
 #[test]
 fn public_structs_can_gain_fields() {
     let mut violations = Vec::new();
-    for source in sources().iter().filter(|source| !source.path.starts_with("segment/")) {
+    for source in sources() {
         for item in source.code.split("\n}") {
             let Some((before, declaration)) = item.rsplit_once("\npub struct ") else { continue };
             let Some((header, fields)) = declaration.split_once('\n') else { continue };
