@@ -32,7 +32,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let mut rows = Vec::new();
     let mut is_complete = true;
-    for topic in log.topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
+    for topic in log.list_topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
         match statuses(&log, topic, &mut is_complete) {
             Ok(statuses) => rows.push(topic_row(topic, &statuses)),
             Err(error) => {

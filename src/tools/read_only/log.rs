@@ -111,7 +111,7 @@ impl ReadOnlyLog {
     ///
     /// Returns [`Error::Io`], or an error of kind [`Corruption`](crate::ErrorKind::Corruption), if the metadata log
     /// cannot be read.
-    pub fn topics(&self) -> Result<Vec<StoredTopic>> {
+    pub fn list_topics(&self) -> Result<Vec<StoredTopic>> {
         Ok(self.log.topics(None)?.into_values().collect())
     }
 
@@ -119,7 +119,7 @@ impl ReadOnlyLog {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if it does not exist, or any error from [`topics`](Self::topics).
+    /// Returns [`Error::UnknownTopic`] if it does not exist, or any error from [`list_topics`](Self::list_topics).
     pub fn topic(&self, name: &str) -> Result<StoredTopic> {
         let mut topics = self.log.topics(Some(name))?;
         topics.remove(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })
@@ -141,7 +141,7 @@ impl ReadOnlyLog {
     /// # Errors
     ///
     /// - [`Error::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
-    /// - Any error from [`topics`](Self::topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
+    /// - Any error from [`list_topics`](Self::list_topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();
         for topic in self.log.topics(Some(OFFSETS_TOPIC))?.values() {

@@ -165,7 +165,7 @@ fn read_only_node_omits_the_leftovers_of_a_deleted_replica() {
     log.delete_topic("t").unwrap();
     wait_until("the replica is deleted", || names(&root.path().join("t-0")) == FOREIGN_NAMES);
     log.close().unwrap();
-    let topics = Log::open_read_only(root.path()).unwrap().topics().unwrap();
+    let topics = Log::open_read_only(root.path()).unwrap().list_topics().unwrap();
     assert!(topics.is_empty(), "{topics:?}");
 }
 

@@ -41,7 +41,7 @@ fn parse_interval(text: &str) -> Result<Duration> {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = directory::open_read_only(&arguments.dir)?;
     // Fail now if the topics cannot be read. The sampler would only report the error in every sample.
-    log.topics()?;
+    log.list_topics()?;
     let scope = if log.is_cluster_node() { " (this node's replicas)" } else { "" };
     let mut sampler = Sampler::new(log);
     if out.json {

@@ -67,7 +67,7 @@ impl Sampler {
 
     fn sample_topics(&mut self, errors: &mut Vec<String>) -> Vec<Entry> {
         let mut previous_topics = std::mem::take(&mut self.topics);
-        let topics = match self.log.topics() {
+        let topics = match self.log.list_topics() {
             Ok(topics) => topics,
             Err(error) => {
                 errors.push(describe_error(&error));
