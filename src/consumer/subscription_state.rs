@@ -162,7 +162,8 @@ impl Buffered {
             Error::LogTruncation { .. } => true,
             _ => false,
         };
-        if is_beyond_log && !mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_LEADER) {
+        if is_beyond_log {
+            mutants::inject!(CLUSTER_TRUSTS_STALE_LEADER, return Self::Ready(Err(error)));
             Self::UnconfirmedError(error)
         } else {
             Self::Ready(Err(error))

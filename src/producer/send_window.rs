@@ -28,7 +28,7 @@ use crate::log::produce::{Acknowledgement, Attempt, Destination};
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
-use crate::util::mutants::{self, CLUSTER_RETRY_WITH_NEW_SEQUENCE};
+use crate::util::mutants;
 
 /// The maximum number of batches in flight. A leader deduplicates only this many recent batches of each producer.
 const MAX_IN_FLIGHT: usize = 5;
@@ -458,11 +458,8 @@ impl Batch {
     /// Numbers the batch from `next`. A batch keeps its existing sequence if it is in doubt, or if the producer id and
     /// epoch have not changed.
     fn assign_sequence(&mut self, next: &mut NextSequence) {
-        let keeps_sequence = if self.is_in_doubt {
-            !mutants::is_enabled(CLUSTER_RETRY_WITH_NEW_SEQUENCE)
-        } else {
-            self.producer == Some(next.producer)
-        };
+        let mut keeps_sequence = self.is_in_doubt || self.producer == Some(next.producer);
+        mutants::inject!(CLUSTER_RETRY_WITH_NEW_SEQUENCE, keeps_sequence &= !self.is_in_doubt);
         if keeps_sequence {
             return;
         }

@@ -87,9 +87,21 @@ pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-repor
 /// A follower truncates committed records to match a leader that has lost them.
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
 
-/// Returns `true` if a coordinator should treat its records as committed before they are synced.
-pub(crate) fn commits_before_sync(is_group_coordinator: bool) -> bool {
-    is_enabled(TXN_COMMIT_NOT_DURABLE) || (is_group_coordinator && is_enabled(OFFSET_COMMIT_NOT_DURABLE))
+/// A fail point: runs `$bug` if the mutant is enabled. The surrounding code is correct as if this line were absent.
+macro_rules! inject {
+    ($mutant:ident, $bug:expr) => {
+        if $crate::util::mutants::is_enabled($crate::util::mutants::$mutant) {
+            $bug;
+        }
+    };
+}
+pub(crate) use inject;
+
+/// Returns `true` if a coordinator should treat its records as committed before they are synced or replicated.
+pub(crate) fn coordinator_commits_early(is_group_coordinator: bool) -> bool {
+    is_enabled(CLUSTER_COORDINATOR_ACKS_EARLY)
+        || is_enabled(TXN_COMMIT_NOT_DURABLE)
+        || (is_group_coordinator && is_enabled(OFFSET_COMMIT_NOT_DURABLE))
 }
 
 /// Returns `false`, because mutants are compiled out.

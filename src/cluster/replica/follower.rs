@@ -265,7 +265,8 @@ impl Follower {
                     offsets.log_end, self.epoch
                 )
             });
-        } else if offset < offsets.high_watermark && !mutants::is_enabled(mutants::CLUSTER_TRUNCATES_COMMITTED) {
+        } else if offset < offsets.high_watermark {
+            mutants::inject!(CLUSTER_TRUNCATES_COMMITTED, return Ok(true));
             self.refuse_truncation(partition, offset..offsets.high_watermark);
             return Ok(false);
         }

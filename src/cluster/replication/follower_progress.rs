@@ -77,9 +77,7 @@ impl FollowerProgress {
         }
         let written_offset = fetch.position.offset;
         let mut durable_offset = fetch.position.durable_offset.min(written_offset);
-        if mutants::is_enabled(mutants::CLUSTER_WRITTEN_AS_DURABLE) {
-            durable_offset = written_offset;
-        }
+        mutants::inject!(CLUSTER_WRITTEN_AS_DURABLE, durable_offset = written_offset);
         if self.durable_offset.is_some_and(|previous| written_offset < previous) {
             // The follower has lost records that may be committed, so it is out of sync immediately.
             self.lag = Some(Lag::new(log_end, now));

@@ -86,9 +86,7 @@ impl Replication for IsrReplication {
 
     fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, now: MonotonicTime) -> FetchDecision {
         let mut position = fetch.position;
-        if position.last_fetched_epoch.is_some() && mutants::is_enabled(mutants::CLUSTER_COUNTS_DIVERGING_FOLLOWER) {
-            position.last_fetched_epoch = None;
-        }
+        mutants::inject!(CLUSTER_COUNTS_DIVERGING_FOLLOWER, position.last_fetched_epoch = None);
         let decision = log.check_fetch(&position);
         if let Role::Leader(leader) = &mut self.role
             && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
@@ -221,7 +219,8 @@ impl Leader {
         }
         let mut replicated = log.durable_offset;
         for follower in &self.followers {
-            if follower.limits_high_watermark(now) && !mutants::is_enabled(mutants::CLUSTER_ACK_BEFORE_FOLLOWERS) {
+            if follower.limits_high_watermark(now) {
+                mutants::inject!(CLUSTER_ACK_BEFORE_FOLLOWERS, continue);
                 let durable_offset = follower.progress.durable_offset().unwrap_or(Offset::ZERO);
                 replicated = replicated.min(durable_offset);
             }

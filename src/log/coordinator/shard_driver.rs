@@ -361,11 +361,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let token = WriteToken { load_count: self.load_count, end_offset };
         let replica = self.replica()?;
         let result = replica.poll_committed(ticket);
-        // Mutants are bugs that tests inject. Only the group coordinator has `SKIPS_CORRUPT_RECORDS` set.
-        let is_group_coordinator = M::SKIPS_CORRUPT_RECORDS;
-        if mutants::is_enabled(mutants::CLUSTER_COORDINATOR_ACKS_EARLY)
-            || mutants::commits_before_sync(is_group_coordinator)
-        {
+        // Only the group coordinator has `SKIPS_CORRUPT_RECORDS` set.
+        if mutants::coordinator_commits_early(M::SKIPS_CORRUPT_RECORDS) {
             self.on_committed(end_offset);
             return None;
         }

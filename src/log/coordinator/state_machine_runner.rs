@@ -155,11 +155,10 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         producer: ProducerIdentity,
         result: TransactionResult,
     ) {
-        if !mutants::is_enabled(mutants::GROUP_IGNORES_TXN_MARKER) {
-            self.state_machine.end_transaction(offsets.start, producer, result);
-        }
         self.next_batch_offset = offsets.end;
         self.in_flight = true;
+        mutants::inject!(GROUP_IGNORES_TXN_MARKER, return);
+        self.state_machine.end_transaction(offsets.start, producer, result);
     }
 
     pub(crate) fn deferred_count(&self) -> usize {

@@ -213,9 +213,7 @@ impl DiskReserve {
         let _guard = self.resize_lock.lock();
         let mut bytes = FIRST_RELEASE_BYTES;
         while result.as_ref().is_err_and(&is_disk_full) {
-            if mutants::is_enabled(mutants::UNUSED_DISK_RESERVE) {
-                break;
-            }
+            mutants::inject!(UNUSED_DISK_RESERVE, break);
             // If the reserve cannot shrink, the caller gets the error of the operation.
             let has_released = self.release(bytes, priority).unwrap_or(false);
             if !has_released {

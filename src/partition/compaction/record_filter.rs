@@ -199,9 +199,7 @@ impl RecordFilter<'_> {
         let header = batch.header();
         let control = batch.control();
         let mut had_data = transactions.on_batch_read(header, control);
-        if had_data && mutants::is_enabled(mutants::TXN_MARKER_REMOVED_EARLY) {
-            had_data = false;
-        }
+        mutants::inject!(TXN_MARKER_REMOVED_EARLY, had_data = false);
         let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
         if header.base_offset() >= self.map_end {
             let removed_marker = transactions.on_batch_filtered(header, control, &BatchRetention::Retain);
@@ -290,8 +288,8 @@ impl RecordFilter<'_> {
             Some(BatchLiveness::AllLive) => return BatchRetention::Retain,
             None => {}
         }
-        let is_past_horizon =
-            self.can_remove_tombstones(header) || mutants::is_enabled(mutants::TOMBSTONE_REMOVED_EARLY);
+        let mut is_past_horizon = self.can_remove_tombstones(header);
+        mutants::inject!(TOMBSTONE_REMOVED_EARLY, is_past_horizon = true);
         let mut count = 0_u32;
         let mut tombstone_count = 0_u32;
         let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();

@@ -410,7 +410,7 @@ impl Journal {
             return false;
         };
         drop(state);
-        let is_released = mutants::is_enabled(mutants::JOURNAL_RELEASED_EARLY) || self.try_release(&dependent);
+        let is_released = self.try_release(&dependent);
         let marker_id = dependent.marker.id;
         let mut state = self.state.lock();
         state.unsynced.remove(&marker_id);
@@ -423,6 +423,7 @@ impl Journal {
     /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
     /// succeeded or the marker is gone.
     fn try_release(&self, dependent: &Dependent) -> bool {
+        mutants::inject!(JOURNAL_RELEASED_EARLY, return true);
         if let Some(client) = dependent.client.upgrade() {
             let is_synced = client.sync_segment();
             if is_synced {

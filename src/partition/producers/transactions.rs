@@ -55,9 +55,8 @@ impl UnstableTransactions {
         if let Some(&(first_offset, _)) = self.unreplicated.front() {
             last_stable = last_stable.min(first_offset);
         }
-        if let Some(&first_offset) = self.ongoing.first()
-            && !mutants::is_enabled(mutants::LSO_IGNORES_OPEN_TXN)
-        {
+        if let Some(&first_offset) = self.ongoing.first() {
+            mutants::inject!(LSO_IGNORES_OPEN_TXN, return last_stable);
             last_stable = last_stable.min(first_offset);
         }
         last_stable

@@ -137,9 +137,7 @@ impl LogLoader<'_> {
         }
         if state.segments.is_empty() {
             state.segments.push(self.create_segment(log_start)?);
-            if !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC) {
-                self.dir.sync_unless_creating()?;
-            }
+            self.sync_first_segment()?;
         }
 
         integrity.prepare(&mut state)?;
@@ -148,9 +146,7 @@ impl LogLoader<'_> {
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(&state));
         }
-        if mutants::is_enabled(mutants::REUSED_OFFSET) {
-            state.discard_verified(verified_from)?;
-        }
+        mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
         if has_lost_journal {
             // It is unknown how many records only the journal had, so at least one offset counts as lost.
             state.durable_end = state.durable_end.max(state.end.max(state.log_start).plus(1));
@@ -476,6 +472,12 @@ impl LogLoader<'_> {
 
     fn create_segment(&self, base: Offset) -> Result<Segment> {
         Segment::create_unsynced(&self.dir.storage, &self.dir.path, base, self.segment_config, self.clock.wall())
+    }
+
+    /// Makes the directory entry of a newly created first segment durable.
+    fn sync_first_segment(&self) -> Result<()> {
+        mutants::inject!(SKIPPED_DIRECTORY_SYNC, return Ok(()));
+        self.dir.sync_unless_creating()
     }
 
     /// Verifies the part of the log that needs it. Returns the position from which the log may be unsynced.

@@ -260,9 +260,7 @@ impl RetentionManager {
             pinned: self.pins.min_offset(),
             group_hold: None,
         };
-        if limits.pinned.is_some() && mutants::is_enabled(mutants::RETENTION_IGNORES_PINS) {
-            limits.pinned = None;
-        }
+        mutants::inject!(RETENTION_IGNORES_PINS, limits.pinned = None);
         limits
     }
 

@@ -167,7 +167,8 @@ impl LocalLog {
                 return Err(error);
             }
         };
-        self.files.directory_dirty = !mutants::is_enabled(mutants::SKIPPED_DIRECTORY_SYNC);
+        self.files.directory_dirty = true;
+        mutants::inject!(SKIPPED_DIRECTORY_SYNC, self.files.directory_dirty = false);
         let reader = Arc::clone(next.reader());
         self.files.active = next;
         self.index_unloaded = false;

@@ -458,7 +458,9 @@ impl Writer {
             return Ok(());
         }
         self.published.advance_log_end(end);
-        if !self.settings.requires_sync() || mutants::is_enabled(mutants::VISIBLE_BEFORE_DURABLE) {
+        let mut requires_sync = self.settings.requires_sync();
+        mutants::inject!(VISIBLE_BEFORE_DURABLE, requires_sync = false);
+        if !requires_sync {
             self.high_watermark.mark_durable(end);
         }
         // Read the setting again, because an ISR change can switch it concurrently. Either `set_sole_replica` sees this
@@ -757,9 +759,7 @@ impl Writer {
         self.rewind_count += 1;
         self.roll_state = RollState::Idle;
         self.journal.set_tail_start(0);
-        if mutants::is_enabled(mutants::CLUSTER_JOURNAL_REPLAYS_TRUNCATED) {
-            return Ok(());
-        }
+        mutants::inject!(CLUSTER_JOURNAL_REPLAYS_TRUNCATED, return Ok(()));
         self.leave_journal()
     }
 

@@ -170,7 +170,8 @@ impl ReadService {
         find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
     ) -> Vec<Result<R>> {
         let look_up = move |replica: &Replica, spec| {
-            if uses_end(spec) && !mutants::is_enabled(mutants::CLUSTER_LATEST_GOES_BACKWARDS) {
+            if uses_end(spec) {
+                mutants::inject!(CLUSTER_LATEST_GOES_BACKWARDS, return find(replica.partition(), spec));
                 replica.check_offsets_available()?;
             }
             find(replica.partition(), spec)

@@ -271,7 +271,8 @@ impl GroupCoordinator {
     pub(crate) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
         for context in self.runtime.contexts_if_initialized() {
             let mut has_offsets = context.lock().may_have_offsets_for(topic);
-            while has_offsets && !mutants::is_enabled(mutants::OFFSETS_OUTLIVE_TOPIC) {
+            while has_offsets {
+                mutants::inject!(OFFSETS_OUTLIVE_TOPIC, break);
                 let delete = Command::DeleteTopicOffsets { topic: topic.to_owned() };
                 let (responder, _) = self.submit_to_shard(context, delete.into())?;
                 self.runtime.drive_and_schedule(context, &responder);

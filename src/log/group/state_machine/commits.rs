@@ -154,9 +154,7 @@ fn check_committer(group: &str, entry: Option<&GroupEntry>, identity: Option<&Me
     };
     let MemberIdentity { member_id, instance_id, epoch } = identity;
     let Some(entry) = entry else { return Err(unknown_member_error(group, member_id)) };
-    if mutants::is_enabled(mutants::FENCED_MEMBER_COMMITS) {
-        return Ok(());
-    }
+    mutants::inject!(FENCED_MEMBER_COMMITS, return Ok(()));
     let member = unfenced_member(group, member_id, instance_id.as_deref(), &entry.consumer_group)?;
     match member.current.as_ref().and_then(super::CurrentAssignment::epoch) {
         None => Err(unknown_member_error(group, member_id)),

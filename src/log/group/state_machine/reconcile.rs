@@ -96,11 +96,8 @@ impl CurrentAssignment {
             }
         } else {
             let missing = target.partitions.difference(&retained);
-            let granted = if mutants::is_enabled(mutants::ASSIGNED_BEFORE_REVOKED) {
-                missing.clone()
-            } else {
-                filter_free(&missing)
-            };
+            let mut granted = filter_free(&missing);
+            mutants::inject!(ASSIGNED_BEFORE_REVOKED, granted.clone_from(&missing));
             let phase = if granted.count() < missing.count() {
                 ReconciliationPhase::Unreleased
             } else {

@@ -75,9 +75,7 @@ fn choose(
     let mut reports = logs.clone();
     reports.retain(|log| candidates.contains(&log.node));
     let mut required_reports = candidates.len().min(topic.min_insync_replicas() as usize);
-    if mutants::is_enabled(mutants::CLUSTER_ELECTS_FIRST_REPORT) {
-        required_reports = 1;
-    }
+    mutants::inject!(CLUSTER_ELECTS_FIRST_REPORT, required_reports = 1);
     if reports.len() >= required_reports && !reports.iter().all(shows_loss) {
         // A corrupt range that only this replica has could never be repaired, so prefer a log that has none.
         if reports.iter().any(|log| !log.is_corrupt && !shows_loss(log)) {

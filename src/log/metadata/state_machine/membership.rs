@@ -54,9 +54,7 @@ pub(super) fn register(
         Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
         None => true,
     };
-    if mutants::is_enabled(mutants::CLUSTER_TRUSTS_STALE_EPOCH) && previous_run.clean_node_epoch.is_some() {
-        is_trusted = true;
-    }
+    mutants::inject!(CLUSTER_TRUSTS_STALE_EPOCH, is_trusted |= previous_run.clean_node_epoch.is_some());
     let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
     // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
     // is locked while in use, so a registration from the same directory proves that the previous incarnation has

@@ -200,8 +200,9 @@ impl<'a> PartitionChange<'a> {
     /// and the other replicas can be removed safely.
     fn try_complete_reassignment(&mut self) {
         let Some(reassignment) = self.next.reassignment.clone() else { return };
-        let is_ready = self.can_complete(&reassignment);
-        if is_ready || mutants::is_enabled(mutants::CLUSTER_REPLICA_DROPPED_EARLY) {
+        let mut is_ready = self.can_complete(&reassignment);
+        mutants::inject!(CLUSTER_REPLICA_DROPPED_EARLY, is_ready = true);
+        if is_ready {
             self.next.reassignment = None;
             self.set_replicas(reassignment.target.clone());
             self.elect_preferred();
@@ -393,9 +394,7 @@ impl<'a> PartitionChange<'a> {
     fn elect(&mut self) -> Option<NodeId> {
         let state = &self.next.state;
         let mut candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
-        if mutants::is_enabled(mutants::CLUSTER_INELIGIBLE_LEADER) {
-            candidates = &state.replicas;
-        }
+        mutants::inject!(CLUSTER_INELIGIBLE_LEADER, candidates = &state.replicas);
         let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
         if !state.isr.contains(&leader) {
             self.set_isr(|node| *node == leader);

@@ -135,9 +135,7 @@ impl MarkerChannel {
         }
         let request = to_request(marker, &partitions);
         let for_all = |result: Result<()>| partitions.into_iter().map(|(_, name)| (name, result.clone())).collect();
-        if mutants::is_enabled(mutants::CLUSTER_SKIPPED_REMOTE_MARKER) {
-            return for_all(Ok(()));
-        }
+        mutants::inject!(CLUSTER_SKIPPED_REMOTE_MARKER, return for_all(Ok(())));
         let response = match self.router.call(leader, &request, deadline).await {
             Ok(response) => response,
             Err(error) => return for_all(Err(error)),

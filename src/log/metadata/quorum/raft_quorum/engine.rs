@@ -419,8 +419,8 @@ impl Engine {
         let log = self.log();
         // This node reports itself as the leader only while it accepts proposals.
         let leader = if self.is_leader() && !self.accepts_proposals() { None } else { to_node_id(raft.leader_id) };
-        let applies_early = mutants::is_enabled(mutants::CLUSTER_APPLY_BEFORE_COMMIT);
-        let high_watermark = if applies_early { log.end_index() } else { Offset(raft.raft_log.committed) };
+        let mut high_watermark = Offset(raft.raft_log.committed);
+        mutants::inject!(CLUSTER_APPLY_BEFORE_COMMIT, high_watermark = log.end_index());
         Announcement { epoch: log.hard_state().epoch, leader, high_watermark }
     }
 
@@ -456,9 +456,7 @@ impl Engine {
             vote: to_node_id(self.node.raft.vote),
             quorum_id: self.log().hard_state().quorum_id,
         };
-        if mutants::is_enabled(mutants::CLUSTER_VOTE_NOT_PERSISTED) {
-            hard_state.vote = None;
-        }
+        mutants::inject!(CLUSTER_VOTE_NOT_PERSISTED, hard_state.vote = None);
         if hard_state.quorum_id.is_none() && (has_snapshot || !entries.is_empty()) {
             hard_state.quorum_id = Some(quorum_id);
         }

@@ -160,10 +160,12 @@ impl Member {
         let Header { from, to, .. } = header;
         require(from.node_id == sender && sender != self.local.node_id, "the message names the wrong sender")?;
         require(to.node_id == self.local.node_id, "the message is addressed to another node")?;
+        let mut is_for_other_directory = to != self.local;
+        mutants::inject!(CLUSTER_WIPED_VOTER_VOTES, is_for_other_directory = false);
         match Body::decode(body)? {
             Body::DiscoveryRequest(request) => self.on_discovery_request(from, request)?,
             // Ignore messages for this node's previous directory id. Peers send them until the voter set is updated.
-            _ if to != self.local && !mutants::is_enabled(mutants::CLUSTER_WIPED_VOTER_VOTES) => {}
+            _ if is_for_other_directory => {}
             Body::DiscoveryResponse { round } => {
                 if let Some(discovery) = &mut self.discovery {
                     discovery.on_response(from, round);
