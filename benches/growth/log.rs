@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::testkit::group_bench::SimulatedGroup;
 use taffrail::{Consumer, Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -58,7 +59,7 @@ pub(crate) fn partitions(directory: &Path, count: u32) -> Result<Costs> {
         time_tick(&log, &clock, Duration::from_millis(1))?;
     }
     while !consumer.poll(Duration::ZERO)?.is_empty() {}
-    let partition = log.partition(TOPIC, 0)?;
+    let partition = log.raw_partition(TOPIC, 0)?;
     let [send_time, poll, commit, delete] = medians(51, || {
         let (send, metadata) = time(|| send(0))?;
         let (poll, records) = time(|| consumer.try_poll())?;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use taffrail::clock::{Clock as _, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
@@ -113,13 +113,13 @@ pub(crate) fn segments(directory: &Path, count: u32) -> Result<Costs> {
         ("first timestamp lookup after open (cold)", first_lookup),
         ("append", median(|| log.append())?),
         ("statistics", median(|| Ok(log.partition.stats()))?),
-        ("retention check", median(|| log.partition.maintain(log.clock.now()))?),
+        ("retention check", median(|| log.partition.maintain())?),
     ];
     let [roll, checkpoint, delete, truncate] = medians(21, || {
         log.append()?;
         let roll = time(|| log.partition.roll())?.0;
         log.clock.advance(log.config.checkpoint_interval);
-        let checkpoint = time(|| log.partition.maintain(log.clock.now()))?.0;
+        let checkpoint = time(|| log.partition.maintain())?.0;
         let start = log.partition.log_start_offset();
         let (delete, deleted) = time(|| log.partition.delete_segments_while(|segment| segment.base_offset <= start))?;
         assert_eq!(deleted.len(), 1);
@@ -141,8 +141,8 @@ pub(crate) fn compacted_segments(directory: &Path, count: u32) -> Result<Costs> 
     }
     log.partition.roll()?;
     log.partition.sync()?;
-    let compaction = time(|| log.partition.compact_all(log.clock.now()))?.0;
-    let check = median(|| log.partition.compact(log.clock.now(), 1))?;
+    let compaction = time(|| log.partition.compact_all())?.0;
+    let check = median(|| log.partition.compact(1))?;
     Ok(vec![("compaction, per segment", compaction / f64::from(count)), ("check for dirty segments", check)])
 }
 
@@ -193,7 +193,7 @@ pub(crate) fn producer_ids(directory: &Path, count: u32) -> Result<Costs> {
     })?;
     Ok(vec![
         ("append", median(|| append(&log))?),
-        ("retention check", median(|| log.partition.maintain(log.clock.now()))?),
+        ("retention check", median(|| log.partition.maintain())?),
         ("roll, per producer", roll / f64::from(count)),
         ("open, per producer", open / f64::from(count)),
         ("open, per producer (cold)", open_cold / f64::from(count)),

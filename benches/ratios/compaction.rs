@@ -13,7 +13,6 @@ use std::time::Instant;
 
 use std::hint::black_box;
 
-use taffrail::clock::{Clock as _, SystemClock};
 use taffrail::config::{CleanupPolicy, Durability};
 use taffrail::partition::CompactionReport;
 use taffrail::{BatchBuilder, Partition, PartitionConfig, Record};
@@ -37,8 +36,7 @@ pub(crate) fn subject(directory: &Path, records: usize) -> (u64, Workload) {
         let _ = fs::remove_dir_all(&path);
         let partition = create_partition(&path, records);
         let started = Instant::now();
-        let report: CompactionReport =
-            partition.compact_all(SystemClock.now()).expect("failed to compact the partition");
+        let report: CompactionReport = partition.compact_all().expect("failed to compact the partition");
         let elapsed = started.elapsed();
         assert_eq!(report.records_dropped as usize, records / 2);
         elapsed
@@ -50,7 +48,7 @@ pub(crate) fn subject(directory: &Path, records: usize) -> (u64, Workload) {
 pub(crate) fn bytes_per_key(records: usize) -> f64 {
     let directory = tempfile::TempDir::new().expect("failed to create a temporary directory");
     let partition = create_partition(&directory.path().join("keys-0"), records);
-    let report = partition.compact_all(SystemClock.now()).expect("failed to compact the partition");
+    let report = partition.compact_all().expect("failed to compact the partition");
     report.map_bytes as f64 / report.keys as f64
 }
 

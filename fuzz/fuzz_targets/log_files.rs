@@ -12,6 +12,7 @@ use std::sync::OnceLock;
 
 use libfuzzer_sys::fuzz_target;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, Result, TopicConfig};
 
 const FILES: [&str; 7] = [
@@ -70,7 +71,7 @@ fn fixture() -> (&'static MemoryStorage, &'static str) {
         log.create_topic("payments", TopicConfig::new()).expect("create_topic failed");
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("v").key("k")).expect("the value is within limits");
-        log.partition("orders", 0)
+        log.raw_partition("orders", 0)
             .expect("the partition should be open")
             .append(&mut batch)
             .expect("append failed")

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::{Fault, MemoryStorage};
@@ -152,7 +152,7 @@ impl Model {
             }
             8 => {
                 self.clock.advance(Duration::from_millis(a.into()));
-                self.partition.maintain(self.clock.now()).map(|_| {
+                self.partition.maintain().map(|_| {
                     self.log_start_offset = self.partition.log_start_offset().0;
                     self.log.retain(|batch| batch_end_offset(batch) > self.log_start_offset);
                 })

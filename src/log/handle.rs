@@ -29,6 +29,7 @@ use crate::util::random::Random;
 use crate::util::sync::ProcessLocal;
 
 use super::admin::groups::{self, GroupDescription, GroupListing, OffsetResetTarget};
+use super::admin::partition_handle::PartitionHandle;
 use super::admin::stats::LogStats;
 use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescription};
 
@@ -752,18 +753,21 @@ impl Log {
         image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
     }
 
-    /// Returns a handle for appending to, reading or exporting a partition directly.
+    /// Returns a handle for reading, inspecting and maintaining a partition.
     ///
-    /// The log controls the partition's lifetime and configuration, so [`Partition::close`] and
-    /// [`Partition::set_config`] return [`Error::ManagedPartition`]. In a cluster, the handle refers to this node's
-    /// replica, which may be a follower.
+    /// In a cluster, the handle refers to this node's replica, which may be a follower.
     ///
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
     /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no open
     /// replica of the partition.
-    pub fn partition(&self, topic: &str, partition: u32) -> Result<Partition> {
+    pub fn partition(&self, topic: &str, partition: u32) -> Result<PartitionHandle> {
+        self.raw_partition(topic, partition).map(PartitionHandle::new)
+    }
+
+    /// Returns the partition behind [`Log::partition`].
+    pub(crate) fn raw_partition(&self, topic: &str, partition: u32) -> Result<Partition> {
         let find = || self.node().local_topics().get(topic)?.partition(partition).cloned();
         match find() {
             Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) => {
@@ -782,15 +786,15 @@ impl Log {
     ///
     /// Returns the errors of [`Log::partition`] and [`Partition::reopen`].
     pub fn reopen_partition(&self, topic: &str, partition: u32) -> Result<()> {
-        let partition = self.partition(topic, partition)?;
+        let partition = self.raw_partition(topic, partition)?;
         if partition.is_replicated() { Ok(()) } else { partition.reopen() }
     }
 
     /// Compacts a partition immediately, regardless of its dirty ratio, and returns a report.
     ///
     /// The log also compacts automatically, starting with the dirtiest partition. The active segment is never
-    /// compacted; call [`Partition::roll`] first to include its records. In a cluster, this compacts only this node's
-    /// replica.
+    /// compacted; call [`PartitionHandle::roll`] first to include its records. In a cluster, this compacts only this
+    /// node's replica.
     ///
     /// # Errors
     ///

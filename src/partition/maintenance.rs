@@ -56,7 +56,9 @@ pub struct PartitionStats {
 }
 
 impl Partition {
-    /// Runs the maintenance tasks that are due at `now`. Calling this every few hundred milliseconds is enough.
+    /// Runs the maintenance tasks that are due by the partition's clock.
+    ///
+    /// Calling this every few hundred milliseconds is enough.
     ///
     /// 1. Syncs records that have been unsynced for `flush_interval`.
     /// 2. Syncs sealed segments and writes checkpoints, every `checkpoint_interval`.
@@ -70,14 +72,17 @@ impl Partition {
     /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
     ///
-    /// `now` should come from the partition's clock, because it is checked for [clock jumps](crate::clock).
-    ///
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file operation fails, or any error from [`Partition::sync`]. The
     /// tasks before the failed one are not undone. Retention is the last task that can fail, so deleted segments are
     /// always reported. Compaction errors are only available from [`Partition::compaction_error`].
-    pub fn maintain(&self, now: ClockReading) -> Result<MaintenanceReport> {
+    pub fn maintain(&self) -> Result<MaintenanceReport> {
+        self.maintain_at(self.inner.clock.now())
+    }
+
+    /// Runs [`Self::maintain`] with a reading of the partition's clock that the caller has already taken.
+    pub(crate) fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
         self.maintain_with_group_progress(now, None)
     }
 

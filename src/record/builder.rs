@@ -7,6 +7,8 @@
 //! A failed push leaves the builder unchanged. Sealing an unchanged builder again yields the same bytes.
 //! [`BatchBuilder::clear`] keeps the buffers for reuse.
 
+use std::sync::Arc;
+
 use crate::clock::{Clock, SystemClock};
 use crate::error::{Error, Result};
 use crate::record::decode::Header;
@@ -130,6 +132,8 @@ fn max_header_size(header: &Header<'_>) -> u64 {
 pub struct BatchBuilder {
     encoder: BatchEncoder,
     compression: Compression,
+    /// The clock for records without a timestamp, or `None` for the system clock.
+    clock: Option<Arc<dyn Clock>>,
     batch: BatchState,
     /// The log append time in the sealed header. Only meaningful while the encoder is sealed.
     append_time: Option<Timestamp>,
@@ -174,6 +178,11 @@ impl BatchBuilder {
         Self { encoder: BatchEncoder::with_capacity(bytes), ..Self::default() }
     }
 
+    /// Creates an empty builder that reads `clock` instead of the system clock.
+    pub(crate) fn with_clock(clock: Arc<dyn Clock>) -> Self {
+        Self { clock: Some(clock), ..Self::default() }
+    }
+
     /// Sets the compression codec (Kafka: `compression.type`). Defaults to no compression.
     #[doc(alias = "compression.type")]
     #[must_use]
@@ -185,7 +194,8 @@ impl BatchBuilder {
 
     /// Sets the timestamp for records that are subsequently pushed to this batch without one.
     ///
-    /// If unset, the builder reads the system clock once per batch, at the first such record.
+    /// If unset, the builder reads its clock once per batch, at the first such record. That is the system clock, unless
+    /// the builder comes from [`Partition::batch_builder`](crate::Partition::batch_builder).
     pub fn default_timestamp(&mut self, timestamp: Timestamp) {
         self.batch.default_timestamp = Some(timestamp);
     }
@@ -219,6 +229,16 @@ impl BatchBuilder {
         self.batch.system_timestamp
     }
 
+    /// Returns the time for a record that has no timestamp.
+    fn read_clock(&mut self) -> Timestamp {
+        if let Some(clock) = &self.clock {
+            return clock.wall().max(Timestamp(0));
+        }
+        let now = SystemClock.wall();
+        self.batch.system_timestamp = Some(now);
+        now
+    }
+
     /// Appends a record to the batch.
     ///
     /// # Errors
@@ -230,11 +250,7 @@ impl BatchBuilder {
         let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
             Some(timestamp) if timestamp.0 < 0 => return Err(negative_timestamp_error(timestamp)),
             Some(timestamp) => timestamp,
-            None => {
-                let now = SystemClock.wall();
-                self.batch.system_timestamp = Some(now);
-                now
-            }
+            None => self.read_clock(),
         };
         let base = if self.batch.count == 0 { timestamp } else { self.batch.base_timestamp };
         let parts = RecordParts {

@@ -47,7 +47,10 @@
 //! ```
 
 #[cfg(feature = "log")]
+mod log_ext;
+#[cfg(feature = "log")]
 mod multi_voter;
+mod partition_ext;
 #[cfg(feature = "log")]
 mod quorum;
 #[cfg(feature = "log")]
@@ -70,7 +73,10 @@ pub mod group_records;
 pub mod messages;
 
 #[cfg(feature = "log")]
+pub use log_ext::LogTestExt;
+#[cfg(feature = "log")]
 pub use multi_voter::multi_voter_quorum_suite;
+pub use partition_ext::PartitionTestExt;
 #[cfg(feature = "log")]
 pub use quorum::quorum_suite;
 #[cfg(feature = "log")]

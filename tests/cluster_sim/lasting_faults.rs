@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::storage::Storage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::IsolationLevel::ReadUncommitted;
 use taffrail::{Error, Offset, Partition, ReadOptions};
 
@@ -143,7 +144,7 @@ impl LastingFaultInjector {
             LastingFaultKind::KeptFull => storage.set_disk_full(),
             LastingFaultKind::Frozen => world.cluster.pause(node),
             LastingFaultKind::Blocked => {
-                self.blocked_read = BlockedRead::start(world.cluster.log(node).partition(EVENTS, 0).unwrap());
+                self.blocked_read = BlockedRead::start(world.cluster.log(node).raw_partition(EVENTS, 0).unwrap());
                 if self.blocked_read.is_none() {
                     return false;
                 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use taffrail::consumer::ConsumerRecords;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, NodeId};
 use taffrail::{Log, Offset};
 
@@ -97,7 +98,7 @@ impl Model {
                 for process in partition.applied_epochs.keys().filter_map(|node| self.processes.get(node)) {
                     // Check first that the node knows the topic, because `Log::partition` would block otherwise.
                     if process.log.partition_states(topic).is_ok()
-                        && let Ok(replica) = process.log.partition(topic, index)
+                        && let Ok(replica) = process.log.raw_partition(topic, index)
                     {
                         partition
                             .replicas

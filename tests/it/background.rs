@@ -7,6 +7,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock, MonotonicTime, SystemClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Retention};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Acks, Error, Log, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -155,7 +156,7 @@ impl Fixture {
     fn write_to_all_partitions(&self) -> taffrail::Result<()> {
         let mut partitions = Vec::new();
         for index in 0..4 {
-            let partition = self.log.partition("t", index)?;
+            let partition = self.log.raw_partition("t", index)?;
             let _unsynced = partition.append(&mut wal::batch(1, &"x".repeat(30_000)))?;
             partitions.push(partition);
         }

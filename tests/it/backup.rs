@@ -10,6 +10,7 @@ use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
@@ -123,7 +124,7 @@ fn repeated_backup_copies_only_the_changes() {
     append_numbers(&log, "t", 100..101);
     assert!(backup().copied_bytes < 200);
 
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     partition.delete_records(Some(Offset(12))).unwrap();
     assert!(backup().size_bytes < first.size_bytes);
     partition.truncate_to(Offset(100), TruncateMode::Force).unwrap();

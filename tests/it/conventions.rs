@@ -24,6 +24,7 @@ macro_rules! assert_impl {
 #[test]
 fn handles_and_results_can_move_between_threads() {
     assert_impl!([Send + Sync + Debug + Clone]
+        taffrail::admin::PartitionHandle,
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
         consumer::TransactionOffsets, partition::FetchData, record::Batches, record::RecordView<'_>,
         taffrail::Record<'_>, transport::Frame, transport::InProcessNetwork, storage::MemoryStorage,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use taffrail::config::HighWatermarkMode;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, Record, Result, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -116,7 +117,7 @@ fn handles_report_that_the_log_was_dropped() {
 #[test]
 fn partition_reports_why_it_is_closed() {
     let log = ClientFixture::with_topic(Mode::Local, "a", 1).log;
-    let partition = log.partition("a", 0).unwrap();
+    let partition = log.raw_partition("a", 0).unwrap();
     assert_message(partition.clone().close(), "cannot close a partition that belongs to a log; close the log instead");
     log.delete_topic("a").unwrap();
     assert_message(partition.sync(), "cannot use data/a-0: the partition was closed because its topic was deleted");

@@ -11,6 +11,7 @@ use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadOnlyPartition, TruncateMode};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::ReadOnlyLog;
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Error, Log, Offset, ReadOptions, Record, Timestamp, TopicConfig};
@@ -222,7 +223,7 @@ fn cluster_node_shows_only_committed_records() {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("uncommitted")).unwrap();
     // The append is not awaited, because the record stays uncommitted.
-    let _ = cluster.log(leader).partition("t", 0).unwrap().append(&mut batch).unwrap();
+    let _ = cluster.log(leader).raw_partition("t", 0).unwrap().append(&mut batch).unwrap();
 
     let open = |id| Log::builder(DIRECTORY).storage(cluster.storage(id).shared()).open_read_only().unwrap();
     let mut reader = open(leader).partition("t", 0).unwrap();

@@ -9,6 +9,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanupPolicy, TimestampType};
 use taffrail::partition::CleanupStall;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -65,7 +66,7 @@ impl Fixture {
     }
 
     fn partition(&self) -> Partition {
-        self.log.partition("t", 0).unwrap()
+        self.log.raw_partition("t", 0).unwrap()
     }
 
     fn append(&self, timestamp: Timestamp) -> Result<()> {
@@ -173,10 +174,10 @@ fn only_a_lasting_jump_expires_tombstones_and_producers() {
         compacted::put(&partition, &[(Some("other"), Some("v"), START.0)]);
         partition.roll().unwrap();
         clock.advance(duration);
-        partition.compact_all(clock.now()).unwrap();
+        partition.compact_all().unwrap();
         let fetched = partition.read(Offset(0), ReadOptions::new()).unwrap();
         let has_tombstone = fetched.records().any(|record| record.offset() == Offset(0));
-        (has_tombstone, partition.maintain(clock.now()).unwrap().producers_expired)
+        (has_tombstone, partition.maintain().unwrap().producers_expired)
     };
     jump(&clock, -365);
     compacted::put_from_producer(
@@ -234,5 +235,17 @@ fn future_timestamp_that_blocks_cleanup_is_reported() {
         assert_eq!((base_offset, timestamp), (Offset(1), START_IN_MICROS));
         partition.advance_log_start_offset(Offset(2)).unwrap();
         assert_eq!(stall_after(MINUTE), (None, 0));
+    }
+}
+
+#[test]
+fn batch_builder_uses_partition_clock() {
+    let (partition, _storage, clock) = compacted::new_partition(compacted::config());
+    let mut batch = partition.batch_builder();
+    for time in [Timestamp(2_000), Timestamp(3_000)] {
+        clock.set_wall(time);
+        batch.push(&Record::new("v").key("k")).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+        assert_eq!(partition.last().unwrap().unwrap().timestamp(), Some(time));
     }
 }

@@ -8,7 +8,6 @@
 //! TAFFRAIL_COMPACTION_KEYS=10000000 cargo test --release --test process compaction_memory -- --nocapture
 //! ```
 
-use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
@@ -45,7 +44,7 @@ fn offset_map_fits_in_dedupe_buffer() {
         drop(batch);
         heap::reset_thread();
         let report = loop {
-            if let CompactionStatus::Finished(report) = partition.compact(SystemClock.now(), 1 << 20).unwrap() {
+            if let CompactionStatus::Finished(report) = partition.compact(1 << 20).unwrap() {
                 break report;
             }
         };

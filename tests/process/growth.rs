@@ -6,6 +6,7 @@ use taffrail::clock::{Clock as _, ManualClock};
 use taffrail::config::Durability;
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Partition, PartitionConfig, ReadOptions, Timestamp};
 
@@ -41,7 +42,7 @@ fn retention_check_does_not_copy_the_segment_list() {
                 partition.roll().unwrap();
             }
             let now = ManualClock::at(Timestamp(1_000_000)).now();
-            peak_bytes(|| assert_eq!(partition.maintain(now).unwrap().deleted_segments, []))
+            peak_bytes(|| assert_eq!(partition.maintain_at(now).unwrap().deleted_segments, []))
         });
     });
 }

@@ -50,9 +50,9 @@ fn append(partition: &Partition, batch: &mut BatchBuilder, value: &[u8]) {
 
 /// Advances the clock until the partition unloads its indexes.
 fn make_idle(partition: &Partition, clock: &Arc<ManualClock>) {
-    partition.maintain(clock.now()).unwrap();
+    partition.maintain().unwrap();
     clock.advance(Duration::from_secs(60));
-    assert!(partition.maintain(clock.now()).unwrap().index_unloaded);
+    assert!(partition.maintain().unwrap().index_unloaded);
 }
 
 /// Writes at least `bytes` to a new partition in 16 KiB batches and closes it. Returns its heap usage while idle.

@@ -26,7 +26,6 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
     let partition = Partition::open(directory, config(durability_of(round)))?;
     let mut out = std::io::stdout().lock();
     let mut batch = BatchBuilder::new();
-    let clock = taffrail::clock::SystemClock;
     for iteration in 0_u64.. {
         let start = partition.log_end_offset();
         for record in 0..=iteration % 5 {
@@ -38,7 +37,7 @@ fn run_child(directory: &str, round: u64) -> Result<()> {
         let end = appended.offsets.end;
         appended.wait()?;
         if iteration % 50 == 49 {
-            partition.maintain(taffrail::clock::Clock::now(&clock))?;
+            partition.maintain()?;
         }
         if writeln!(out, "{} {}", partition.log_start_offset(), end).is_err() {
             break;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Log, Offset, ReadOptions, Record, TopicConfig};
 
 use crate::heap;
@@ -68,7 +69,7 @@ fn run_workload(path: &Path, count: usize) {
     timed("created", || log.create_topic("orders", TopicConfig::new().partitions(partitions)).unwrap());
     println!("memory per partition after creation: {} bytes", (heap::process_bytes() - before) / count);
     for index in (0..count).step_by(WRITE_STRIDE) {
-        let partition = log.partition("orders", u32::try_from(index).unwrap()).unwrap();
+        let partition = log.raw_partition("orders", u32::try_from(index).unwrap()).unwrap();
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new(&index.to_string())).unwrap();
         partition.append(&mut batch).unwrap().wait().unwrap();

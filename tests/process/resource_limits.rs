@@ -7,6 +7,7 @@ use std::path::Path;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use taffrail::config::{Durability, Retention};
 use taffrail::storage::{FileStorage, ReadMode, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Log, Offset, ReadOptions, TopicConfig};
 
 use crate::support::child::isolated;
@@ -39,7 +40,7 @@ fn open_and_use_log(path: &Path, partitions: u32) -> Log {
     let config = TopicConfig::new().partitions(partitions).durability(Durability::Os).retention(Retention::forever());
     log.create_topic("orders", config).unwrap();
     for index in 0..partitions {
-        let partition = log.partition("orders", index).unwrap();
+        let partition = log.raw_partition("orders", index).unwrap();
         wal::append(&partition, 1, "v");
         assert_eq!(partition.read(Offset(0), ReadOptions::new()).unwrap().records().count(), 1);
     }

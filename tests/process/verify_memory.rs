@@ -1,6 +1,7 @@
 //! Checks that the memory use of verification does not grow with the size of the log.
 
 use taffrail::config::Durability;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::Verifier;
 use taffrail::{Log, TopicConfig};
 
@@ -21,7 +22,7 @@ fn verification_uses_bounded_memory() {
             let config = TopicConfig::new().partitions(partitions).durability(Durability::Os).segment_bytes(17 << 20);
             log.create_topic("t", config.retention(taffrail::config::Retention::forever())).unwrap();
             for index in 0..partitions * batches {
-                wal::append(&log.partition("t", index % partitions).unwrap(), 1, &value);
+                wal::append(&log.raw_partition("t", index % partitions).unwrap(), 1, &value);
             }
             log.close().unwrap();
             heap::reset_thread();

@@ -6,6 +6,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 
 use taffrail::storage::{FileStorage, LockMode, ReadMode, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Record, Timestamp, TopicConfig};
 use tempfile::TempDir;
 
@@ -94,7 +95,7 @@ fn strings<const N: usize>(names: [&str; N]) -> Vec<String> {
 fn append(log: &Log, value: &str) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(value)).unwrap();
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     partition.append(&mut batch).unwrap().wait().unwrap();
 }
 
@@ -122,7 +123,7 @@ fn check_log(original_dir: &Path, other_dir: &Path) {
     for _ in 0..8 {
         append(&log, "behind");
     }
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     partition.advance_log_start_offset(Offset(6)).unwrap();
     partition.export("copy-0").unwrap();
     log.create_topic("invoices", config()).unwrap();

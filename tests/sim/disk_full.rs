@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use taffrail::config::Retention;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Record, Result, TopicConfig};
 
 use super::world::World;
@@ -46,7 +47,7 @@ impl World {
     }
 
     fn append_filler(&self) -> Result<()> {
-        let partition = self.log().partition(TOPIC, 0)?;
+        let partition = self.log().raw_partition(TOPIC, 0)?;
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new(&vec![1; 20_000]))?;
         let _appended = partition.append(&mut batch)?;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use taffrail::admin::TopicDescription;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::TopicId;
 use taffrail::{Error, Log, Offset, Partition, Timestamp};
 
@@ -230,7 +231,7 @@ impl World {
     /// Returns a partition if it is open and its topic still has the given `id`.
     pub(super) fn partition(&self, name: &str, id: TopicId, index: u32) -> Option<Partition> {
         let topic = self.describe_topic(name).filter(|topic| topic.id == id && topic.partitions.len() > index as usize);
-        topic.and_then(|_| self.log().partition(name, index).ok())
+        topic.and_then(|_| self.log().raw_partition(name, index).ok())
     }
 
     /// Returns the high watermark and last stable offset of each open partition.
@@ -239,7 +240,7 @@ impl World {
         for name in TOPIC_NAMES {
             let Some(topic) = self.describe_topic(name) else { continue };
             for index in (0..).take(topic.partitions.len()) {
-                if let Ok(partition) = self.log().partition(name, index) {
+                if let Ok(partition) = self.log().raw_partition(name, index) {
                     let high_watermark = partition.high_watermark();
                     let last_stable_offset = partition.last_stable_offset();
                     ends.insert((topic.id, index), PartitionEnds { high_watermark, last_stable_offset });

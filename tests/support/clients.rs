@@ -14,6 +14,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::consumer::{ConsumerBuilder, ConsumerRecords};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Consumer, Log, Partition, Reader, Record, Result, Timestamp, TopicConfig};
 
 use super::cluster::{self, Faults, TestCluster};
@@ -219,8 +220,8 @@ impl ClientFixture {
         self.settle();
         let states = self.log.partition_states(topic).unwrap();
         let replicas = states.iter().zip(0..).map(|(state, index)| match &self.cluster {
-            Some(cluster) => cluster.log(state.leader.unwrap().0).partition(topic, index),
-            None => self.log.partition(topic, index),
+            Some(cluster) => cluster.log(state.leader.unwrap().0).raw_partition(topic, index),
+            None => self.log.raw_partition(topic, index),
         });
         replicas.map(Result::unwrap).collect()
     }

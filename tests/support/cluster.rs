@@ -15,6 +15,7 @@ use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::cluster::transport::Frame;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig, Transport};
 
@@ -370,7 +371,7 @@ impl TestCluster {
 
     /// Returns the values in a node's replica up to its log end offset, or nothing if the replica is not open.
     pub fn values(&self, id: u32, topic: &str, partition: u32) -> Vec<String> {
-        let Ok(replica) = self.log(id).partition(topic, partition) else { return Vec::new() };
+        let Ok(replica) = self.log(id).raw_partition(topic, partition) else { return Vec::new() };
         super::wal::read_all(&replica).unwrap().into_iter().map(|(_, value)| value).collect()
     }
 }

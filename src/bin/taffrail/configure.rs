@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         paused.log.set_topic_config(topic, new.clone())?;
         for index in 0..new.partitions {
             let partition = paused.log.partition(topic, index)?;
-            let report = partition.maintain(paused.clock.now())?;
+            let report = partition.maintain()?;
             deleted.extend(report.deleted_segments);
         }
         paused.close()?;

@@ -96,7 +96,7 @@ pub(crate) fn builder(directory: &Path) -> Result<LogBuilder> {
 /// Its clock stands still, so retention, compaction and transaction timeouts do not run.
 pub(crate) struct PausedLog {
     pub(crate) log: Log,
-    pub(crate) clock: Arc<ManualClock>,
+    clock: Arc<ManualClock>,
 }
 
 impl PausedLog {

@@ -54,7 +54,7 @@ impl LogCleaner {
     /// Compacts a partition immediately, regardless of its dirty ratio.
     pub(crate) fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
         let local_topic = self.topics.get(topic)?;
-        let report = local_topic.partition(partition)?.compact_all(self.env.now())?;
+        let report = local_topic.partition(partition)?.compact_all_at(self.env.now())?;
         report_compaction_metrics(topic, &report);
         Ok(report)
     }
@@ -98,7 +98,7 @@ impl Worker for LogCleaner {
             state.next_run = now.monotonic.after(self.config.backoff);
             return;
         };
-        match partition.compact(now, self.step_bytes()) {
+        match partition.compact_at(now, self.step_bytes()) {
             Ok(CompactionStatus::InProgress { bytes }) => {
                 state.in_progress = Some((topic.id, index));
                 state.next_run = self.throttled_until(now.monotonic, bytes);

@@ -91,7 +91,7 @@ impl Maintenance {
             errors.report("refill the disk reserve", &error);
         }
         if let Some(partition) = self.log_manager.metadata_partition()
-            && let Err(error) = partition.maintain(now)
+            && let Err(error) = partition.maintain_at(now)
         {
             errors.report("maintain the metadata log", &error);
         }

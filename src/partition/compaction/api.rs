@@ -25,7 +25,12 @@ impl Partition {
     /// [`Partition::compaction_error`]. After a retriable error, compaction pauses for an increasing multiple of
     /// [`backoff`](crate::config::CleanerConfig::backoff). After any other error, or ten failures in a row, it is
     /// disabled until the partition is reopened.
-    pub fn compact(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
+    pub fn compact(&self, budget_bytes: u64) -> Result<CompactionStatus> {
+        self.compact_at(self.inner.clock.now(), budget_bytes)
+    }
+
+    /// Runs [`Self::compact`] as of `now`.
+    pub(crate) fn compact_at(&self, now: ClockReading, budget_bytes: u64) -> Result<CompactionStatus> {
         self.inner.cleaner.compact(now, budget_bytes)
     }
 
@@ -35,7 +40,6 @@ impl Partition {
     /// tombstones.
     ///
     /// ```
-    /// use taffrail::clock::{Clock, SystemClock};
     /// use taffrail::config::CleanupPolicy;
     /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
     /// # let directory = tempfile::tempdir()?;
@@ -47,7 +51,7 @@ impl Partition {
     ///     partition.append(&mut batch)?.wait()?;
     /// }
     /// partition.roll()?;
-    /// let report = partition.compact_all(SystemClock.now())?;
+    /// let report = partition.compact_all()?;
     /// assert_eq!((report.records_kept, report.records_dropped), (2, 1));
     /// let data = partition.read(partition.log_start_offset(), ReadOptions::default())?;
     /// assert_eq!(data.records().next().and_then(|record| record.value_str()), Some("light"));
@@ -60,7 +64,12 @@ impl Partition {
     /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise fails like
     /// [`Partition::compact`]. A full disk is reported as [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather
     /// than as an error.
-    pub fn compact_all(&self, now: ClockReading) -> Result<CompactionReport> {
+    pub fn compact_all(&self) -> Result<CompactionReport> {
+        self.compact_all_at(self.inner.clock.now())
+    }
+
+    /// Runs [`Self::compact_all`] as of `now`.
+    pub(crate) fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport> {
         self.inner.cleaner.compact_all(now)
     }
 

@@ -29,7 +29,7 @@ fn catch_up(follower: &Partition, leader: &Partition) {
 fn commit_and_compact(partition: &Partition, days: i64) {
     partition.roll().unwrap();
     partition.update_high_watermark(partition.log_end_offset());
-    partition.compact_all(after_days(days)).unwrap();
+    partition.compact_all_at(after_days(days)).unwrap();
 }
 
 fn tombstones(count: usize, compression: Compression) -> BatchBuilder {
@@ -176,10 +176,10 @@ fn follower_deletes_only_below_leaders_log_start() {
     partition.update_high_watermark(Offset(1));
     partition.follow_log_start_offset(Offset(2)).unwrap();
     partition.update_high_watermark(Offset(3));
-    partition.maintain(after_days(100)).unwrap();
+    partition.maintain_at(after_days(100)).unwrap();
     assert_eq!(log_start_and_end(&partition), (1, 3));
     partition.become_leader(LeaderEpoch(1)).unwrap();
-    partition.maintain(after_days(100)).unwrap();
+    partition.maintain_at(after_days(100)).unwrap();
     assert_eq!(log_start_and_end(&partition), (2, 3));
 }
 
@@ -296,7 +296,7 @@ fn compaction_stops_at_high_watermark_and_preserves_epochs() {
         leader.roll().unwrap();
     }
     leader.update_high_watermark(Offset(7));
-    leader.compact_all(after_days(0)).unwrap();
+    leader.compact_all_at(after_days(0)).unwrap();
     catch_up(&follower, &leader);
     assert_eq!(read_offsets(&follower, TO_LOG_END), [5, 6, 7]);
     assert_eq!(follower.log_state().epochs(), leader.log_state().epochs());
@@ -330,7 +330,7 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
         }
         partition.update_high_watermark(Offset(3));
         storage.fail_when(|operation| (operation.destination.as_ref()?.extension()? == "deleted").then_some(Fault::Io));
-        partition.compact_all(after_days(1)).unwrap_err();
+        partition.compact_all_at(after_days(1)).unwrap_err();
         storage.clear_faults();
 
         let failure = storage.operation_count() + failing_operation;

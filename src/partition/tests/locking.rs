@@ -51,6 +51,6 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     assert_eq!(partition.stats().bytes, 0);
     check("deleting the active segment");
     clock.advance(Duration::from_secs(600));
-    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
+    assert!(partition.maintain_at(clock.now()).unwrap().checkpointed);
     check("checkpoint");
 }

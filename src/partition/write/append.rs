@@ -2,7 +2,7 @@
 //! writer lock is taken.
 
 use std::ops::Range;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 #[cfg(feature = "log")]
 use super::decompression_slots::DecompressionSlots;
@@ -84,6 +84,13 @@ impl AppendInfo<'_> {
 }
 
 impl Partition {
+    /// Returns an empty builder that uses the partition's [clock](crate::partition::PartitionBuilder::clock) for records
+    /// without a timestamp. The builder keeps the clock when it is reused.
+    #[must_use]
+    pub fn batch_builder(&self) -> BatchBuilder {
+        BatchBuilder::with_clock(Arc::clone(&self.inner.clock))
+    }
+
     /// Appends a batch at the log end offset and clears the builder, keeping its buffer.
     ///
     /// Appends with a producer id ([`BatchBuilder::producer`]) are idempotent (KIP-98). Sequence numbers must be

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use taffrail::config::Retention;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
 use super::{Running, Workspace};
@@ -71,7 +72,7 @@ fn starts_at_requested_position() {
 fn deleted_offset_error_includes_log_bounds() {
     let workspace = Workspace::new();
     let log = populated_log(&workspace, "orders");
-    log.partition("orders", 1).unwrap().advance_log_start_offset(Offset(2)).unwrap();
+    log.raw_partition("orders", 1).unwrap().advance_log_start_offset(Offset(2)).unwrap();
     let expected = "error: offset 0 is out of range for orders-1 (log start offset 2, log end offset 3)\n";
     assert_eq!(workspace.run("consume data orders:1@0").stderr, expected);
     workspace.fails("consume data orders:1@0", "out of range");

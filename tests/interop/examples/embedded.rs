@@ -10,6 +10,7 @@ use std::process::exit;
 use std::time::Duration;
 
 use taffrail::config::{CleanupPolicy, Retention};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -40,7 +41,7 @@ fn seed(log: &Log) -> Result {
     let create = |topic, config, count| -> Result<_> {
         log.create_topic(topic, config)?;
         send(topic, 0..count)?;
-        Ok(log.partition(topic, 0)?)
+        Ok(log.raw_partition(topic, 0)?)
     };
     create("one-batch", TopicConfig::new(), 1)?;
     create("three-batches", TopicConfig::new(), 3)?;

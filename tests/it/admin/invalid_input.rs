@@ -10,6 +10,8 @@ use taffrail::consumer::{PartitionSelector, StartOffset};
 use taffrail::error::LogDirProblem;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{
     Acks, BatchBuilder, Error, ErrorKind, Log, Offset, Partition, PartitionConfig, ReadOptions, Reader, Record, Result,
     Timestamp, TopicConfig,
@@ -376,7 +378,7 @@ fn handles_reject_use_after_close(mode: Mode) {
 #[test]
 fn partition_rejects_use_after_log_close() {
     let (fixture, log) = setup(Mode::Local);
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     log.close().unwrap();
     let before = snapshot_storage(&fixture.storage);
     let mut batch = BatchBuilder::new();
@@ -389,7 +391,7 @@ fn partition_rejects_use_after_log_close() {
         ("roll", &|partition| partition.roll().map(drop)),
         ("trim", &|partition| partition.advance_log_start_offset(Offset(1)).map(drop)),
         ("reopen", &Partition::reopen),
-        ("maintain", &|partition| partition.maintain(ManualClock::at(NOW).now()).map(drop)),
+        ("maintain", &|partition| partition.maintain_at(ManualClock::at(NOW).now()).map(drop)),
         ("find", &|partition| partition.offset_for_timestamp(NOW).map(drop)),
         ("hold", &|partition| partition.pin(Offset(0)).map(drop)),
     ];
@@ -403,7 +405,7 @@ fn partition_rejects_use_after_log_close() {
 #[test]
 fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
     assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
     let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Record, TopicConfig};
 
 fn open_with_topic(storage: &MemoryStorage) -> Log {
@@ -61,7 +62,7 @@ fn late_deletion_closes_its_partition_while_an_earlier_deletion_is_unfinished() 
     for seed in 0..16 {
         let storage = MemoryStorage::new(seed);
         let log = open_with_topic(&storage);
-        let partition = log.partition("orders", 0).unwrap();
+        let partition = log.raw_partition("orders", 0).unwrap();
         log.create_topic("earlier", TopicConfig::new()).unwrap();
         storage.fail_when(|operation| operation.path.starts_with("data/earlier-0").then_some(Fault::Io));
         log.delete_topic("earlier").unwrap_err();

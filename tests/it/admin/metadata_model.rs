@@ -17,6 +17,7 @@ use taffrail::clock::ManualClock;
 use taffrail::config::Retention;
 use taffrail::partition::ReadLimit;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::TopicId;
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
@@ -153,9 +154,9 @@ fn run(log: &Log, model: &Model, command: &Command) -> Result<Option<TopicId>> {
         Command::Configure { name, retention_bytes } => {
             log.set_topic_config(name, config(model[name].partitions, *retention_bytes)).map(|()| None)
         }
-        Command::Append { name, values } => append(&log.partition(name, 0)?, values).map(|()| None),
+        Command::Append { name, values } => append(&log.raw_partition(name, 0)?, values).map(|()| None),
         Command::DeleteRecords { name, before_offset } => {
-            log.partition(name, 0)?.advance_log_start_offset(Offset(*before_offset)).map(|_| None)
+            log.raw_partition(name, 0)?.advance_log_start_offset(Offset(*before_offset)).map(|_| None)
         }
     }
 }
@@ -301,12 +302,12 @@ fn recreated_topic_does_not_inherit_checkpoints() {
     let storage = MemoryStorage::new(1);
     let log = open(&storage).unwrap();
     log.create_topic("audit", config(1, 1_000_001)).unwrap();
-    let old = log.partition("audit", 0).unwrap();
+    let old = log.raw_partition("audit", 0).unwrap();
     append(&old, &["1", "2", "3", "4", "5"].map(str::to_owned)).unwrap();
     old.advance_log_start_offset(Offset(4)).unwrap();
     log.delete_topic("audit").unwrap();
     let id = log.create_topic("audit", config(1, 1_000_002)).unwrap();
-    append(&log.partition("audit", 0).unwrap(), &["new".to_owned()]).unwrap();
+    append(&log.raw_partition("audit", 0).unwrap(), &["new".to_owned()]).unwrap();
     let after_crash = storage.crash(1);
     let log = open(&after_crash).unwrap();
     let topic = TopicModel {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{Error, Log, Record, Timestamp, TopicConfig};
 
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>) -> Log {
@@ -85,7 +86,7 @@ fn append_counters_include_deleted_records() {
     let after = log.stats().unwrap();
     assert_eq!((after.bytes, after.segments), (0, 1));
     assert_eq!((after.appended_records, after.appended_bytes), (10, before.bytes));
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     send(&log, "orders", 0, 3);
     partition.truncate_to(taffrail::Offset(11), taffrail::partition::TruncateMode::Force).unwrap();
     log.stats().unwrap();

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -30,7 +32,7 @@ fn topics_persist_across_reopen() {
     let path = temp_dir.path().join("data");
     let log = Log::open(&path).unwrap();
     let id = log.create_topic("orders", TopicConfig::new().partitions(3)).unwrap();
-    append(&log.partition("orders", 2).unwrap(), &["a", "b"]);
+    append(&log.raw_partition("orders", 2).unwrap(), &["a", "b"]);
     let cluster = log.cluster_id();
     log.close().unwrap();
 
@@ -38,7 +40,7 @@ fn topics_persist_across_reopen() {
     let description = log.describe_topic("orders").unwrap();
     assert_eq!((description.id, description.partitions.len(), description.imported), (id, 3, false));
     assert_eq!((log.list_topics(), log.cluster_id()), (vec!["orders".to_owned()], cluster));
-    assert_eq!(values(&log.partition("orders", 2).unwrap()), ["a", "b"]);
+    assert_eq!(values(&log.raw_partition("orders", 2).unwrap()), ["a", "b"]);
     assert!(log.partition("orders", 2).unwrap().recovery().clean_shutdown);
     drop(log);
     let log = Log::open(&path).unwrap();
@@ -50,7 +52,7 @@ fn delete_topic_removes_directories() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     append(&partition, &["a"]);
     let fetched = partition.read(Offset(0), ReadOptions::default()).unwrap();
     log.delete_topic("orders").unwrap();
@@ -59,7 +61,7 @@ fn delete_topic_removes_directories() {
     assert_eq!(fetched.iter().next().unwrap().value_str(), Some("a"), "fetched data must stay readable");
     assert!(!temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists());
     log.create_topic("orders", TopicConfig::new()).unwrap();
-    assert!(values(&log.partition("orders", 0).unwrap()).is_empty());
+    assert!(values(&log.raw_partition("orders", 0).unwrap()).is_empty());
 }
 
 #[test]
@@ -76,7 +78,7 @@ fn log_directory_is_locked_exclusively() {
     assert!(matches!(Log::open(temp_dir.path()), Err(Error::Locked { .. })));
     standalone.close().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
-    assert_eq!(values(&log.partition("orders", 0).unwrap()), ["alone"]);
+    assert_eq!(values(&log.raw_partition("orders", 0).unwrap()), ["alone"]);
     assert!(!temp_dir.path().join("orders-0/.lock").exists());
     assert!(!temp_dir.path().join("orders-0/recovery-point-offset-checkpoint").exists());
 }
@@ -91,7 +93,7 @@ fn log_works_without_background_threads() {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("not awaited")).unwrap();
     // The append is deliberately not awaited.
-    let _ = log.partition("orders", 1).unwrap().append(&mut batch).unwrap();
+    let _ = log.raw_partition("orders", 1).unwrap().append(&mut batch).unwrap();
     let records = reader.poll(Duration::from_secs(10)).unwrap();
     assert_eq!(records.records().next().unwrap().value_str(), Some("not awaited"));
     log.close().unwrap();
@@ -194,4 +196,13 @@ fn standalone_partition_cannot_be_created_in_open_log() {
     assert!(matches!(log.partition("orders", 0).unwrap().export(&path_in_log), Err(Error::Locked { .. })));
     assert!(matches!(Partition::open(&path_in_log, PartitionConfig::default()), Err(Error::Locked { .. })));
     assert!(!path_in_log.exists());
+}
+
+#[test]
+fn partition_handle_cannot_delete_records_of_internal_topic() {
+    let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
+    log.create_topic("orders", TopicConfig::new()).unwrap();
+    log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
+    let result = log.partition("__consumer_offsets", 0).unwrap().delete_records(None);
+    assert!(matches!(result, Err(Error::ManagedPartition { .. })), "{result:?}");
 }

@@ -14,6 +14,7 @@ use taffrail::config::{ClusterConfig, Durability};
 use taffrail::error::LogDirProblem;
 use taffrail::record::BatchBuilder;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
@@ -50,7 +51,7 @@ fn files(storage: &MemoryStorage, partition: &str) -> Vec<PathBuf> {
 /// Appends a record to `t-0` and waits until it is committed.
 fn append_and_commit(cluster: &TestCluster, value: &str) {
     cluster.run_for(SECOND);
-    let partition = cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap();
+    let partition = cluster.log(cluster.leader("t", 0)).raw_partition("t", 0).unwrap();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(value).timestamp(cluster.clock().wall())).unwrap();
     partition.append(&mut batch).unwrap().wait().unwrap();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::consumer::{OffsetResetPolicy, Position, ReaderBuilder, StartOffset};
 use taffrail::record::BatchBuilder;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Error, ErrorKind, Offset, Reader, Record, Timestamp, TopicConfig};
 
@@ -32,7 +33,7 @@ pub(super) fn append_values(cluster: &TestCluster, partition: u32, count: u64, v
     cluster.run_until("the leader knows its role", || {
         log.partition_states("t").unwrap()[partition as usize].leader_epoch >= state.leader_epoch
     });
-    let leader = log.partition("t", partition).unwrap();
+    let leader = log.raw_partition("t", partition).unwrap();
     for _ in 0..count {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new(value).timestamp(timestamp_of(leader.log_end_offset().0))).unwrap();
@@ -175,7 +176,7 @@ fn prefetching_is_bounded_and_fair() {
 fn start_offsets_and_reset_policies_work_on_every_node() {
     let cluster = cluster_with_topic(2, 1);
     append(&cluster, 0, 6);
-    cluster.log(cluster.leader("t", 0)).partition("t", 0).unwrap().advance_log_start_offset(Offset(2)).unwrap();
+    cluster.log(cluster.leader("t", 0)).raw_partition("t", 0).unwrap().advance_log_start_offset(Offset(2)).unwrap();
     cluster.set_faults(Faults::LOSSY);
     for node in 0..=2 {
         let times = [(Timestamp(-1), 2), (timestamp_of(4), 4), (timestamp_of(99), 6)];
@@ -258,7 +259,7 @@ fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     cluster.create_topic("t", TopicConfig::new().replication_factor(3));
     let old_leader = cluster.leader("t", 0);
     let followers = cluster.followers("t", 0);
-    let partition = |node| cluster.log(node).partition("t", 0).unwrap();
+    let partition = |node| cluster.log(node).raw_partition("t", 0).unwrap();
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("value")).unwrap();
     let _ = partition(old_leader).append(&mut batch).unwrap();

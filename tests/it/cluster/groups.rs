@@ -14,6 +14,7 @@ use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 
@@ -41,7 +42,7 @@ fn start_with(builder: TestClusterBuilder) -> (TestCluster, [u32; 3]) {
     let cluster = builder.config(|config| config.offsets_topic_partitions(1)).start();
     cluster.create_topic(TOPIC, topic());
     for index in 0..3 {
-        wal::append_unsynced(&cluster.log(cluster.leader(TOPIC, index)).partition(TOPIC, index).unwrap(), 100, "v");
+        wal::append_unsynced(&cluster.log(cluster.leader(TOPIC, index)).raw_partition(TOPIC, index).unwrap(), 100, "v");
     }
     // A commit by an unrelated group creates the offsets topic.
     commit(&mut cluster.log(0).consumer("other").assign([(TOPIC, 0)]).open().unwrap(), 0).unwrap();

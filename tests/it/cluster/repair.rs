@@ -7,6 +7,7 @@ use std::time::Duration;
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::consumer::StartOffset;
 use taffrail::storage::Storage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::TestCluster;
@@ -48,7 +49,7 @@ fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
 }
 
 fn replica(cluster: &TestCluster, node: u32) -> Partition {
-    cluster.log(node).partition("t", 0).unwrap()
+    cluster.log(node).raw_partition("t", 0).unwrap()
 }
 
 /// Flips a bit in the value of the record at `offset` in a node's replica. The value starts at byte 69 of its batch.
@@ -74,7 +75,7 @@ fn consume(cluster: &TestCluster, node: u32) -> taffrail::Result<Vec<String>> {
 #[track_caller]
 fn assert_repaired(cluster: &TestCluster) {
     let is_complete = |node| {
-        let records = cluster.log(node).partition("t", 0).and_then(|replica| wal::read_all(&replica));
+        let records = cluster.log(node).raw_partition("t", 0).and_then(|replica| wal::read_all(&replica));
         records.is_ok_and(|records| records.into_iter().eq((0..).zip(values())))
     };
     cluster.run_until("all replicas are complete", || cluster.isr("t", 0) == [1, 2, 3] && (1..=3).all(is_complete));
@@ -516,7 +517,7 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
             cluster.restart(leader);
             let is_committed = |replica: Partition| replica.high_watermark() == Offset(RECORD_COUNT);
             cluster.run_until("the replica leads", || {
-                cluster.isr("t", 0) == [leader] && cluster.log(leader).partition("t", 0).is_ok_and(is_committed)
+                cluster.isr("t", 0) == [leader] && cluster.log(leader).raw_partition("t", 0).is_ok_and(is_committed)
             });
             assert_eq!(cluster.values(leader, "t", 0), values(), "{} at {position}", path.display());
             cluster.stop(leader);

@@ -13,6 +13,7 @@ use taffrail::cluster::replication::{
 };
 use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::storage::{Fault, Operation, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 use taffrail::{BatchBuilder, Error, Offset, Partition, Record, Timestamp, TopicConfig};
 
@@ -42,7 +43,7 @@ fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
 }
 
 fn replica(cluster: &TestCluster, node: u32) -> Partition {
-    cluster.log(node).partition(TOPIC, 0).unwrap()
+    cluster.log(node).raw_partition(TOPIC, 0).unwrap()
 }
 
 /// Appends one batch per value, without running the cluster.
@@ -128,7 +129,7 @@ fn sync_durability_commits_without_waiting_for_the_flush_interval() {
 fn new_partition_interrupts_the_waiting_fetch() {
     let (cluster, _) = start(topic().partitions(3));
     cluster.create_topic("new", topic());
-    let leader = cluster.log(cluster.leader("new", 0)).partition("new", 0).unwrap();
+    let leader = cluster.log(cluster.leader("new", 0)).raw_partition("new", 0).unwrap();
     wal::append_unsynced(&leader, 1, "a");
     cluster.run_for(MOMENT);
     assert_eq!(leader.high_watermark(), Offset(1));
@@ -413,7 +414,7 @@ fn follower_without_space_backs_off_for_that_partition_only() {
     assert!(storage.history().into_iter().filter(is_append).count() < 20);
 
     let sibling = (1..6).find(|index| cluster.leader(TOPIC, *index) == leader).unwrap();
-    let sibling = cluster.log(leader).partition(TOPIC, sibling).unwrap();
+    let sibling = cluster.log(leader).raw_partition(TOPIC, sibling).unwrap();
     wal::append_unsynced(&sibling, 1, "c");
     cluster.run_for(MOMENT);
     assert_eq!(sibling.high_watermark(), Offset(1));

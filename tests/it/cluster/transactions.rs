@@ -11,6 +11,7 @@ use taffrail::config::ClusterConfig;
 use taffrail::partition::{Partition, ReadOptions};
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch};
 use taffrail::{Error, Offset, Record, TopicConfig};
 
@@ -74,7 +75,7 @@ fn send(transaction: &Transaction<'_>, value: &str) {
 
 impl Fixture {
     fn leader_log(&self, topic: &str, index: u32) -> Partition {
-        self.cluster.log(self.cluster.leader(topic, index)).partition(topic, index).unwrap()
+        self.cluster.log(self.cluster.leader(topic, index)).raw_partition(topic, index).unwrap()
     }
 
     /// Returns the log end offset of [`STATE_TOPIC`], which advances when a transaction completes.

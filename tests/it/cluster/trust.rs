@@ -11,6 +11,7 @@ use taffrail::clock::Clock;
 use taffrail::cluster::DataLoss;
 use taffrail::config::{CleanupPolicy, Durability};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
 
 use crate::support::cluster::{TestCluster, active_nodes};
@@ -44,7 +45,7 @@ fn send(cluster: &TestCluster, numbers: Range<u32>) {
 fn append(cluster: &TestCluster, node: u32, value: &str) {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new(value).timestamp(cluster.clock().wall())).unwrap();
-    let partition = cluster.log(node).partition("t", 0).unwrap();
+    let partition = cluster.log(node).raw_partition("t", 0).unwrap();
     let _uncommitted = partition.append(&mut batch).unwrap();
 }
 
@@ -281,7 +282,7 @@ fn old_copy_of_a_compacted_replica_does_not_revive_a_deleted_key() {
     send(&cluster, 2..4);
     // The first round sets the tombstone's expiry time, and the second one removes it.
     for _ in 0..2 {
-        cluster.log(1).partition("t", 0).unwrap().compact_all(cluster.clock().now()).unwrap();
+        cluster.log(1).raw_partition("t", 0).unwrap().compact_all().unwrap();
         cluster.run_for(2 * SECOND);
     }
     assert_eq!(cluster.values(1, "t", 0), values(1..4));

@@ -17,6 +17,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, Durability};
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
@@ -78,7 +79,7 @@ fn setup(durability: Durability) -> Fixture {
 fn compaction_stages(partition: &Partition) -> Vec<Vec<Bytes>> {
     let mut stages = vec![batches(partition)];
     loop {
-        let step = partition.compact(at_millis(1000), 1).unwrap();
+        let step = partition.compact_at(at_millis(1000), 1).unwrap();
         let current = batches(partition);
         if stages.last() != Some(&current) {
             stages.push(current);
@@ -105,7 +106,7 @@ fn segment_swap_is_atomic() {
         assert!(stages.len() >= 4, "{} stages", stages.len());
         let reference = setup(durability);
         let first_operation = reference.storage.operation_count();
-        let report = reference.partition.compact_all(at_millis(1000)).unwrap();
+        let report = reference.partition.compact_all_at(at_millis(1000)).unwrap();
         assert!(report.segments_after >= stages.len(), "expected a group to be split: {report}");
         let count = reference.storage.operation_count() - first_operation;
         let mut stage_hits = vec![0; stages.len()];
@@ -119,7 +120,7 @@ fn segment_swap_is_atomic() {
                     _ => fixture.storage.crash_at(first_operation + crash_point),
                 }
                 // The injected fault may make the compaction fail.
-                let _ = fixture.partition.compact_all(at_millis(1000));
+                let _ = fixture.partition.compact_all_at(at_millis(1000));
                 drop(fixture.partition);
                 let survivor = if seed == 0 { fixture.storage.kill() } else { fixture.storage.crash(seed) };
                 let context = format!("{durability:?}, operation {crash_point}, seed {seed}");
@@ -140,7 +141,7 @@ fn segment_swap_is_atomic() {
                     "{context}: {:?}",
                     file_names(&survivor)
                 );
-                partition.compact_all(at_millis(1000)).unwrap();
+                partition.compact_all_at(at_millis(1000)).unwrap();
                 assert_eq!(read(&partition, IsolationLevel::ReadCommitted), visible, "{context}");
                 assert_eq!(partition.log_end_offset(), end, "{context}");
             }
@@ -201,7 +202,7 @@ fn segment_split_is_atomic() {
         (partition, storage, clock)
     };
     let run_round = |partition: &Partition| loop {
-        match partition.compact(at_millis(1000), 1 << 20) {
+        match partition.compact_at(at_millis(1000), 1 << 20) {
             Ok(CompactionStatus::InProgress { .. }) => {}
             result => break result,
         }
@@ -261,7 +262,7 @@ fn record_is_removed_only_after_replacement_is_synced() {
                 append_marker(&partition, 9, TransactionResult::Committed, 1);
             }
             while batch_layout(&partition).iter().any(|(base_offset, ..)| *base_offset == 0) {
-                partition.compact(at_millis(1000), 1).unwrap();
+                partition.compact_at(at_millis(1000), 1).unwrap();
             }
             // Crash first, because dropping the partition closes and syncs it.
             let survivor = storage.crash(seed);

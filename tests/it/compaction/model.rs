@@ -19,6 +19,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, Ratio};
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Partition, PartitionConfig, Timestamp};
 
@@ -246,7 +247,7 @@ impl Model {
             Step::Compact { steps } => {
                 for _ in 0..*steps {
                     self.record_round_start();
-                    let status = self.partition.compact(self.clock.now(), 1).unwrap();
+                    let status = self.partition.compact(1).unwrap();
                     if matches!(status, CompactionStatus::Idle) {
                         break;
                     }
@@ -254,7 +255,7 @@ impl Model {
             }
             Step::CompactAll => {
                 self.record_round_start();
-                match self.partition.compact_all(self.clock.now()) {
+                match self.partition.compact_all() {
                     Err(Error::CleanupPolicyMismatch { .. }) => assert!(!self.config.cleanup_policy.compacts()),
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),
                 }
@@ -299,14 +300,14 @@ impl Model {
             }
             Step::Maintain => {
                 self.record_round_start();
-                self.partition.maintain(self.clock.now()).unwrap();
+                self.partition.maintain().unwrap();
             }
             Step::PowerLoss { after, seed } => {
                 self.record_round_start();
                 self.storage.crash_at(self.storage.operation_count() + 1 + u64::from(*after));
                 let makes_progress = |partition: &Partition, now| {
                     matches!(
-                        partition.compact(now, 200),
+                        partition.compact_at(now, 200),
                         Ok(CompactionStatus::InProgress { .. } | CompactionStatus::Finished(_))
                     )
                 };
@@ -501,7 +502,7 @@ proptest! {
         }
         model.partition.set_config(base_config()).unwrap();
         let compact = |model: &Model| {
-            model.partition.compact_all(model.clock.now()).unwrap();
+            model.partition.compact_all().unwrap();
             batches(&model.partition)
         };
         // Reaching the fixed point takes three passes: remove the data, remove its empty batch, and set the marker's

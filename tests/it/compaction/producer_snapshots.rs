@@ -13,11 +13,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::Durability;
 use taffrail::partition::TruncateMode;
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
@@ -43,7 +44,7 @@ fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, Memo
     put_from_producer(&partition, 9, 0, /* transactional */ true, &[(Some("a"), Some("1"), 1)]);
     partition.roll().unwrap();
     clock.advance(Duration::from_secs(6));
-    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
+    assert!(partition.maintain().unwrap().checkpointed);
     append_marker(&partition, 9, outcome, 1);
     put(&partition, &[(Some("a"), Some(&long_value), 1)]);
     put(&partition, &[(Some("c"), Some("2"), 1)]);
@@ -51,7 +52,7 @@ fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, Memo
     put(&partition, &[(Some("z"), Some("1"), 1)]);
     partition.sync().unwrap();
     clock.advance(Duration::from_secs(1));
-    partition.maintain(clock.now()).unwrap();
+    partition.maintain().unwrap();
     (partition, storage, clock)
 }
 
@@ -59,7 +60,7 @@ fn setup(durability: Durability, outcome: TransactionResult) -> (Partition, Memo
 fn compact(partition: &Partition) {
     for millis in 8000..8004 {
         // The callers check the state of the partition, whether or not a round succeeds.
-        let _ = partition.compact_all(at_millis(millis));
+        let _ = partition.compact_all_at(at_millis(millis));
     }
 }
 

@@ -11,6 +11,7 @@ use taffrail::clock::Clock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Error, ErrorKind, Partition, Timestamp};
 
 use crate::support::compacted::*;
@@ -27,13 +28,13 @@ fn fill(partition: &Partition, first: u64) {
 
 /// Runs the smallest possible compaction step, and asserts that the round is still in progress.
 fn step_round(partition: &Partition) {
-    assert!(matches!(partition.compact(at_millis(1000), 1).unwrap(), CompactionStatus::InProgress { .. }));
+    assert!(matches!(partition.compact_at(at_millis(1000), 1).unwrap(), CompactionStatus::InProgress { .. }));
 }
 
 /// Compacts until the round ends. Returns `None` if there is nothing to compact.
 fn finish_round(partition: &Partition) -> Option<CompactionStopReason> {
     loop {
-        match partition.compact(at_millis(1000), 1).unwrap() {
+        match partition.compact_at(at_millis(1000), 1).unwrap() {
             CompactionStatus::Finished(report) => return Some(report.stop_reason),
             CompactionStatus::Idle => return None,
             _ => {}
@@ -49,20 +50,20 @@ fn cleaned_file_count(storage: &MemoryStorage) -> usize {
 #[test]
 fn policy_change_interrupts_round() {
     for steps in 1..12 {
-        let (partition, storage, clock) = new_partition(config());
+        let (partition, storage, _clock) = new_partition(config());
         fill(&partition, 0);
         (0..steps).for_each(|_| step_round(&partition));
         let before = record_lines(&partition);
         partition.set_config(config().cleanup_policy(CleanupPolicy::Delete)).unwrap();
         if steps % 2 == 0 {
-            let report = partition.maintain(clock.now()).unwrap().compaction.unwrap();
+            let report = partition.maintain().unwrap().compaction.unwrap();
             assert_eq!(report.stop_reason, CompactionStopReason::Interrupted);
         } else {
             assert_eq!(finish_round(&partition), Some(CompactionStopReason::Interrupted));
         }
         assert_eq!(cleaned_file_count(&storage), 0);
         assert_eq!((finish_round(&partition), record_lines(&partition)), (None, before), "after {steps} steps");
-        assert!(matches!(partition.compact_all(at_millis(1000)), Err(Error::CleanupPolicyMismatch { .. })));
+        assert!(matches!(partition.compact_all_at(at_millis(1000)), Err(Error::CleanupPolicyMismatch { .. })));
     }
 }
 
@@ -109,7 +110,7 @@ fn compact_all_continues_after_in_flight_round() {
     fill(&partition, 0);
     step_round(&partition);
     fill(&partition, 20);
-    let report = partition.compact_all(at_millis(1000)).unwrap();
+    let report = partition.compact_all_at(at_millis(1000)).unwrap();
     assert_eq!((report.stop_reason, report.cleaned_offset.0, report.rounds), (CompactionStopReason::Complete, 40, 2));
     assert_eq!(record_lines(&partition), ["37 k1 37", "38 k2 38", "39 k0 39"]);
 }
@@ -126,7 +127,7 @@ fn segment_swap_uses_bounded_directory_syncs() {
         partition.roll().unwrap();
         partition.set_config(config().segment_bytes(segment_bytes)).unwrap();
         storage.record_history();
-        let report = partition.compact_all(at_millis(1000)).unwrap();
+        let report = partition.compact_all_at(at_millis(1000)).unwrap();
         let count = storage.history().iter().filter(|operation| operation.kind == OperationKind::SyncDirectory).count();
         assert_eq!(report.segments_before, 1);
         (report.segments_after, count)
@@ -145,12 +146,12 @@ fn transient_error_is_retried() {
     let (partition, storage, clock) = new_partition(config());
     fill(&partition, 0);
     storage.fail_at(storage.operation_count() + 1, Fault::Io);
-    let error = partition.compact_all(clock.now()).unwrap_err();
+    let error = partition.compact_all().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Retriable);
     assert!(matches!(partition.compaction_error(), Some(Error::Io { .. })), "the error must be reported");
-    assert_eq!(partition.compact(clock.now(), 1).unwrap(), CompactionStatus::Idle);
+    assert_eq!(partition.compact(1).unwrap(), CompactionStatus::Idle);
     clock.advance(CleanerConfig::new().backoff);
-    assert!(matches!(partition.compact(clock.now(), 1), Ok(CompactionStatus::InProgress { .. })));
+    assert!(matches!(partition.compact(1), Ok(CompactionStatus::InProgress { .. })));
     assert_eq!(finish_round(&partition), Some(CompactionStopReason::Complete));
     assert!(partition.compaction_error().is_none() && record_lines(&partition).len() == 3);
 }
@@ -166,18 +167,18 @@ fn persistent_error_exhausts_retries() {
     for tick in 0..200 {
         let before = attempts();
         clock.advance(CleanerConfig::new().backoff);
-        assert!(!matches!(partition.compact(clock.now(), 1 << 20), Ok(CompactionStatus::Finished(_))));
+        assert!(!matches!(partition.compact(1 << 20), Ok(CompactionStatus::Finished(_))));
         tried_at.extend((attempts() > before).then_some(tick));
     }
     assert_eq!(tried_at, [0, 1, 3, 6, 10, 15, 21, 28, 36, 45], "retries must back off and then stop");
     storage.clear_faults();
     assert!(
-        matches!(partition.compact_all(at_millis(1)), Err(Error::Io { .. })),
+        matches!(partition.compact_all_at(at_millis(1)), Err(Error::Io { .. })),
         "the error must persist until reopen"
     );
     partition.reopen().unwrap();
     partition.roll().unwrap();
-    partition.compact_all(at_millis(1)).unwrap();
+    partition.compact_all_at(at_millis(1)).unwrap();
     assert_eq!(record_lines(&partition).len(), 3);
 }
 
@@ -185,11 +186,11 @@ fn persistent_error_exhausts_retries() {
 /// batch.
 #[test]
 fn corrupt_leader_epoch_is_detected() {
-    let (partition, storage, clock) = new_partition(config());
+    let (partition, storage, _clock) = new_partition(config());
     fill(&partition, 0);
     // Byte 15 is in the leader epoch of the first batch.
     storage.flip_bit(format!("{PATH}/00000000000000000005.log"), 15, 1).unwrap();
-    let error = partition.compact_all(clock.now()).unwrap_err();
+    let error = partition.compact_all().unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
     assert_eq!(partition.stats().segments, 5, "no segment should be swapped");
 }
@@ -200,13 +201,13 @@ fn repeated_checks_for_compaction_work_do_no_io() {
     let config = config().min_compaction_lag(lag).max_compaction_lag(Some(Duration::from_secs(1_000_000)));
     let (partition, storage, clock) = new_partition(config);
     fill(&partition, 0);
-    partition.compact_all(clock.now()).unwrap();
+    partition.compact_all().unwrap();
     put(&partition, &[(Some("k0"), Some("more"), 1)]);
     partition.roll().unwrap();
-    assert_eq!(partition.compact(clock.now(), 1).unwrap(), CompactionStatus::Idle);
+    assert_eq!(partition.compact(1).unwrap(), CompactionStatus::Idle);
     let before = storage.operation_count();
     for _ in 0..100 {
-        assert_eq!(partition.compact(clock.now(), 1).unwrap(), CompactionStatus::Idle);
+        assert_eq!(partition.compact(1).unwrap(), CompactionStatus::Idle);
     }
     assert_eq!(storage.operation_count(), before);
     assert_eq!(clock.wall(), Timestamp(1000));

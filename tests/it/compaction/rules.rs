@@ -17,6 +17,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retentio
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
 
@@ -29,7 +30,7 @@ const TXN_INDEX_ENTRY_BYTES: usize = 34;
 
 /// Compacts the whole partition as if the wall time were `now_ms`.
 fn compact(partition: &Partition, now_ms: i64) -> taffrail::partition::CompactionReport {
-    let report = partition.compact_all(at_millis(now_ms)).unwrap();
+    let report = partition.compact_all_at(at_millis(now_ms)).unwrap();
     assert_eq!(report.stop_reason, CompactionStopReason::Complete);
     report
 }
@@ -120,7 +121,7 @@ fn records_without_key_are_removed() {
     let (partition, ..) = new_partition(config().cleanup_policy(CleanupPolicy::Delete));
     put(&partition, &[(None, Some("x"), 1), (Some(""), Some("empty"), 1), (None, Some("y"), 1)]);
     partition.roll().unwrap();
-    assert!(matches!(partition.compact_all(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
+    assert!(matches!(partition.compact_all_at(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);
     assert_eq!(record_lines(&partition), ["1  empty"], "an empty key is not a null key");
@@ -314,7 +315,7 @@ fn segments_are_merged_and_small_offset_map_gives_the_same_result() {
     fill(&partition);
     let mut ends = Vec::new();
     loop {
-        match partition.compact(at_millis(1000), 1 << 30).unwrap() {
+        match partition.compact_at(at_millis(1000), 1 << 30).unwrap() {
             CompactionStatus::Finished(report) => {
                 assert!(report.keys <= 10 && report.map_bytes <= 12 * MAP_SLOT_BYTES as u64);
                 assert_eq!(record_lines(&partition).last(), record_lines(&reference).last());
@@ -365,7 +366,7 @@ fn delete_horizon_is_set_once_the_whole_batch_is_cleaned() {
     let mut rounds = Vec::new();
     for millis in [1000, 2000] {
         let report = loop {
-            match partition.compact(at_millis(millis), 1).unwrap() {
+            match partition.compact_at(at_millis(millis), 1).unwrap() {
                 CompactionStatus::Finished(report) => break report,
                 CompactionStatus::Idle => panic!("the partition should need compaction"),
                 _ => {}
@@ -404,7 +405,7 @@ fn dirty_ratio_and_max_lag_trigger_compaction() {
     let run_rounds = |partition: &Partition, millis| {
         let mut rounds = 0;
         loop {
-            match partition.compact(at_millis(millis), 1).unwrap() {
+            match partition.compact_at(at_millis(millis), 1).unwrap() {
                 CompactionStatus::Idle => return rounds,
                 CompactionStatus::Finished(_) => rounds += 1,
                 _ => {}
@@ -446,10 +447,10 @@ fn maintenance_compacts_standalone_partition() {
         partition.roll().unwrap();
     }
     let now = |millis| ClockReading { wall: Timestamp(millis), ..clock.now() };
-    let report = partition.maintain(now(40)).unwrap();
+    let report = partition.maintain_at(now(40)).unwrap();
     assert_eq!(report.compaction.map(|report| report.records_dropped), Some(2));
     assert_eq!((record_lines(&partition), partition.log_start_offset()), (vec!["2 a v".to_owned()], Offset(0)));
-    let report = partition.maintain(now(131)).unwrap();
+    let report = partition.maintain_at(now(131)).unwrap();
     assert!(report.deleted_segments.len() == 1 && report.compaction.is_none());
     assert_eq!((record_lines(&partition).len(), partition.log_start_offset()), (0, Offset(3)));
 }
@@ -522,7 +523,7 @@ fn truncation_deletion_reopen_and_close_interrupt_compaction() {
         (partition, storage, clock)
     };
     let step = |partition: &Partition| {
-        matches!(partition.compact(at_millis(1), 1).unwrap(), CompactionStatus::InProgress { .. })
+        matches!(partition.compact_at(at_millis(1), 1).unwrap(), CompactionStatus::InProgress { .. })
     };
     let leftovers = |storage: &MemoryStorage| {
         storage.paths().iter().filter(|p| p.extension().is_some_and(|e| e == "cleaned" || e == "swap")).count()
@@ -558,7 +559,7 @@ fn truncation_deletion_reopen_and_close_interrupt_compaction() {
         (0..steps).take_while(|_| step(&partition)).count();
         partition.clone().close().unwrap();
         assert_eq!(leftovers(&storage), 0, "after {steps} steps");
-        assert!(matches!(partition.compact(at_millis(1), 1), Err(Error::Closed { .. })));
+        assert!(matches!(partition.compact_at(at_millis(1), 1), Err(Error::Closed { .. })));
         let partition = builder(&storage, &clock, config()).open().unwrap();
         assert!(partition.recovery().clean_shutdown);
         assert_eq!(record_lines(&partition).last().map(String::as_str), Some("39 k3 39"));
@@ -572,10 +573,10 @@ fn new_pin_interrupts_compaction() {
         put(&partition, &[(Some("a"), Some("v"), 1)]);
     }
     partition.roll().unwrap();
-    assert!(matches!(partition.compact(at_millis(1), 1).unwrap(), CompactionStatus::InProgress { .. }));
+    assert!(matches!(partition.compact_at(at_millis(1), 1).unwrap(), CompactionStatus::InProgress { .. }));
     let pin = partition.pin(Offset(0)).unwrap();
     let report = loop {
-        match partition.compact(at_millis(1), 1).unwrap() {
+        match partition.compact_at(at_millis(1), 1).unwrap() {
             CompactionStatus::Finished(report) => break report,
             CompactionStatus::Idle => panic!("expected a compaction report"),
             _ => {}
@@ -607,7 +608,7 @@ fn cleaner_checkpoint_persists_and_is_lowered_by_truncation() {
     assert_eq!(checkpoint(&storage), "0\n1\nkept 0 6\n");
     partition.clone().close().unwrap();
     let partition = builder(&storage, &clock, config()).open().unwrap();
-    assert!(matches!(partition.compact(at_millis(1), 1), Ok(CompactionStatus::Idle)), "nothing is dirty");
+    assert!(matches!(partition.compact_at(at_millis(1), 1), Ok(CompactionStatus::Idle)), "nothing is dirty");
     partition.truncate_to(Offset(5), TruncateMode::Force).unwrap();
     assert_eq!(checkpoint(&storage), "0\n1\nkept 0 0\n");
 }
@@ -647,7 +648,7 @@ fn full_disk_leaves_old_segments_intact() {
     partition.roll().unwrap();
     let before = (batches(&partition), partition.stats().segments);
     storage.set_disk_full();
-    let report = partition.compact_all(clock.now()).unwrap();
+    let report = partition.compact_all().unwrap();
     assert!(
         matches!(&report.stop_reason, CompactionStopReason::DiskFull { path, .. } if path.starts_with(PATH)),
         "{report}"
@@ -657,9 +658,9 @@ fn full_disk_leaves_old_segments_intact() {
     assert!(partition.compaction_error().is_none());
     assert_eq!(partition.cleanup_stall(), Some(taffrail::partition::CleanupStall::DiskFull));
     storage.clear_disk_full();
-    assert!(matches!(partition.compact(clock.now(), 1), Ok(CompactionStatus::Idle)), "the backoff has not elapsed");
+    assert!(matches!(partition.compact(1), Ok(CompactionStatus::Idle)), "the backoff has not elapsed");
     clock.advance(Duration::from_secs(15));
-    assert!(matches!(partition.compact(clock.now(), 1), Ok(CompactionStatus::InProgress { .. })));
+    assert!(matches!(partition.compact(1), Ok(CompactionStatus::InProgress { .. })));
     compact(&partition, 1);
     assert_eq!(record_lines(&partition), ["5 a v"]);
 }
@@ -669,7 +670,7 @@ fn full_disk_leaves_old_segments_intact() {
 fn briefly_full_disk_loses_no_records() {
     // Returns the numbers of the operations that need disk space, and whether compaction reported a full disk.
     let run = |fail_at: Option<u64>| {
-        let (partition, storage, clock) = new_partition(config());
+        let (partition, storage, _clock) = new_partition(config());
         for n in 0..8_u64 {
             put(&partition, &[(Some(&format!("k{}", n % 3)), Some("v"), 1)]);
         }
@@ -679,7 +680,7 @@ fn briefly_full_disk_loses_no_records() {
         if let Some(fail_at) = fail_at {
             storage.fail_at(fail_at, Fault::NoSpace);
         }
-        let report = partition.compact_all(clock.now()).unwrap();
+        let report = partition.compact_all().unwrap();
         let needs_space = |kind| matches!(kind, OperationKind::Create | OperationKind::Write);
         let history = storage.history().into_iter().filter(|operation| needs_space(operation.kind));
         let operations: Vec<u64> = history.map(|operation| operation.number).collect();
@@ -700,22 +701,19 @@ fn briefly_full_disk_loses_no_records() {
 /// Appends and other maintenance continue while the partition is uncleanable.
 #[test]
 fn corrupt_partition_is_uncleanable_until_reopened() {
-    let (partition, storage, clock) = new_partition(config());
+    let (partition, storage, _clock) = new_partition(config());
     for n in 0..6 {
         put(&partition, &[(Some("a"), Some("v"), n)]);
     }
     partition.roll().unwrap();
     let segment_path = format!("{PATH}/00000000000000000000.log");
     storage.flip_bit(&segment_path, 100, 3).unwrap();
-    let error = partition.compact_all(clock.now()).unwrap_err();
+    let error = partition.compact_all().unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
     assert!(matches!(partition.compaction_error(), Some(Error::Corrupt { .. })));
     assert_eq!(partition.cleanup_stall(), Some(taffrail::partition::CleanupStall::CompactionFailed));
-    assert!(
-        matches!(partition.compact_all(clock.now()), Err(Error::Corrupt { .. })),
-        "a retry must return the same error"
-    );
-    assert_eq!(partition.maintain(clock.now()).unwrap().compaction, None);
+    assert!(matches!(partition.compact_all(), Err(Error::Corrupt { .. })), "a retry must return the same error");
+    assert_eq!(partition.maintain().unwrap().compaction, None);
     put(&partition, &[(Some("a"), Some("w"), 9)]);
     storage.flip_bit(&segment_path, 100, 3).unwrap();
     partition.reopen().unwrap();
@@ -741,7 +739,7 @@ fn compaction_survives_io_error_at_every_operation() {
         if let Some(fail_at) = fault {
             storage.fail_at(first_operation + fail_at, Fault::Io);
         }
-        let result = partition.compact_all(clock.now());
+        let result = partition.compact_all();
         let count = storage.operation_count() - first_operation;
         storage.clear_faults();
         let actual = record_lines(&partition);

@@ -10,6 +10,8 @@ use taffrail::clock::ManualClock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
 use taffrail::partition::CompactionStopReason;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp,
@@ -67,13 +69,13 @@ fn dirtiest_partition_is_compacted_first() {
     let log = fixture.builder().open().unwrap();
     log.create_topic("a", compacted_topic(2)).unwrap();
     log.create_topic("b", TopicConfig::new()).unwrap();
-    let first = log.partition("a", 0).unwrap();
-    let second = log.partition("a", 1).unwrap();
+    let first = log.raw_partition("a", 0).unwrap();
+    let second = log.raw_partition("a", 1).unwrap();
     fill(&first, 5, 50);
     log.compact("a", 0).unwrap();
     fill(&first, 5, 10);
     fill(&second, 5, 50);
-    fill(&log.partition("b", 0).unwrap(), 5, 50);
+    fill(&log.raw_partition("b", 0).unwrap(), 5, 50);
     assert!(matches!(log.compact("b", 0), Err(Error::CleanupPolicyMismatch { .. })));
     let mut order = Vec::new();
     for _ in 0..40 {
@@ -86,13 +88,13 @@ fn dirtiest_partition_is_compacted_first() {
         log.tick();
     }
     assert_eq!(order, [1, 0], "partition 1 is fully dirty, partition 0 only two thirds");
-    assert_eq!(record_count(&log.partition("b", 0).unwrap()), 50);
+    assert_eq!(record_count(&log.raw_partition("b", 0).unwrap()), 50);
     let checkpoint = fixture.storage.contents("data/cleaner-offset-checkpoint").unwrap();
     // A checkpoint file has a version, an entry count, and one "topic partition offset" line per entry.
     assert_eq!(checkpoint.trim_ascii_end(), b"0\n2\na 0 60\na 1 50");
     log.close().unwrap();
     let log = fixture.builder().open().unwrap();
-    assert_eq!(record_count(&log.partition("a", 1).unwrap()), 5);
+    assert_eq!(record_count(&log.raw_partition("a", 1).unwrap()), 5);
 }
 
 #[test]
@@ -103,7 +105,7 @@ fn cleaner_respects_io_rate_limit() {
         let cleaner = CleanerConfig::new().max_io_bytes_per_second(rate).io_buffer_size(1000);
         let log = fixture.builder().cleaner(cleaner).open().unwrap();
         log.create_topic("a", compacted_topic(1).segment_bytes(1 << 20)).unwrap();
-        let partition = log.partition("a", 0).unwrap();
+        let partition = log.raw_partition("a", 0).unwrap();
         fill(&partition, 1000, 4000);
         let bytes = partition.stats().bytes;
         fixture.clock.advance(Duration::from_secs(20));
@@ -133,7 +135,7 @@ fn failed_partition_is_reported_as_uncleanable() {
     let fixture = Fixture::new();
     let log = fixture.builder().open().unwrap();
     log.create_topic("a", compacted_topic(3)).unwrap();
-    let partitions = [0, 1, 2].map(|index| log.partition("a", index).unwrap());
+    let partitions = [0, 1, 2].map(|index| log.raw_partition("a", index).unwrap());
     for partition in &partitions {
         fill(partition, 5, 50);
     }
@@ -173,7 +175,7 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
     let log = fixture.builder().open().unwrap();
     let config = compacted_topic(2).max_compaction_lag(Some(SECOND));
     log.create_topic("a", config).unwrap();
-    let partitions = [0, 1].map(|index| log.partition("a", index).unwrap());
+    let partitions = [0, 1].map(|index| log.raw_partition("a", index).unwrap());
     for partition in &partitions {
         fill(partition, 50, 10);
     }
@@ -199,7 +201,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     let fixture = Fixture::new();
     let log = fixture.builder().open().unwrap();
     log.create_topic("a", compacted_topic(1)).unwrap();
-    fill(&log.partition("a", 0).unwrap(), 5, 50);
+    fill(&log.raw_partition("a", 0).unwrap(), 5, 50);
     log.close().unwrap();
     let path = std::path::Path::new("data/cleaner-offset-checkpoint");
     let storage = fixture.storage.shared();
@@ -209,7 +211,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 extra field\n")]).unwrap();
     let log = fixture.builder().open().unwrap();
     log.compact("a", 0).unwrap();
-    assert_eq!(record_count(&log.partition("a", 0).unwrap()), 5);
+    assert_eq!(record_count(&log.raw_partition("a", 0).unwrap()), 5);
     log.close().unwrap();
     assert_eq!(fixture.storage.contents(path).unwrap().trim_ascii_end(), b"0\n1\na 0 50");
 }
@@ -220,7 +222,7 @@ fn deleting_topic_stops_compaction() {
     let cleaner = CleanerConfig::new().max_io_bytes_per_second(Some(1000)).io_buffer_size(500);
     let log = fixture.builder().cleaner(cleaner).open().unwrap();
     log.create_topic("a", compacted_topic(1)).unwrap();
-    fill(&log.partition("a", 0).unwrap(), 5, 50);
+    fill(&log.raw_partition("a", 0).unwrap(), 5, 50);
     fixture.clock.advance(Duration::from_secs(20));
     log.tick();
     log.delete_topic("a").unwrap();
@@ -240,7 +242,7 @@ fn background_compaction_runs_during_appends() {
     let log = Log::builder(directory.path().join("data")).cleaner(cleaner).open().unwrap();
     let config = compacted_topic(1).durability(taffrail::config::Durability::Os).segment_bytes(256 << 10);
     log.create_topic("a", config).unwrap();
-    let partition = log.partition("a", 0).unwrap();
+    let partition = log.raw_partition("a", 0).unwrap();
     let mut appended = 0_u64;
     let first_offset = || {
         let fetched = partition.try_read(Offset(0), ReadOptions::new()).unwrap();
@@ -277,18 +279,18 @@ fn range_compacted_by_kafka_is_preserved() {
     let before = read(&partition, IsolationLevel::ReadCommitted);
     let layout = batch_layout(&partition);
     // This time is before every delete horizon in the fixture.
-    let report = partition.compact_all(at_millis(1_600_000_000_000)).unwrap();
+    let report = partition.compact_all_at(at_millis(1_600_000_000_000)).unwrap();
     assert_eq!((report.stop_reason.clone(), report.records_dropped), (CompactionStopReason::Complete, 0), "{report}");
     assert_eq!(read(&partition, IsolationLevel::ReadCommitted), before);
     let retained: Vec<_> =
         batch_layout(&partition).into_iter().filter(|(.., record_count)| *record_count > 0).collect();
     assert_eq!(retained, layout.into_iter().filter(|(.., record_count)| *record_count > 0).collect::<Vec<_>>());
     // This time is after every delete horizon, so the tombstones are removed.
-    let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
+    let report = partition.compact_all_at(at_millis(1_900_000_000_000)).unwrap();
     let tombstones = before.iter().filter(|(offset, _, value)| *offset < 167 && value.is_none()).count();
     assert_eq!(report.records_dropped, tombstones as u64);
     drop(pin);
-    let report = partition.compact_all(at_millis(1_900_000_000_000)).unwrap();
+    let report = partition.compact_all_at(at_millis(1_900_000_000_000)).unwrap();
     assert!(report.records_dropped > 0 && partition.log_end_offset() == Offset(354), "{report}");
     // The active segment starts at offset 346 and is not compacted.
     let remaining: Vec<_> =

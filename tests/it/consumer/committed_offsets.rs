@@ -12,6 +12,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, MonotonicTime, SystemClock};
 use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, Position, StartOffset};
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
@@ -173,7 +174,7 @@ fn committed_epoch_detects_truncation() {
     fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
     consumer.close().unwrap();
-    let partition = fixture.log.partition("orders", 0).unwrap();
+    let partition = fixture.log.raw_partition("orders", 0).unwrap();
     partition.truncate_to(Offset(2), taffrail::partition::TruncateMode::Force).unwrap();
     partition.begin_leader_epoch(LeaderEpoch(7)).unwrap();
     fixture.send("orders", 0, 8);

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use taffrail::config::Retention;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use super::disk::{Disk, MIB, RECORD_BYTES, commit, send, send_until_full};
@@ -53,7 +55,7 @@ fn topic() -> TopicConfig {
 fn writes_resume_after_each_kind_of_deletion(disk: &Disk) {
     let log = disk.open();
     log.create_topic("t", topic()).unwrap();
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     let apply_retention = |retention| {
         log.set_topic_config("t", topic().retention(retention)).unwrap();
         disk.maintain(&log);
@@ -165,7 +167,7 @@ fn standalone_partition_frees_space_on_a_full_disk(disk: &Disk) {
     };
     let partition = open();
     fill(&partition);
-    assert!(partition.maintain(wal::far_future()).unwrap().deleted_segments.len() > 10);
+    assert!(partition.maintain_at(wal::far_future()).unwrap().deleted_segments.len() > 10);
     wal::append(&partition, 10, &value);
     fill(&partition);
     let end = partition.log_end_offset();
@@ -248,7 +250,7 @@ fn assert_small_partitions_take_little_space(disk: &Disk) {
     let log = disk.open();
     log.create_topic("t", TopicConfig::new().partitions(1_000)).unwrap();
     for index in 0..1_000 {
-        wal::append(&log.partition("t", index).unwrap(), 1, "0123456789");
+        wal::append(&log.raw_partition("t", index).unwrap(), 1, "0123456789");
     }
     let while_open = disk.used_bytes();
     log.close().unwrap();

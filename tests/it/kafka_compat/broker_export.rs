@@ -12,6 +12,7 @@ use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchBuilder, Batches, ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::{ExportReport, KafkaExport, KafkaImport};
 use taffrail::types::{LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
@@ -154,7 +155,7 @@ fn append_as(log: &Log, id: i64, is_transactional: bool) {
     batch.producer(ProducerId(id), ProducerEpoch(0), Sequence(0));
     batch.transactional(is_transactional);
     batch.push(&Record::new("direct").timestamp(NOW)).unwrap();
-    log.partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
+    log.raw_partition("t", 0).unwrap().append(&mut batch).unwrap().wait().unwrap();
 }
 
 #[test]
@@ -213,7 +214,7 @@ fn kafka_continues_above_all_producer_ids() {
 fn kafka_continues_above_all_leader_and_coordinator_epochs() {
     for (leader_epoch, coordinator_epoch) in [(40, 3), (3, 40)] {
         let (storage, log) = log_with_topic(TopicConfig::new());
-        let partition = log.partition("t", 0).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
         partition.begin_leader_epoch(LeaderEpoch(leader_epoch)).unwrap();
         append_as(&log, 5, /* is_transactional */ true);
         let producer_id = ProducerId(5);
@@ -261,7 +262,7 @@ fn transaction_whose_marker_was_lost_is_left_out() {
     let producer_epoch = ProducerEpoch(2);
     let result = TransactionResult::Aborted;
     let marker = EndTxnMarker { result, producer_id, producer_epoch, coordinator_epoch: 0, timestamp: NOW };
-    log.partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
+    log.raw_partition("t", 0).unwrap().append_marker(&marker, TransactionVersion::V2).unwrap().wait().unwrap();
     log.close().unwrap();
     export(&storage);
     let batches = Batches::parse(storage.contents("/broker/t-0/00000000000000000000.log").unwrap(), 0).unwrap();
@@ -401,7 +402,7 @@ fn state_that_cannot_move_is_rejected() {
     let error = reject(TopicConfig::new(), |_, log| append_as(log, i64::MAX, /* is_transactional */ false));
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IdsTooHighToExport, .. }), "{error}");
     let error = reject(TopicConfig::new(), |_, log| {
-        log.partition("t", 0).unwrap().begin_leader_epoch(LeaderEpoch(i32::MAX - 1)).unwrap();
+        log.raw_partition("t", 0).unwrap().begin_leader_epoch(LeaderEpoch(i32::MAX - 1)).unwrap();
         append_numbers(log, "t", 0..1);
     });
     assert!(matches!(error, Error::InvalidLogDir { reason: LogDirProblem::IdsTooHighToExport, .. }), "{error}");

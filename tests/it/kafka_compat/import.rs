@@ -13,6 +13,7 @@ use taffrail::config::{Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::ReadLimit;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
@@ -65,7 +66,7 @@ fn imported_topic_is_retained_until_configured() {
     let description = log.describe_topic("orders").unwrap();
     assert!(description.imported && description.partitions.len() == 1);
     assert_eq!(description.id.to_string(), read_topic_id(&path));
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     check_content(&partition);
     check_timestamps(&partition);
     run_maintenance(&log, &clock);
@@ -104,7 +105,7 @@ fn broker_clean_shutdown_file_is_honored() {
     let directory = tempfile::tempdir().unwrap();
     copy_fixture(directory.path(), /* with_broker_files */ true);
     let (log, _) = open_in_far_future(directory.path());
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     assert!(partition.recovery().clean_shutdown && partition.recovery().imported);
     assert_eq!(partition.leader_epoch(), LeaderEpoch(6));
     check_content(&partition);
@@ -117,7 +118,7 @@ fn crashed_broker_topic_is_recovered() {
     copy_fixture(directory.path(), /* with_broker_files */ true);
     std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
     let (log, _) = open_in_far_future(directory.path());
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     assert!(
         !partition.recovery().clean_shutdown
             && partition.recovery().imported
@@ -218,7 +219,7 @@ fn storage_after_standalone_use(created_by_log: bool, closed_cleanly: bool) -> M
     if created_by_log {
         let log = open_log(&storage).unwrap();
         log.create_topic("orders", TopicConfig::new().durability(Durability::Sync)).unwrap();
-        let partition = log.partition("orders", 0).unwrap();
+        let partition = log.raw_partition("orders", 0).unwrap();
         for offset in 0..6 {
             append(&partition, &offset.to_string());
         }
@@ -249,14 +250,14 @@ fn standalone_files(storage: &MemoryStorage) -> Vec<String> {
 /// it.
 fn assert_imported(storage: &MemoryStorage, context: &str) {
     let log = open_log(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     assert_eq!(values(&partition), ["7", "8", "9"], "{context}");
     assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(7), Offset(10)), "{context}");
     assert_eq!(standalone_files(storage), Vec::<String>::new(), "{context}");
     assert_eq!(append(&partition, "10"), Offset(10), "{context}");
     log.close().unwrap_or_else(|error| panic!("{context}: {error}"));
     let log = open_log(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.raw_partition("orders", 0).unwrap();
     assert_eq!(values(&partition), ["7", "8", "9", "10"], "{context}: after reopening from the log's checkpoints");
 }
 
@@ -330,7 +331,7 @@ fn create_log(path: &Path) {
     log.create_topic("orders", TopicConfig::new().partitions(2)).unwrap();
     log.create_topic("bills", TopicConfig::new()).unwrap();
     for index in 0..2 {
-        append(&log.partition("orders", index).unwrap(), "value");
+        append(&log.raw_partition("orders", index).unwrap(), "value");
     }
     log.close().unwrap();
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use taffrail::clock::ManualClock;
 use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::Verifier;
 use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, ReadOptions, Record, Timestamp, TopicConfig};
@@ -62,7 +64,7 @@ fn read_only(storage: &MemoryStorage, start: u64) -> taffrail::Result<Vec<u64>> 
 fn assert_opens_with(storage: &MemoryStorage, directory: &str, expected: &[u64]) {
     let log = builder(storage, directory).open().unwrap();
     assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     let records: Vec<_> = expected.iter().map(|offset| (*offset, offset.to_string())).collect();
     assert_eq!(wal::read_all(&partition).unwrap(), records);
     assert_eq!(partition.verify().unwrap(), []);
@@ -124,7 +126,7 @@ fn merged_batch_may_have_fewer_records_than_its_source() {
     let source = encode(&["101", "101"]);
     wal::append_as_follower(&partition, &source).unwrap();
     partition.roll().unwrap();
-    partition.compact_all(wal::far_future()).unwrap();
+    partition.compact_all_at(wal::far_future()).unwrap();
     let fetched = partition.read(Offset(100), ReadOptions::new()).unwrap();
     let merged = [batches([7]), fetched.batches().iter().next().unwrap().bytes().to_vec()].concat();
 
@@ -182,7 +184,7 @@ fn corrupt_base_offset_does_not_pass_for_a_merge() {
             let problems = Verifier::new("data").storage(storage.shared()).verify().unwrap().problems;
             assert_eq!(problems[0].offsets, Some(Offset(99)..Offset(100)));
             let log = builder(&storage, "data").corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
-            let partition = log.partition("t", 0).unwrap();
+            let partition = log.raw_partition("t", 0).unwrap();
             assert!(matches!(wal::offsets(&partition), Err(Error::Corrupt { .. })));
             let (records, _) = wal::read_from(&partition, Offset(100), taffrail::partition::ReadLimit::LogEnd).unwrap();
             assert!(records.iter().map(|(offset, _)| *offset).eq(100..230));

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use taffrail::clock::{Clock, SystemClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::{FileStorage, ReadMode};
@@ -112,7 +111,7 @@ impl Workload {
             match round % 50 {
                 0 => wait_until("the readers keep up", || self.records.load(Ordering::Relaxed) >= round),
                 11 => {
-                    self.partition.maintain(SystemClock.now()).unwrap();
+                    self.partition.maintain().unwrap();
                 }
                 23 => self.partition.roll().unwrap(),
                 37 => {

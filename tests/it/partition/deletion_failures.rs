@@ -6,6 +6,7 @@ use std::sync::Arc;
 use taffrail::clock::{ClockReading, ManualClock, MonotonicTime};
 use taffrail::config::Retention;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timestamp};
 
 fn open(storage: &MemoryStorage, retention: Retention) -> Partition {
@@ -52,7 +53,7 @@ fn failed_rename_after_deletion_is_retried() {
         (forever(), |partition| {
             partition.delete_segments_while(|segment| segment.end_offset <= Offset(25)).unwrap().len()
         }),
-        (forever().bytes(3_000), |partition| partition.maintain(at_nanos(1)).unwrap().deleted_segments.len()),
+        (forever().bytes(3_000), |partition| partition.maintain_at(at_nanos(1)).unwrap().deleted_segments.len()),
     ];
     for (index, (retention, deletion)) in deletions.into_iter().enumerate() {
         for reopened in [false, true] {
@@ -68,7 +69,7 @@ fn failed_rename_after_deletion_is_retried() {
                 partition.close().unwrap();
                 partition = open(&storage, Retention::forever());
             } else {
-                partition.maintain(at_nanos(2)).unwrap();
+                partition.maintain_at(at_nanos(2)).unwrap();
             }
             assert_eq!(
                 (segment_file_count(&storage), partition.log_start_offset()),
@@ -86,7 +87,7 @@ fn maintenance_error_never_hides_deletion() {
         let (storage, partition) = setup(Retention::forever().bytes(3_000));
         let first_operation = storage.operation_count();
         storage.fail_at(first_operation + fault_point, Fault::Io);
-        let result = partition.maintain(at_nanos(u64::MAX / 2));
+        let result = partition.maintain_at(at_nanos(u64::MAX / 2));
         if storage.operation_count() <= first_operation + fault_point {
             assert!(fault_point > 3, "maintenance performed too few operations");
             return;

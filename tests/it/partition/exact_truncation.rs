@@ -13,6 +13,7 @@ use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode};
 use taffrail::partition::{CompactionStatus, ReadLimit, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{
@@ -502,10 +503,10 @@ fn truncation_abandons_a_compaction_in_progress() {
     let partition = open(&storage, config());
     let has_output = || storage.paths().iter().any(|path| path.to_string_lossy().ends_with(".cleaned"));
     while !has_output() {
-        assert!(matches!(partition.compact(far_future(), 1).unwrap(), CompactionStatus::InProgress { .. }));
+        assert!(matches!(partition.compact_at(far_future(), 1).unwrap(), CompactionStatus::InProgress { .. }));
     }
     truncate(&partition, 57).unwrap();
-    partition.compact_all(far_future()).unwrap();
+    partition.compact_all_at(far_future()).unwrap();
     // Compaction has left only the record at offset 49 in the batch that starts at 40. Truncating to 47 removes that
     // record and leaves an empty batch.
     truncate(&partition, 47).unwrap();

@@ -10,6 +10,7 @@ use taffrail::config::HighWatermarkMode;
 use taffrail::partition::ReadLimit;
 use taffrail::record::BatchHeader;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::LeaderEpoch;
 use taffrail::{Error, ErrorKind, Offset, ReadOptions};
 
@@ -150,7 +151,7 @@ fn log_start_offset_does_not_skip_gap() {
     let partition = open(&MemoryStorage::new(1), config().high_watermark_mode(HighWatermarkMode::Manual));
     append_as_follower(&partition, &leader_batch(5_000_000_000, "x", 0)).unwrap();
     let pin = partition.pin(Offset(0)).unwrap();
-    assert!(partition.maintain(wal::far_future()).unwrap().deleted_segments.is_empty());
+    assert!(partition.maintain_at(wal::far_future()).unwrap().deleted_segments.is_empty());
     assert!(partition.delete_segments_while(|_| true).unwrap().is_empty());
     assert_eq!((partition.log_start_offset(), partition.high_watermark()), (Offset(0), Offset(0)));
     drop(pin);

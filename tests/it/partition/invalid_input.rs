@@ -234,7 +234,7 @@ fn tolerates_clock_moving_backwards() {
         let appended = partition.append(&mut batch(&[Record::new("v")])).unwrap();
         assert_eq!(appended.offsets.start, Offset(offset));
         appended.wait().unwrap();
-        partition.maintain(taffrail::clock::Clock::now(&*clock)).unwrap();
+        partition.maintain().unwrap();
     }
     let fetched = partition.read(partition.log_start_offset(), ReadOptions::new()).unwrap();
     assert!(fetched.records().next().is_some());

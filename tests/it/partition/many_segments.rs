@@ -4,6 +4,7 @@
 use taffrail::config::CleanupPolicy;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{BatchBuilder, Offset, Partition, Record, Timestamp};
 
 use crate::support::wal;
@@ -63,7 +64,7 @@ fn compaction_lists_the_directory_once() {
     let storage = MemoryStorage::new(1);
     let partition = partition_with_segments(&storage, 20, CleanupPolicy::Compact);
     let operations = operations_of(&storage, || {
-        partition.compact_all(wal::far_future()).unwrap();
+        partition.compact_all_at(wal::far_future()).unwrap();
     });
     let is_new_log = |operation: &&Operation| {
         operation.kind == OperationKind::Create && operation.path.to_string_lossy().ends_with(".log.cleaned")

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::OwnedRecord;
@@ -372,7 +372,7 @@ impl Model {
 
     fn maintain(&mut self, millis: u16) {
         self.clock.advance(Duration::from_millis(millis.into()));
-        let report = self.partition.maintain(self.clock.now()).unwrap();
+        let report = self.partition.maintain().unwrap();
         if report.synced {
             self.high_watermark = self.end();
         }

@@ -15,6 +15,7 @@ use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, Offset, Partition, ReadOptions, Result, Timestamp};
 
@@ -147,7 +148,7 @@ fn corrupt_transaction_indexes_are_rebuilt() {
         append_marker(&partition, producer, TransactionResult::Aborted).unwrap();
         append(&partition, 2, "x");
     }
-    partition.maintain(far_future()).unwrap();
+    partition.maintain_at(far_future()).unwrap();
     append(&partition, 1, "after");
     let expected = committed_record_offsets(&partition);
     let killed = storage.snapshot();
@@ -551,7 +552,7 @@ fn truncation_lowers_high_watermark_checkpoint() {
     append(&partition, 3, "v");
     partition.advance_high_watermark(Offset(4)).unwrap();
     let far_future = far_future();
-    assert!(partition.maintain(far_future).unwrap().checkpointed);
+    assert!(partition.maintain_at(far_future).unwrap().checkpointed);
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     append(&partition, 4, "new");
     let partition = try_open(&storage.kill(), DIRECTORY, manual_watermark_config()).unwrap();

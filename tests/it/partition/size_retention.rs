@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
 use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Partition, PartitionConfig, Record, Timestamp};
@@ -39,7 +39,7 @@ fn size_retention_ignores_unsynced_bytes() {
     // Roll first, so that the unsynced records fit in one segment and no later roll syncs them.
     partition.roll().unwrap();
     (0..2).for_each(|_| append(&partition, /* wait */ false));
-    let removed = partition.maintain(clock.now()).unwrap().deleted_segments;
+    let removed = partition.maintain().unwrap().deleted_segments;
     assert!(!removed.is_empty(), "the log should have exceeded the retention size");
     for seed in 0..20 {
         let recovered = open(&storage.snapshot().crash(seed), &clock);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Error, Offset, Partition, PartitionConfig, ReadOptions};
 
 use crate::support::wal::{
@@ -115,7 +116,7 @@ fn retained_records_become_durable_across_segments() {
         append_unsynced(&partition, 1, "d");
         partition.truncate_to(Offset(5), TruncateMode::UncommittedOnly).unwrap();
         assert_eq!(partition.high_watermark(), Offset(5));
-        partition.maintain(far_future()).unwrap();
+        partition.maintain_at(far_future()).unwrap();
         let partition = open(&storage.crash(seed), config());
         assert_eq!(offsets(&partition).unwrap(), [0, 1, 2, 3, 4], "seed {seed}");
     }

@@ -15,6 +15,7 @@ use taffrail::config::{Durability, HighWatermarkMode, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
@@ -120,7 +121,7 @@ fn recovery_skips_synced_segments() {
     assert_eq!(verified(&storage), 6);
     let clock = ManualClock::at(Timestamp(1_000_000));
     clock.advance(Duration::from_secs(60));
-    assert_eq!(partition.maintain(clock.now()).unwrap().segments_synced, 5);
+    assert_eq!(partition.maintain_at(clock.now()).unwrap().segments_synced, 5);
     assert_eq!((verified(&storage), partition.synced_offset()), (1, Offset(5)));
     let partition = open_on(&storage.crash(1), config);
     assert!(partition.log_end_offset() >= Offset(5));
@@ -268,7 +269,7 @@ fn retention_deletes_segments_above_the_size_limit() {
         }
         assert_eq!(partition.stats().segments, 5);
         let clock = ManualClock::at(Timestamp(1_000_000));
-        let report = partition.maintain(clock.now()).unwrap();
+        let report = partition.maintain_at(clock.now()).unwrap();
         assert_eq!(
             partition.log_start_offset(),
             Offset(expected_start),
@@ -291,12 +292,15 @@ fn retention_deletes_expired_segments() {
         let _ = partition.append(&mut batch(1, 150, timestamp)).unwrap();
     }
     let clock = ManualClock::at(Timestamp(1_000));
-    assert_eq!(partition.maintain(clock.now()).unwrap().deleted_segments.len(), 1);
+    assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 1);
     assert_eq!(partition.log_start_offset(), Offset(1));
     clock.set_wall(Timestamp(1_000_099));
-    assert!(partition.maintain(clock.now()).unwrap().deleted_segments.is_empty(), "the record is exactly 100 ms old");
+    assert!(
+        partition.maintain_at(clock.now()).unwrap().deleted_segments.is_empty(),
+        "the record is exactly 100 ms old"
+    );
     clock.set_wall(Timestamp(1_000_100));
-    assert_eq!(partition.maintain(clock.now()).unwrap().deleted_segments.len(), 2);
+    assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 2);
     assert_eq!(partition.log_start_offset(), Offset(3));
 }
 
@@ -412,9 +416,9 @@ fn idle_partition_drops_its_index() {
         append(&partition, 1, 100);
     }
     let clock = ManualClock::at(Timestamp(1_000_000));
-    assert!(!partition.maintain(clock.now()).unwrap().index_unloaded);
+    assert!(!partition.maintain_at(clock.now()).unwrap().index_unloaded);
     clock.advance(Duration::from_secs(11));
-    assert!(partition.maintain(clock.now()).unwrap().index_unloaded);
+    assert!(partition.maintain_at(clock.now()).unwrap().index_unloaded);
     for offset in [0, 77, 199] {
         let fetched = partition.read(Offset(offset), ReadOptions::new().max_bytes(1)).unwrap();
         assert_eq!(fetched.records().next().unwrap().offset(), Offset(offset));
@@ -442,10 +446,10 @@ fn retention_skips_pinned_segments() {
     }
     let pin = partition.pin(Offset(2)).unwrap();
     let clock = ManualClock::at(Timestamp(1_000_000));
-    assert_eq!(partition.maintain(clock.now()).unwrap().deleted_segments.len(), 2);
+    assert_eq!(partition.maintain_at(clock.now()).unwrap().deleted_segments.len(), 2);
     assert_eq!(partition.log_start_offset(), Offset(2));
     drop(pin);
-    partition.maintain(clock.now()).unwrap();
+    partition.maintain_at(clock.now()).unwrap();
     assert_eq!(partition.log_start_offset(), Offset(5));
 }
 

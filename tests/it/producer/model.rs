@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
@@ -473,7 +473,7 @@ impl Model {
             8 => self.append_with_fault(self.durability == Durability::Sync),
             9 | 10 => {
                 self.clock.advance(Duration::from_millis(self.rng.below(3_000)));
-                self.partition.maintain(self.clock.now()).unwrap();
+                self.partition.maintain().unwrap();
             }
             11 => self.partition.roll().unwrap(),
             12 => {

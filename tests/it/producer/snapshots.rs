@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use taffrail::clock::{Clock, ManualClock};
+use taffrail::clock::ManualClock;
 use taffrail::config::Durability;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
@@ -78,13 +78,13 @@ fn producer_expiry_ignores_record_timestamps() {
     let partition = open_at(&storage, &clock);
     send(&partition, 7, 0).unwrap();
     clock.advance(23 * HOUR);
-    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 0);
+    assert_eq!(partition.maintain().unwrap().producers_expired, 0);
     assert_eq!(send(&partition, 7, 0).unwrap(), (0, true));
     partition.roll().unwrap();
     partition.close().unwrap();
     let partition = open_at(&storage, &clock);
     clock.advance(23 * HOUR);
-    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 0);
+    assert_eq!(partition.maintain().unwrap().producers_expired, 0);
     assert_eq!(
         send(&partition, 7, 0).unwrap(),
         (0, true),
@@ -93,7 +93,7 @@ fn producer_expiry_ignores_record_timestamps() {
     let gap = send(&partition, 7, 2);
     assert!(expects_sequence(&gap, 1), "{gap:?}");
     clock.advance(HOUR);
-    assert_eq!(partition.maintain(clock.now()).unwrap().producers_expired, 1);
+    assert_eq!(partition.maintain().unwrap().producers_expired, 1);
     assert_eq!(send(&partition, 7, 2).unwrap(), (1, false));
 }
 

@@ -8,6 +8,7 @@ use taffrail::config::{CleanupPolicy, Retention};
 use taffrail::partition::FetchData;
 use taffrail::record::TransactionResult;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig};
@@ -49,14 +50,14 @@ fn filled_log() -> (MemoryStorage, Log) {
     let log = builder(&storage, "data").open().unwrap();
     log.create_topic("orders", TopicConfig::new().retention(Retention::forever())).unwrap();
     log.create_topic("state", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
-    let orders = log.partition("orders", 0).unwrap();
+    let orders = log.raw_partition("orders", 0).unwrap();
     for producer in 1..=3 {
         orders.roll().unwrap();
         append_keys(&orders, &["a", "b"]);
         append_aborted(&orders, producer);
     }
     orders.delete_records(Some(Offset(1))).unwrap();
-    let state = log.partition("state", 0).unwrap();
+    let state = log.raw_partition("state", 0).unwrap();
     append_keys(&state, &["a", "b", "a"]);
     state.roll().unwrap();
     log.compact("state", 0).unwrap();
@@ -90,7 +91,7 @@ fn open_contents(storage: &MemoryStorage, directory: &str) -> Option<Vec<(TopicC
     let log = builder(storage, directory).open().ok()?;
     let mut contents = Vec::new();
     for topic in TOPICS {
-        let offsets = read_partition(&log.partition(topic, 0).unwrap()).ok()?;
+        let offsets = read_partition(&log.raw_partition(topic, 0).unwrap()).ok()?;
         contents.push((log.describe_topic(topic).unwrap().config, offsets));
     }
     log.recovery_problems().is_empty().then_some(contents)
@@ -153,7 +154,7 @@ fn no_file_of_a_backup_is_lost_in_silence() {
 fn no_file_of_an_exported_partition_is_lost_in_silence() {
     for topic in TOPICS {
         let (intact, log) = filled_log();
-        let source = log.partition(topic, 0).unwrap();
+        let source = log.raw_partition(topic, 0).unwrap();
         source.export("copy").unwrap();
         for path in files_in(&intact, "copy") {
             let storage = intact.snapshot();

@@ -10,6 +10,7 @@ use taffrail::config::{CleanupPolicy, Durability, Retention};
 use taffrail::partition::FetchData;
 use taffrail::record::BatchHeader;
 use taffrail::storage::{MemoryStorage, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
@@ -59,7 +60,7 @@ fn filled_log(config: TopicConfig, policy: CleanupPolicy) -> (MemoryStorage, Log
     let log = builder(&storage, "data").open().unwrap();
     let config = config.retention(Retention::forever()).cleanup_policy(policy);
     log.create_topic("t", config.set("index.interval.bytes", "200").unwrap()).unwrap();
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     if policy == CleanupPolicy::Compact {
         for keys in [0..3, 1..2, 3..4, 3..4] {
             append(&partition, keys);
@@ -190,7 +191,7 @@ impl Case<'_> {
     fn check_open_log(&mut self) {
         let storage = self.storage.snapshot();
         let log = builder(&storage, self.directory).open().unwrap();
-        let partition = log.partition("t", 0).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
         for start in self.starts() {
             self.check_read("an open log", start, read_live(&partition, start));
         }
@@ -215,7 +216,7 @@ impl Case<'_> {
         }
         let report = Verifier::new(self.directory).storage(storage.shared()).repair(RepairMode::Write).unwrap();
         let log = builder(&storage, self.directory).open().unwrap();
-        let (records, error) = read_live(&log.partition("t", 0).unwrap(), 0);
+        let (records, error) = read_live(&log.raw_partition("t", 0).unwrap(), 0);
         let max_lost = if may_lose_neighbor { 4 } else { 2 };
         let is_correct = records.iter().all(|record| self.original.contains(record))
             && records.len() + max_lost >= self.original.len();
@@ -302,7 +303,7 @@ fn flip_in_an_interrupted_compaction_deletes_no_other_segment() {
         storage.remove(&segment.with_extension("index")).unwrap();
         assert_eq!(read_only(&storage, "data", 12).0, original, "byte {byte}, bit {bit}");
         let log = builder(&storage, "data").open().unwrap();
-        let partition = log.partition("t", 0).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
         assert_eq!(read_live(&partition, 12).0, original, "byte {byte}, bit {bit}");
         assert!(matches!(read_live(&partition, 0).1, Some(Error::Corrupt { .. })), "byte {byte}, bit {bit}");
     }
@@ -314,7 +315,7 @@ fn last_unsynced_batch_keeps_its_offsets_if_the_log_was_never_compacted() {
     let log = builder(&storage, "data").open().unwrap();
     let config = TopicConfig::new().durability(Durability::Os).cleanup_policy(CleanupPolicy::Compact);
     log.create_topic("t", config).unwrap();
-    append(&log.partition("t", 0).unwrap(), 0..2);
+    append(&log.raw_partition("t", 0).unwrap(), 0..2);
     let storage = storage.kill();
     storage.flip_bit("data/t-0/00000000000000000000.log", BATCH_BYTES + 4, 0).unwrap();
 

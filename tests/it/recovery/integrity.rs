@@ -12,6 +12,8 @@ use std::ops::Range;
 use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
@@ -39,7 +41,7 @@ fn stopped_logs(policy: CleanupPolicy) -> [MemoryStorage; 2] {
         let config = TopicConfig::new().partitions(2).segment_bytes(280).retention(Retention::forever());
         log.create_topic("t", config.cleanup_policy(policy)).unwrap();
         for _ in 0..12 {
-            wal::append(&log.partition("t", 0).unwrap(), 1, "v");
+            wal::append(&log.raw_partition("t", 0).unwrap(), 1, "v");
         }
         if is_killed { storage.kill() } else { log.close().map(|()| storage).unwrap() }
     })
@@ -55,7 +57,7 @@ fn reported_corrupt_offsets(partition: &Partition) -> Vec<u64> {
 fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) {
     for should_acknowledge in [false, true] {
         let log = open(storage, CorruptionPolicy::default());
-        let partition = log.partition("t", 0).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
         assert_eq!((reported_corrupt_offsets(&partition), log.recovery_problems().len()), (lost.clone().collect(), 1));
         let error = wal::offsets(&partition).unwrap_err().to_string();
         assert!(error.contains("t-0 is offline") && error.contains(&format!("offsets {lost:?}")), "{error}");
@@ -69,7 +71,7 @@ fn assert_offline_until_acknowledged(storage: &MemoryStorage, lost: Range<u64>) 
         log.close().unwrap();
     }
     let log = open(storage, CorruptionPolicy::default());
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     assert!(partition.verify().unwrap().is_empty() && log.recovery_problems().is_empty());
     assert!(wal::offsets(&partition).unwrap().into_iter().eq((0..lost.start).chain(lost.end..12)));
     assert_eq!(wal::append(&partition, 1, "v"), Offset(12));
@@ -113,7 +115,7 @@ fn restoring_the_file_clears_the_report() {
         storage.set_contents(segment_path(base), &backup).unwrap();
         let log = open(&storage, CorruptionPolicy::Offline);
         assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
-        assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap().len(), 12);
+        assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap().len(), 12);
     }
 }
 
@@ -123,7 +125,7 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
     Damage::Delete.apply(&storage, segment_path(4));
     for _ in 0..2 {
         let log = open(&storage, CorruptionPolicy::Tolerate);
-        let partition = log.partition("t", 0).unwrap();
+        let partition = log.raw_partition("t", 0).unwrap();
         assert!(matches!(log.compact("t", 0), Err(Error::Corrupt { .. })));
         assert!(
             matches!(wal::offsets(&partition), Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(4)..Offset(8)))
@@ -149,7 +151,7 @@ fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
         damage.apply(&storage, FINDINGS_FILE);
         for _ in 0..2 {
             let log = open(&storage.snapshot(), CorruptionPolicy::Offline);
-            let error = wal::offsets(&log.partition("t", 0).unwrap()).unwrap_err().to_string();
+            let error = wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap_err().to_string();
             assert!(error.contains("t-0 is offline") && error.contains(FINDINGS_FILE), "{error}");
 
             let read_only = Log::builder("data").storage(storage.snapshot().shared()).open_read_only().unwrap();
@@ -165,7 +167,7 @@ fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
         }
         let log = open(&storage, CorruptionPolicy::Offline);
         log.partition("t", 0).unwrap().acknowledge_corruption().unwrap();
-        assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap(), [0, 1, 2, 3, 8, 9, 10, 11]);
+        assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap(), [0, 1, 2, 3, 8, 9, 10, 11]);
         log.close().unwrap();
         assert_verifies(&storage, "data", "after the loss was acknowledged");
         assert!(open(&storage, CorruptionPolicy::Offline).recovery_problems().is_empty());
@@ -223,7 +225,7 @@ fn failed_append_does_not_reappear_after_a_clean_shutdown() {
         let is_append = operation.kind == OperationKind::Write && operation.path.ends_with(segment_path(0));
         is_append.then_some(Fault::ShortWrite(27))
     });
-    log.partition("t", 0).unwrap().append(&mut wal::batch(1, "v")).unwrap_err();
+    log.raw_partition("t", 0).unwrap().append(&mut wal::batch(1, "v")).unwrap_err();
     storage.clear_faults();
     log.close().unwrap();
     for seed in 0..20 {
@@ -237,7 +239,7 @@ fn failed_append_does_not_replace_the_next_one_after_a_power_loss() {
     let storage = MemoryStorage::new(1);
     let log = open(&storage, CorruptionPolicy::Offline);
     log.create_topic("t", TopicConfig::new().durability(Durability::Os)).unwrap();
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     let mut failed_batch = BatchBuilder::new();
     failed_batch.push(&Record::new(FAILED_VALUE)).unwrap();
     failed_batch.push(&Record::new("not written")).unwrap();
@@ -284,7 +286,11 @@ fn damaged_segment_list_and_checkpoints_are_not_reported_as_data_loss() {
                     damage.apply(&storage, &path);
                     let log = open(&storage, CorruptionPolicy::Offline);
                     assert!(log.recovery_problems().is_empty(), "{name}: {damage:?}");
-                    assert_eq!(wal::offsets(&log.partition("t", 0).unwrap()).unwrap().len(), 12, "{name}: {damage:?}");
+                    assert_eq!(
+                        wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap().len(),
+                        12,
+                        "{name}: {damage:?}"
+                    );
                 }
             }
         }
@@ -302,7 +308,7 @@ fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
             append()?;
             partition.truncate_to(Offset(1), TruncateMode::Force)?;
             append()?;
-            partition.compact_all(wal::far_future())?;
+            partition.compact_all_at(wal::far_future())?;
             append()?;
             partition.advance_log_start_offset(Offset(7))?;
             partition.close()

@@ -13,6 +13,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{
     BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp,
 };
@@ -124,7 +125,7 @@ impl Workload {
             self.append(&partition, 2, 70);
             clock.advance(Duration::from_secs(2));
             self.oracle.max_log_start = partition.log_end_offset().0;
-            self.retry(&partition, |partition| partition.maintain(clock.now()));
+            self.retry(&partition, |partition| partition.maintain_at(clock.now()));
             self.oracle.min_log_start = partition.log_start_offset().0;
         }
         self.oracle.check(&partition);

@@ -19,6 +19,7 @@ use taffrail::config::{CleanerConfig, CleanupPolicy, JournalConfig};
 use taffrail::error::LogDirProblem;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{
     BatchBuilder, Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
@@ -91,7 +92,7 @@ impl Model {
         for (index, allowed) in (0..).zip(&mut self.allowed) {
             // The values grow with each round, so that a stale journal entry does not line up with the batches that
             // replaced its data.
-            let partition = log.partition("t", index)?;
+            let partition = log.raw_partition("t", index)?;
             let value = format!("{index}:{0:>1$}", self.rounds, self.rounds);
             let offset = partition.log_end_offset();
             allowed.insert(offset, value.clone());
@@ -111,14 +112,14 @@ impl Model {
 
     fn truncate(&mut self, log: &Log, index: usize, end: Offset) -> Result<()> {
         self.required[index].split_off(&end);
-        log.partition("t", index.try_into().unwrap())?.truncate_to(end, TruncateMode::Force)?;
+        log.raw_partition("t", index.try_into().unwrap())?.truncate_to(end, TruncateMode::Force)?;
         self.allowed[index].split_off(&end);
         Ok(())
     }
 
     /// Appends a batch of three records to a partition, lets the journal commit it, and truncates its last record.
     fn truncate_inside_batch(&mut self, log: &Log, index: usize) -> Result<()> {
-        let partition = log.partition("t", index.try_into().unwrap())?;
+        let partition = log.raw_partition("t", index.try_into().unwrap())?;
         let mut batch = BatchBuilder::new();
         let start = partition.log_end_offset();
         for (offset, value) in (start.0..).zip(["first", "second", "third"]) {
@@ -134,14 +135,14 @@ impl Model {
 
     fn reset(&mut self, log: &Log, index: usize) -> Result<()> {
         self.required[index].clear();
-        log.partition("t", index.try_into().unwrap())?.reset_to(Offset::ZERO)?;
+        log.raw_partition("t", index.try_into().unwrap())?.reset_to(Offset::ZERO)?;
         self.allowed[index].clear();
         Ok(())
     }
 
     fn delete_all_records(&mut self, log: &Log, index: usize) -> Result<()> {
         self.required[index].clear();
-        let partition = log.partition("t", index.try_into().unwrap())?;
+        let partition = log.raw_partition("t", index.try_into().unwrap())?;
         partition.advance_log_start_offset(partition.high_watermark())?;
         self.allowed[index].clear();
         Ok(())
@@ -186,7 +187,7 @@ impl Model {
         if log.list_topics().is_empty() {
             return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
         }
-        (0..PARTITIONS).for_each(|index| self.check_partition(&log.partition("t", index).unwrap(), context));
+        (0..PARTITIONS).for_each(|index| self.check_partition(&log.raw_partition("t", index).unwrap(), context));
     }
 }
 
@@ -325,7 +326,7 @@ fn corrupt_tail_is_not_copied_to_the_journal() {
     const SEGMENT: &str = "data/t-0/00000000000000000000.log";
     let storage = MemoryStorage::new(1);
     let (log, _) = start(builder(&storage), 1);
-    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
     for partition in &partitions {
         append(partition, "value").unwrap();
     }
@@ -343,7 +344,7 @@ fn few_partitions_and_large_tails_bypass_the_journal() {
     for (journal, count, value) in [(enabled, 3, &small), (enabled, 4, &large), (enabled.max_bytes(0), 4, &small)] {
         let storage = MemoryStorage::new(1);
         let (log, _) = start(builder(&storage).journal(journal), 0);
-        let partitions: Vec<_> = (0..count).map(|index| log.partition("t", index).unwrap()).collect();
+        let partitions: Vec<_> = (0..count).map(|index| log.raw_partition("t", index).unwrap()).collect();
         for partition in &partitions {
             append(partition, value).unwrap();
         }
@@ -363,7 +364,7 @@ fn journal_is_bounded_and_removed_on_close() {
     for (max_bytes, value_bytes, limit) in [(JOURNAL_BYTES, 10, JOURNAL_BYTES), (1 << 30, 30_000, 4 * (600 << 10))] {
         let storage = MemoryStorage::new(1);
         let (log, _) = start(builder(&storage).journal(JournalConfig::new().max_bytes(max_bytes)), 0);
-        let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+        let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
         for _ in 0..40 {
             for partition in &partitions {
                 append(partition, &"x".repeat(value_bytes)).unwrap();
@@ -419,7 +420,7 @@ fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
     storage.clear_faults();
 
     // The other partitions continue, and write more than the journal holds.
-    let others: Vec<_> = (1..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    let others: Vec<_> = (1..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
     for _ in 0..20 {
         for (partition, allowed) in others.iter().zip(&mut model.allowed[1..]) {
             allowed.insert(partition.log_end_offset(), "other".to_owned());
@@ -435,7 +436,7 @@ fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
     // The operating system may also drop the pages that it failed to write.
     storage.set_contents(segment, &vec![0; storage.contents(segment).unwrap().len()]).unwrap();
     log.reopen_partition("t", 0).unwrap();
-    model.check_partition(&log.partition("t", 0).unwrap(), "after reopening");
+    model.check_partition(&log.raw_partition("t", 0).unwrap(), "after reopening");
     model.rounds(&log, 2).unwrap();
     storage.record_history();
     model.round(&log).unwrap();
@@ -448,7 +449,7 @@ fn commit_does_not_acknowledge_records_that_replaced_truncated_ones() {
     let memory = MemoryStorage::new(1);
     let storage = HookedStorage::new(memory.shared());
     let (log, mut model) = start(builder(&memory).storage(storage.shared()), 1);
-    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
     let last = partitions[3].clone();
     storage.set_non_reentrant_hook(HookPoint::AfterSync, move |path| {
         if is_journal(path) {
@@ -480,7 +481,7 @@ fn records_lost_with_a_damaged_journal_are_reported() {
         let problems = log.recovery_problems();
         assert_eq!(problems.len(), expected, "{damage:?}: {problems:?}");
         for index in (0..PARTITIONS).filter(|index| problems.iter().all(|(name, _)| name.partition != *index)) {
-            model.check_partition(&log.partition("t", index).unwrap(), &format!("{damage:?}"));
+            model.check_partition(&log.raw_partition("t", index).unwrap(), &format!("{damage:?}"));
         }
     }
 }
@@ -512,7 +513,7 @@ fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
             clock.advance(std::time::Duration::from_secs(60));
             log.tick();
         }
-        (0..PARTITIONS).for_each(|index| model.check_partition(&log.partition("t", index).unwrap(), "full disk"));
+        (0..PARTITIONS).for_each(|index| model.check_partition(&log.raw_partition("t", index).unwrap(), "full disk"));
     }
 }
 
@@ -590,7 +591,7 @@ fn loss_of_either_journal_file_is_reported() {
 
         // The entries of the other file are still replayed.
         let log = builder(&storage).open().unwrap();
-        let partition = log.partition("t", 3).unwrap();
+        let partition = log.raw_partition("t", 3).unwrap();
         partition.acknowledge_corruption().unwrap();
         assert!(file == FIRST_FILE || !records(&partition).unwrap().is_empty());
         assert_eq!(journal_files(&storage), 0);
@@ -656,7 +657,7 @@ fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
     let storage = MemoryStorage::new(1);
     let (log, _) = start(builder(&storage).journal(JournalConfig::new().max_bytes(3_000).min_partitions(3)), 1);
     // The other partitions write more than the journal holds, so it no longer has entries of partition 0.
-    let others: Vec<_> = (1..PARTITIONS).map(|index| log.partition("t", index).unwrap()).collect();
+    let others: Vec<_> = (1..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
     for _ in 0..20 {
         for partition in &others {
             append(partition, "other").unwrap();
@@ -751,7 +752,7 @@ fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
         let produce = || {
             let mut acknowledged = Vec::new();
             let mut send = |index| -> Result<()> {
-                let partition = log.partition("t", index)?;
+                let partition = log.raw_partition("t", index)?;
                 let mut batch = BatchBuilder::new();
                 batch.push(&Record::new("value"))?;
                 let appended = partition.append(&mut batch)?;
@@ -764,7 +765,8 @@ fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
         let acknowledged =
             std::thread::scope(|scope| [(); 6].map(|()| scope.spawn(produce)).map(std::thread::ScopedJoinHandle::join));
         let recovered = builder(&storage.crash(seed)).open().unwrap();
-        let found: Vec<_> = (0..PARTITIONS).map(|index| records(&recovered.partition("t", index).unwrap())).collect();
+        let found: Vec<_> =
+            (0..PARTITIONS).map(|index| records(&recovered.raw_partition("t", index).unwrap())).collect();
         for (index, offset) in acknowledged.into_iter().flat_map(std::result::Result::unwrap) {
             assert!(
                 found[index as usize].as_ref().unwrap().contains_key(&offset),

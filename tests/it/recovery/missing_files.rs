@@ -3,6 +3,7 @@
 
 use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, Record, TopicConfig};
 
 fn open(storage: &MemoryStorage) -> Log {
@@ -30,7 +31,7 @@ fn closed_log() -> MemoryStorage {
     let log = open(&storage);
     log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
     for index in 0..2 {
-        let partition = log.partition("t", index).unwrap();
+        let partition = log.raw_partition("t", index).unwrap();
         (0..6).for_each(|offset| assert_eq!(append(&partition, "value"), Offset(offset)));
     }
     log.close().unwrap();
@@ -63,7 +64,7 @@ fn external_truncation_at_batch_boundary_is_reported() {
     reader.seek("t", 0, position).unwrap();
     assert!(matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
     // The reader still detects the truncation after the offsets are reused.
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.raw_partition("t", 0).unwrap();
     (3..9).for_each(|offset| assert_eq!(append(&partition, "other"), Offset(offset)));
     reader.seek("t", 0, position).unwrap();
     let detected =
@@ -91,7 +92,7 @@ fn partition_with_deleted_files_resumes_at_previous_end() {
         let [(name, recovery)] = problems.as_slice() else { panic!("{problems:?}") };
         assert_eq!((name.to_string().as_str(), recovery.lost_offsets.clone()), ("t-1", Some(Offset(0)..Offset(6))));
         assert!(!recovery.clean_shutdown);
-        let partition = log.partition("t", 1).unwrap();
+        let partition = log.raw_partition("t", 1).unwrap();
         assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(6), Offset(6)));
         assert_eq!(append(&partition, "other"), Offset(6));
         partition.acknowledge_corruption().unwrap();

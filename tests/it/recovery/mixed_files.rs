@@ -5,6 +5,8 @@ use std::ops::Range;
 
 use taffrail::config::{CleanupPolicy, CorruptionPolicy};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::Verifier;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, TopicConfig};
@@ -38,7 +40,7 @@ fn roll(log: &Log) {
 }
 
 fn compact(log: &Log) {
-    log.partition("t", 0).unwrap().compact_all(wal::far_future()).unwrap();
+    log.raw_partition("t", 0).unwrap().compact_all_at(wal::far_future()).unwrap();
 }
 
 /// Checks that every way to read the log reports the loss of `lost`, before and after the log is opened.
@@ -53,7 +55,7 @@ fn assert_loss_is_reported(storage: &MemoryStorage, lost: Range<u64>) {
         read_only.backup("backup").unwrap_err();
 
         let log = builder(storage).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap();
-        let error = wal::offsets(&log.partition("t", 0).unwrap()).unwrap_err();
+        let error = wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap_err();
         assert!(matches!(&error, Error::Corrupt { offsets, .. } if *offsets == lost), "{error:?}");
         assert_eq!(log.recovery_problems().len(), 1);
         log.close().unwrap();
@@ -200,8 +202,8 @@ fn compaction_does_not_hide_missing_records_that_were_never_synced() {
     Damage::Delete.apply(&storage, "data/t-0/segments.taffrail");
 
     let log = builder(&storage).open().unwrap();
-    let partition = log.partition("t", 0).unwrap();
-    let error = partition.compact_all(wal::far_future()).unwrap_err();
+    let partition = log.raw_partition("t", 0).unwrap();
+    let error = partition.compact_all_at(wal::far_future()).unwrap_err();
     assert!(matches!(&error, Error::Corrupt { offsets, .. } if *offsets == (Offset(2)..Offset(4))), "{error:?}");
     partition.acknowledge_corruption().unwrap();
     compact(&log);

@@ -9,6 +9,7 @@
 
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Offset, Partition, PartitionConfig};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -121,7 +122,7 @@ fn synced_offset_never_exceeds_log_end_offset() {
         });
         append_as_follower(&partition, &leader_batch(3 + (1 << 32), "far", 0)).unwrap_err();
         storage.clear_faults();
-        partition.maintain(wal::far_future()).unwrap();
+        partition.maintain_at(wal::far_future()).unwrap();
         assert!(partition.synced_offset() <= partition.log_end_offset());
         append(&partition, 2, "acknowledged");
         partition.sync().unwrap();

@@ -20,6 +20,7 @@ use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
 use crate::support::damage::assert_verifies;
@@ -94,7 +95,7 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
         }
         clock.advance(Duration::from_secs(2));
         oracle.max_log_start = partition.log_end_offset().0;
-        let report = partition.maintain(clock.now())?;
+        let report = partition.maintain_at(clock.now())?;
         if let Some(last) = report.deleted_segments.last() {
             oracle.min_log_start = last.end_offset.0;
         }

@@ -72,7 +72,7 @@ fn check_torn_batch_below_old_recovery_point(durability: Durability) {
     assert!(size > u64::from(INDEX_INTERVAL_BYTES), "each batch has an index entry");
     partition.sync().unwrap();
     clock.advance(Duration::from_secs(2));
-    assert!(partition.maintain(clock.now()).unwrap().checkpointed);
+    assert!(partition.maintain().unwrap().checkpointed);
 
     assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(4));
     for value in ["a", "b", "c", "d", "e", "f", "g", "h"] {

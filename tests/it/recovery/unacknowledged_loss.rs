@@ -6,6 +6,7 @@ use std::path::Path;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::{CorruptionPolicy, Retention};
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{ErrorKind, Log, LogBuilder, Offset, Record, Result, TopicConfig};
@@ -33,7 +34,7 @@ fn log_with_loss(topic: &str) -> (MemoryStorage, u32) {
     transaction.commit().unwrap();
     drop(producer);
     log.partition("t", 0).unwrap().roll().unwrap();
-    wal::append(&log.partition("t", 0).unwrap(), 1, "v");
+    wal::append(&log.raw_partition("t", 0).unwrap(), 1, "v");
     log.reset_group_offsets("g", "t", OffsetResetTarget::Latest).unwrap();
     log.backup("backup").unwrap();
     let index = (0..u32::MAX).find(|index| log.partition(topic, *index).unwrap().log_end_offset() > Offset(0)).unwrap();

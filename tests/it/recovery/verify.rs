@@ -15,6 +15,7 @@ use taffrail::config::{CleanupPolicy, CorruptionPolicy, Durability, Retention};
 use taffrail::error::LogDirProblem;
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{Problem, ProblemKind, RepairMode, RepairReport, Verifier};
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{
@@ -94,7 +95,7 @@ fn small_log() -> (MemoryStorage, Log) {
     let log = builder(&storage).open().unwrap();
     let [orders, state] = TOPICS.map(|topic| {
         log.create_topic(topic, config(topic)).unwrap();
-        log.partition(topic, 0).unwrap()
+        log.raw_partition(topic, 0).unwrap()
     });
     append_keys(&orders, &[0, 1, 2]);
     orders.roll().unwrap();
@@ -152,7 +153,7 @@ fn read(partition: &Partition, isolation: IsolationLevel) -> (BTreeMap<u64, Stri
 }
 
 fn records(log: &Log, topic: &str) -> (BTreeMap<u64, String>, BTreeSet<u64>) {
-    read(&log.partition(topic, 0).unwrap(), IsolationLevel::ReadUncommitted)
+    read(&log.raw_partition(topic, 0).unwrap(), IsolationLevel::ReadUncommitted)
 }
 
 /// Returns the offset and byte range of each batch.
@@ -207,7 +208,7 @@ fn check_damage(intact: &MemoryStorage, expected: &[BTreeMap<u64, String>], path
             assert_eq!(records(log, topic), (survivors.clone(), unreadable), "before the repair");
         }
         assert_eq!(records(&log, topic), (survivors, BTreeSet::new()), "after the repair");
-        let partition = log.partition(topic, 0).unwrap();
+        let partition = log.raw_partition(topic, 0).unwrap();
         assert!(partition.recovery().is_intact() && all.keys().all(|offset| *offset < partition.log_end_offset().0));
         assert!(
             topic != "orders" || !read(&partition, IsolationLevel::ReadCommitted).0.contains_key(&3),
@@ -392,7 +393,7 @@ fn concurrent_changes_are_not_reported_as_problems() {
         let mut reads = 0..;
         hooked.set_non_reentrant_hook(HookPoint::BeforeRead, move |_| {
             if reads.next() == Some(moment) {
-                let [orders, state] = TOPICS.map(|topic| writer.partition(topic, 0).unwrap());
+                let [orders, state] = TOPICS.map(|topic| writer.raw_partition(topic, 0).unwrap());
                 orders.roll().unwrap();
                 append_keys(&orders, &[9]);
                 orders.advance_log_start_offset(Offset(6)).unwrap();
@@ -471,7 +472,7 @@ fn healthy_log_verifies_after_a_power_loss() {
 fn index_written_after_a_reboot_is_checked() {
     let storage = reboot(&closed_log());
     let log = builder(&storage).open().unwrap();
-    let orders = log.partition("orders", 0).unwrap();
+    let orders = log.raw_partition("orders", 0).unwrap();
     orders.roll().unwrap();
     append_keys(&orders, &[9, 10]);
     log.close().unwrap();

@@ -6,6 +6,7 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use taffrail::config::ClusterConfig;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::types::NodeId;
 use taffrail::{Log, Offset, Record, Result, TopicConfig};
@@ -58,7 +59,7 @@ fn only_the_linked_topic_is_unavailable_and_it_returns_intact() {
     let linked = LinkedLog::new();
     linked.unmount();
     let log = linked.open();
-    wal::append(&log.partition("u", 0).unwrap(), 1, "v");
+    wal::append(&log.raw_partition("u", 0).unwrap(), 1, "v");
     assert_names_link(send(&log, "new"));
     assert_names_link(log.reader().topics(["t"]).open());
     assert_names_link(log.backup(linked.root.path().join("backup")));

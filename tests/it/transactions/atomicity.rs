@@ -14,6 +14,7 @@ use taffrail::config::{CorruptionPolicy, Durability};
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId};
 use taffrail::{Error, ErrorKind, Log, Offset, Record, TopicConfig};
 
@@ -218,7 +219,7 @@ fn poisoned_partition_receives_marker_after_reopen() {
     for topic in ["orders", "invoices"] {
         send_and_wait(&transaction, topic, "a");
     }
-    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    let invoices = fixture.log.raw_partition("invoices", 0).unwrap();
     fixture.storage.fail_when(|operation| {
         let is_target = operation.path.to_string_lossy().contains("invoices-0");
         (is_target && operation.kind == OperationKind::Sync).then_some(Fault::Io)
@@ -408,7 +409,7 @@ fn truncated_transaction_cannot_commit() {
     let mut producer = open_producer(&fixture);
     let transaction = producer.begin().unwrap();
     send_and_wait(&transaction, "orders", "a");
-    let partition = fixture.log.partition("orders", 0).unwrap();
+    let partition = fixture.log.raw_partition("orders", 0).unwrap();
     partition.truncate_to(taffrail::Offset(0), taffrail::partition::TruncateMode::Force).unwrap();
     let sent = transaction.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(matches!(sent, Err(Error::LogChanged { .. })), "{sent:?}");
@@ -516,7 +517,7 @@ fn append_foreign_marker(fixture: &ClientFixture, producer_id: i64, producer_epo
         coordinator_epoch: 12,
         timestamp: fixture.now(),
     };
-    let partition = fixture.log.partition("orders", 0).unwrap();
+    let partition = fixture.log.raw_partition("orders", 0).unwrap();
     partition.append_marker(&marker, TransactionVersion::V1).unwrap().wait().unwrap();
 }
 
@@ -643,7 +644,7 @@ fn transaction_state_survives_compaction() {
         }
     }
     // Prepare a commit whose marker cannot be written until the log is reopened.
-    let invoices = fixture.log.partition("invoices", 0).unwrap();
+    let invoices = fixture.log.raw_partition("invoices", 0).unwrap();
     let prepared = producers[0].begin().unwrap();
     prepared.send("invoices", Record::new("late").partition(0)).unwrap().wait().unwrap();
     fixture.storage.fail_when(|operation| {

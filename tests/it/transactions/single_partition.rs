@@ -12,6 +12,7 @@ use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::AppendInfo;
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
@@ -398,7 +399,7 @@ fn rebuilt_transaction_index_survives_power_loss() {
         append_marker(&partition, TransactionResult::Aborted, 1, 3, TransactionVersion::V2).unwrap();
         partition.sync().unwrap();
         let far_future = ClockReading { wall: Timestamp(1_000_000), monotonic: MonotonicTime(1 << 60) };
-        partition.maintain(far_future).unwrap();
+        partition.maintain_at(far_future).unwrap();
         let storage = storage.kill();
         let index = format!("{DIRECTORY}/00000000000000000000.txnindex");
         let bytes = storage.contents(&index).unwrap();
@@ -504,7 +505,7 @@ fn rebuilt_transaction_index_keeps_aborts_before_snapshot() {
         partition.append(&mut batch(1_000)).unwrap().wait().unwrap();
     }
     partition.sync().unwrap();
-    assert!(partition.maintain(crate::support::wal::far_future()).unwrap().checkpointed);
+    assert!(partition.maintain_at(crate::support::wal::far_future()).unwrap().checkpointed);
     let storage = storage.kill();
     let path = format!("{DIRECTORY}/00000000000000000000.txnindex");
     let first_entry = storage.contents(&path).unwrap()[..34].to_vec();

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use taffrail::Log;
 use taffrail::cluster::transport::InProcessNetwork;
+use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
 
 use super::workload::{VOTER, Writers, assert_exactly_once, cluster_config, topic_config};
@@ -90,7 +91,7 @@ fn replicas_restore_real_files_under_load() {
     let third = open(NodeId(3));
     for (node, index) in [&first, &second, &third].into_iter().flat_map(|node| [0, 1, 2].map(|index| (node, index))) {
         wait_until("the replica is valid", || {
-            let Ok(replica) = node.partition("input", index) else { return false };
+            let Ok(replica) = node.raw_partition("input", index) else { return false };
             replica.high_watermark().0 > 0 && replica.verify().is_ok_and(|corrupt| corrupt.is_empty())
         });
     }
