@@ -16,8 +16,8 @@
 //! 10. [Testing](testing): running the tests and reproducing a failure
 
 // Lets the pages link to API items by their short names.
-use crate::admin::PartitionHandle;
 use crate::cluster::Cluster;
+use crate::log::admin::partition_handle::PartitionHandle;
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
 
 // A page links to other pages by file name, so that it also works as a plain file. The link definitions here come

@@ -84,7 +84,7 @@ impl AppendInfo<'_> {
 }
 
 impl Partition {
-    /// Returns an empty builder that uses the partition's [clock](crate::partition::PartitionBuilder::clock) for records
+    /// Returns a builder that uses the partition's [clock](crate::partition::PartitionBuilder::clock) for records
     /// without a timestamp. The builder keeps the clock when it is reused.
     #[must_use]
     pub fn batch_builder(&self) -> BatchBuilder {

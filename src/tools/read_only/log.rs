@@ -141,7 +141,7 @@ impl ReadOnlyLog {
     /// # Errors
     ///
     /// - [`Error::UnacknowledgedLoss`] if `__consumer_offsets` has lost records.
-    /// - Any error from [`list_topics`](Self::list_topics), or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
+    /// - Any error from [`list_topics`](Self::list_topics) or from [`ReadOnlyPartition::read`] on `__consumer_offsets`.
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();
         for topic in self.log.topics(Some(OFFSETS_TOPIC))?.values() {
