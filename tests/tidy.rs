@@ -14,8 +14,8 @@ const LAYERS: &[&[&str]] = &[
     &["error"],
     &["util"],
     &["config", "clock"],
-    &["record", "storage", "cluster::transport"],
-    &["protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
+    &["record", "storage", "log::runtime::spinner"],
+    &["cluster::transport", "protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
     &["partition::journal"],
     &[
         "partition",

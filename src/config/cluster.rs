@@ -56,6 +56,9 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// The largest `max_message_bytes` that a topic in a cluster can have.
+    pub(crate) const MAX_BATCH_BYTES: usize = 64 << 20;
+
     /// The default `metadata_snapshot_interval`, in entries of the metadata log.
     pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 1000;
 

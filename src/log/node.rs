@@ -226,8 +226,12 @@ impl Node {
         let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
         handlers::fetch::register(&router, &reads);
         let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), &router, &reads));
-        let producer_ids =
-            Arc::new(ProducerIdManager::new(Arc::clone(&env), Arc::clone(topics), Arc::clone(&controller)));
+        let producer_ids = Arc::new(ProducerIdManager::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            Arc::clone(topics),
+            Arc::clone(&controller),
+        ));
         let groups = Arc::new(GroupCoordinator::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
@@ -358,7 +362,7 @@ impl Node {
             member.close(reason);
         }
         // Wait for any running admin operation. Later ones fail because the node is marked as closed.
-        let result = self.controller.exclusively(|| self.log_manager.close(reason));
+        let result = self.controller.exclusively(&|| self.log_manager.close(reason));
         if let Err(error) = &result {
             trace::warn(self.env.directory(), || format!("failed to shut down cleanly: {error}"));
         }

@@ -22,9 +22,10 @@ use std::task::{Context, Poll, ready};
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::router::{Backoff, Leader, is_routing_error};
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::leader::{Leader, is_routing_error};
 use crate::log::produce::{Acknowledgement, Attempt, Destination};
+use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
@@ -118,7 +119,7 @@ impl SendWindow {
             leader: None,
             last_acknowledged: None,
             expired_attempt: None,
-            backoff: context.node.router().backoff(),
+            backoff: context.node.env().backoff(),
             retry_at: None,
             last_error: None,
         }

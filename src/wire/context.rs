@@ -8,6 +8,7 @@ use super::disconnect::Disconnect;
 use super::rejected_batches::RejectedBatches;
 use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
+use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::manager::local_topics::Topic;
@@ -49,7 +50,7 @@ impl Session {
     /// Fails if the node cannot serve clients.
     pub(super) fn check_available(&self) -> std::result::Result<(), Disconnect> {
         self.node.check_open().map_err(Disconnect::LogStopped)?;
-        match self.node.controller().cluster() {
+        match ClusterMember::of(self.node.controller()) {
             Some(member) if member.is_stalled() => Err(Disconnect::DiskStalled),
             _ => Ok(()),
         }

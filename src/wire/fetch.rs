@@ -9,8 +9,8 @@ use std::task::{Poll, Waker};
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
-use crate::cluster::replica::Replica;
 use crate::error::Result;
+use crate::log::replica::Replica;
 use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,

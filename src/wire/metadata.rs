@@ -6,6 +6,7 @@ use super::admin::{self, Budget};
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
+use crate::cluster::membership::ClusterMember;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::{Route, Topic};
 use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
@@ -294,7 +295,7 @@ fn brokers(context: &RequestContext, includes_fenced: bool) -> Vec<DescribeClust
 /// Returns the node to which clients send administrative requests. Every node forwards them to the controller, so this
 /// node is returned if clients cannot reach the controller.
 fn controller(context: &RequestContext, brokers: &[DescribeClusterBroker]) -> NodeId {
-    if let Some(member) = context.node().controller().cluster() {
+    if let Some(member) = ClusterMember::of(context.node().controller()) {
         let controller = member.controller();
         let is_reachable = brokers.iter().any(|broker| broker.broker_id == controller && !broker.is_fenced);
         if is_reachable {

@@ -14,11 +14,11 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::{AppendOptions, Attempt};
+use crate::log::replica::Replica;
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
     TopicProduceResponse, decode_acks,

@@ -8,6 +8,7 @@ use super::connection::{Connection, Shared};
 use super::context::{ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::security::{Authenticator, Authorizer};
+use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
@@ -63,7 +64,7 @@ impl Server {
     /// Shut down their sockets from another thread, so that the clients move to the new leaders without a timeout.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        self.node.controller().cluster().is_some_and(|member| member.is_stalled())
+        ClusterMember::of(self.node.controller()).is_some_and(|member| member.is_stalled())
     }
 
     fn session(&self, host: String) -> Session {

@@ -4,6 +4,7 @@ use super::admin::Budget;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
+use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
@@ -383,7 +384,7 @@ impl Elections<'_> {
     /// result of the command for the topic's preferred elections.
     async fn finish(&self, topic: &str, topic_id: TopicId, index: u32, preferred: &Result<()>) -> Result<()> {
         if self.is_unclean
-            && let Some(member) = self.context.node().controller().cluster()
+            && let Some(member) = ClusterMember::of(self.context.node().controller())
         {
             member.elect_unclean_leader_async((topic_id, index), self.context.deadline()).await?;
             return Ok(());

@@ -11,6 +11,7 @@ use crate::cluster::membership::ClusterMember;
 #[cfg(doc)]
 use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
+use crate::log::metadata::controller_client::Membership;
 use crate::log::metadata::state_machine::{self, Command, MetadataImage, Reply, Targets};
 use crate::log::node::Node;
 use crate::types::{NodeId, TopicPartition};
@@ -42,11 +43,11 @@ pub struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(node: &Arc<Node>) -> Result<Self> {
-        let Some(member) = node.controller().cluster() else {
+        let Some(member) = ClusterMember::of(node.controller()) else {
             let reason = "a standalone log is not part of a cluster; call `Log::convert_to_cluster` first".to_owned();
             return Err(Error::InvalidConfig { setting: "cluster", reason });
         };
-        Ok(Self { node: Arc::clone(node), member: Arc::clone(member) })
+        Ok(Self { node: Arc::clone(node), member })
     }
 
     /// Returns the nodes of the cluster and its unhealthy partitions.

@@ -28,6 +28,7 @@ mod topic_admin;
 mod voter_changes;
 mod voter_storage;
 
+use std::any::Any;
 use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::controller_client::{ControllerClient, Membership};
 use crate::log::metadata::state_machine::{
     Command, IsrChange, MetadataImage, Registration, ReplicaCondition, ReplicaReport, Reply,
 };
@@ -236,6 +238,13 @@ impl ClusterMember {
         executor.run_blocking(move || publisher.with_loader(|loader| loader.resign(&publisher.image()))).await;
     }
 
+    /// Returns the member behind a node's controller client, or `None` in a standalone log.
+    pub(crate) fn of(controller: &ControllerClient) -> Option<Arc<Self>> {
+        let membership = Arc::clone(controller.cluster()?);
+        let membership: Arc<dyn Any + Send + Sync> = membership;
+        membership.downcast().ok()
+    }
+
     pub(crate) const fn service(&self) -> &Arc<ControllerService> {
         &self.service
     }
@@ -364,23 +373,6 @@ impl ClusterMember {
         self.scheduler.block_on(call(self.env.api_deadline()))?
     }
 
-    /// Executes an administrative command, and waits until this node has applied its effect.
-    pub(crate) fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(async move {
-            // Wait until this node is unfenced, so that a topic that is created right after startup can have replicas
-            // on it.
-            self.wait_until_active(deadline).await?;
-            let admin =
-                TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
-            admin.execute(command).await
-        })
-    }
-
-    /// Like [`Self::execute`], for an application thread.
-    pub(crate) fn execute_blocking(&self, command: Command) -> Result<Reply> {
-        self.block_on(|deadline| self.execute(command, deadline))
-    }
-
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
     pub(crate) fn elect_unclean_leader(&self, partition: (TopicId, u32)) -> Result<bool> {
@@ -402,29 +394,45 @@ impl ClusterMember {
     pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
         self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))
     }
+}
 
-    /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
-    pub(crate) fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
+impl Membership for ClusterMember {
+    fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            // Wait until this node is unfenced, so that a topic that is created right after startup can have replicas
+            // on it.
+            self.wait_until_active(deadline).await?;
+            let admin =
+                TopicAdmin { connection: &self.connection, publisher: &self.publisher, now: self.env.now(), deadline };
+            admin.execute(command).await
+        })
+    }
+
+    fn execute_blocking(&self, command: Command) -> Result<Reply> {
+        self.block_on(|deadline| self.execute(command, deadline))
+    }
+
+    fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>> {
         let response_deadline = deadline.min(self.env.clock().monotonic().after(OPTIONAL_CALL_TIMEOUT));
         Box::pin(self.publisher.sync(response_deadline, deadline))
     }
 
-    pub(crate) async fn allocate_producer_ids(&self, deadline: MonotonicTime) -> Result<Range<i64>> {
-        // Wait for the first image, which is applied only after this node has registered. Until then, the node cannot
-        // be sure that it is talking to the right controller.
-        self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
-        let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
-        let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
-        let response = self.connection.call(&request, deadline).await?;
-        check_error_field(response.error)?;
-        let first = response.producer_id_start.0;
-        let end = first.saturating_add(response.producer_id_len.into());
-        Ok(first..end)
+    fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>> {
+        Box::pin(async move {
+            // Wait for the first image, which is applied only after this node has registered. Until then, the node
+            // cannot be sure that it is talking to the right controller.
+            self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
+            let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
+            let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
+            let response = self.connection.call(&request, deadline).await?;
+            check_error_field(response.error)?;
+            let first = response.producer_id_start.0;
+            let end = first.saturating_add(response.producer_id_len.into());
+            Ok(first..end)
+        })
     }
 
-    /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
-    /// for its session to expire.
-    pub(crate) fn leave(&self) {
+    fn leave(&self) {
         // A background thread must not block here, because it may be the thread that has to send the request.
         if self.env.check_open().is_err() || self.scheduler.is_background_thread() {
             return;
@@ -435,14 +443,11 @@ impl ClusterMember {
         }
     }
 
-    /// Runs `operation` while no metadata is being applied.
-    pub(crate) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+    fn exclusively(&self, operation: &dyn Fn() -> Result<()>) -> Result<()> {
         self.publisher.with_loader(|_| operation())
     }
 
-    /// Closes the withheld replicas, which are open but not yet allowed to lead or follow. The [`LogManager`] closes
-    /// the others.
-    pub(crate) fn close(&self, reason: CloseReason) {
+    fn close(&self, reason: CloseReason) {
         self.publisher.with_loader(|loader| loader.close_withheld(reason, |_| true));
     }
 }

@@ -14,13 +14,14 @@ use std::sync::Arc;
 
 use super::events::report_changes;
 use super::node_state::NodeState;
-use crate::cluster::replica::{PartitionId, Replica};
+use crate::cluster::replica::PartitionId;
 use crate::cluster::replica_manager::ReplicaManager;
 use crate::error::{CloseReason, Result};
 use crate::log::manager::local_topics::{Route, Topic, Topics};
 use crate::log::manager::log_manager::{LogManager, PartitionToOpen};
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport, TopicImage};
+use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::partition::{Partition, TruncateMode};
 use crate::types::{NodeId, Offset};

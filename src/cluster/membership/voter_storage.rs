@@ -65,7 +65,7 @@ impl QuorumProtocol {
 #[cfg(feature = "raft")]
 impl Default for QuorumProtocol {
     fn default() -> Self {
-        Self(Some(Arc::new(|context| Ok(Box::new(crate::log::metadata::quorum::RaftQuorum::restore(context)?)))))
+        Self(Some(Arc::new(|context| Ok(Box::new(crate::cluster::quorum::RaftQuorum::restore(context)?)))))
     }
 }
 

@@ -7,6 +7,7 @@
 //! holds it while it changes its log, so no response is applied after a role change. A leader does not hold it during
 //! appends or reads.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::num::NonZeroU64;
@@ -25,6 +26,7 @@ use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Reassignment;
+use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, current_waker};
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
@@ -494,32 +496,6 @@ impl ClusterReplica {
         }
     }
 
-    pub(super) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        self.with_leader(expected, |_, _| Ok(()))
-    }
-
-    pub(super) fn check_min_isr(&self) -> Result<()> {
-        self.with_leader(None, |leader, log| leader.check_min_isr(&log.partition))
-    }
-
-    pub(super) fn check_offsets_available(&self) -> Result<()> {
-        self.with_leader(None, |leader, log| leader.check_offsets_available(&log.partition))
-    }
-
-    pub(super) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
-    }
-
-    pub(super) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
-        if let Some(result) = self.partition.poll_committed(ticket) {
-            return Some(result);
-        }
-        match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {
-            Ok(Some(error)) => Some(Err(error)),
-            Ok(None) | Err(_) => None,
-        }
-    }
-
     /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
     /// throttled. The throttle ends once that replica must have a record before the high watermark can pass it.
     pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
@@ -531,17 +507,6 @@ impl ClusterReplica {
             && !assignment.state.isr.contains(&follower)
             && !state.log.replication.waits_for(follower, self.executor.now());
         if is_throttled { Some(rate) } else { None }
-    }
-
-    /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
-    pub(crate) fn copied_offset(&self) -> Option<Offset> {
-        let state = self.state.lock();
-        let Role::Leader(leader) = &state.role else { return None };
-        let assignment = state.assignment.as_ref()?;
-        let reassignment = assignment.reassignment.as_ref()?;
-        let fetch_offsets = reassignment.target.iter().filter_map(|node| leader.fetch_offset(*node));
-        let slowest = fetch_offsets.fold(self.partition.log_end_offset(), Offset::min);
-        Some(slowest.max(self.partition.log_start_offset()))
     }
 
     pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
@@ -599,19 +564,6 @@ impl ClusterReplica {
     }
 
     // The follower
-
-    pub(super) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
-        let state = self.state.lock();
-        state.check_epoch(expected)?;
-        if let Role::Follower(follower) = &state.role
-            && self.partition.is_writable()
-            && !self.partition.needs_repair()
-            && !follower.is_stalled(self.executor.now())
-        {
-            return Ok(());
-        }
-        Err(Error::NotLeader { partition: self.partition.name().clone() })
-    }
 
     /// Returns the fetch that `fetcher` should send, or `None` if the partition must not be in its session.
     pub(crate) fn next_fetch(&self, fetcher: &Arc<WorkQueue>) -> Option<PartitionFetch> {
@@ -701,5 +653,70 @@ impl State {
         } else {
             Error::UnknownLeaderEpoch { partition, epoch, current }
         })
+    }
+}
+
+impl ReplicaRole for ClusterReplica {
+    fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        self.with_leader(expected, |_, _| Ok(()))
+    }
+
+    fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        let state = self.state.lock();
+        state.check_epoch(expected)?;
+        if let Role::Follower(follower) = &state.role
+            && self.partition.is_writable()
+            && !self.partition.needs_repair()
+            && !follower.is_stalled(self.executor.now())
+        {
+            return Ok(());
+        }
+        Err(Error::NotLeader { partition: self.partition.name().clone() })
+    }
+
+    fn check_min_isr(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_min_isr(&log.partition))
+    }
+
+    fn check_offsets_available(&self) -> Result<()> {
+        self.with_leader(None, |leader, log| leader.check_offsets_available(&log.partition))
+    }
+
+    fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        if let Some(result) = self.partition.poll_committed(ticket) {
+            return Some(result);
+        }
+        match self.with_leader(None, |leader, log| Ok(leader.commit_error(&log.partition))) {
+            Ok(Some(error)) => Some(Err(error)),
+            Ok(None) | Err(_) => None,
+        }
+    }
+
+    fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        self.with_leader(None, |leader, _| Ok(leader.confirmed_at(now))).ok().flatten()
+    }
+
+    fn copied_offset(&self) -> Option<Offset> {
+        let state = self.state.lock();
+        let Role::Leader(leader) = &state.role else { return None };
+        let assignment = state.assignment.as_ref()?;
+        let reassignment = assignment.reassignment.as_ref()?;
+        let fetch_offsets = reassignment.target.iter().filter_map(|node| leader.fetch_offset(*node));
+        let slowest = fetch_offsets.fold(self.partition.log_end_offset(), Offset::min);
+        Some(slowest.max(self.partition.log_start_offset()))
+    }
+}
+
+impl Replica {
+    pub(crate) fn in_cluster(replica: Arc<ClusterReplica>) -> Arc<Self> {
+        let partition = replica.partition().clone();
+        let changed = replica.changed().clone();
+        Self::with_role(partition, changed, replica)
+    }
+
+    /// Returns the replication state, or `None` in a standalone log.
+    pub(crate) fn cluster(&self) -> Option<&ClusterReplica> {
+        let role: &dyn Any = self.role()?;
+        role.downcast_ref()
     }
 }

@@ -24,11 +24,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, Replica, WorkQueue};
+use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, WorkQueue};
 use super::rpc::router::Router;
 use crate::cluster::replication::{IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
 use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;

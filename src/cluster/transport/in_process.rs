@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender};
 
-use super::{Frame, MAX_FRAME_BYTES, Spinner, Transport};
+use super::{Frame, MAX_FRAME_BYTES, Transport};
 use crate::clock::SystemClock;
+use crate::log::runtime::spinner::Spinner;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, ProcessLocal, RwLock};

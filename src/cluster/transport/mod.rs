@@ -5,7 +5,6 @@
 
 mod frame;
 mod in_process;
-mod spinner;
 #[cfg(feature = "tcp")]
 mod tcp;
 
@@ -17,14 +16,13 @@ use crate::types::NodeId;
 
 pub use frame::Frame;
 pub use in_process::{InProcessNetwork, InProcessTransport};
-pub(crate) use spinner::Spinner;
 #[cfg(feature = "tls")]
 pub use tcp::TlsConfig;
 #[cfg(feature = "tcp")]
 pub use tcp::{PeerStatus, TcpStatus, TcpTransport, TcpTransportBuilder};
 
 /// The largest `max_message_bytes` that a topic in a cluster can have: 64 MiB.
-pub const MAX_BATCH_BYTES: usize = 64 << 20;
+pub const MAX_BATCH_BYTES: usize = crate::config::ClusterConfig::MAX_BATCH_BYTES;
 
 /// The size of the largest frame that a node sends or accepts: 128 MiB (Kafka: `socket.request.max.bytes`).
 ///

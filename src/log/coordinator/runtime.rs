@@ -21,13 +21,13 @@ use std::time::Duration;
 use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can_commit};
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::replica::Replica;
-use crate::cluster::rpc::router::{Leader, Router};
 use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
+use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::metadata::internal_topics::internal_topic_config;
+use crate::log::replica::Replica;
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::race;
@@ -143,20 +143,20 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         self.scheduler.block_on(self.state_topic(self.env.api_deadline()))?
     }
 
-    /// Like [`Router::call_leader`] for a partition of the state topic, but also retries while its ISR is too small.
+    /// Like [`LeaderCall::run`] for a partition of the state topic, but also retries while its ISR is too small.
     pub(crate) async fn call_coordinator<T: Send, F: Future<Output = Result<T>> + Send>(
         &self,
-        router: &Router,
         topic: &Topic,
         index: u32,
         deadline: MonotonicTime,
         mut attempt: impl FnMut(Leader) -> F + Send,
     ) -> Result<T> {
         let executor = self.scheduler.executor();
-        let mut backoff = router.backoff();
+        let mut backoff = self.env.backoff();
         let mut isr_error = None;
         loop {
-            match router.call_leader(&self.topics, topic.id, index, deadline, &mut attempt).await {
+            let call = LeaderCall { executor, topics: &self.topics, topic: topic.id, partition: index, deadline };
+            match call.run(self.env.backoff(), &mut attempt).await {
                 Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
                     // If an earlier attempt appended its records, keep that error, because they may still be committed.
                     let error = match isr_error {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::cluster::replica::Replica;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;

@@ -100,8 +100,8 @@ impl Maintenance {
 
     /// Runs `operation` unless the node has closed or failed. Holds the admin lock, so that a concurrent shutdown
     /// cannot unlock the directory meanwhile.
-    fn run_if_open(&self, operation: impl FnOnce() -> Result<()>) -> Result<()> {
-        self.controller.exclusively(|| {
+    fn run_if_open(&self, operation: impl Fn() -> Result<()>) -> Result<()> {
+        self.controller.exclusively(&|| {
             if self.env.check_open().is_err() {
                 return Ok(());
             }

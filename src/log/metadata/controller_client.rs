@@ -1,17 +1,18 @@
 //! The node's access to the controller, wherever it runs.
 
+use std::any::Any;
 use std::future::pending;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::standalone_controller::StandaloneController;
 use crate::clock::MonotonicTime;
-use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::Result;
-use crate::log::metadata::state_machine::Command;
+use crate::error::{CloseReason, Result};
+use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, race};
+use crate::log::runtime::executor::{BoxFuture, Executor, race};
 
 /// The interval at which a leader checks whether follower fetches have confirmed that it is still the leader.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
@@ -25,7 +26,7 @@ pub(crate) struct ControllerClient {
 /// The location of the controller.
 pub(crate) enum ControllerMode {
     Standalone(Box<StandaloneController>),
-    Cluster(Arc<ClusterMember>),
+    Cluster(Arc<dyn Membership>),
 }
 
 impl ControllerClient {
@@ -38,7 +39,7 @@ impl ControllerClient {
     }
 
     /// Returns the component that runs this node as a member of a cluster, or `None` if the log is standalone.
-    pub(crate) const fn cluster(&self) -> Option<&Arc<ClusterMember>> {
+    pub(crate) const fn cluster(&self) -> Option<&Arc<dyn Membership>> {
         match &self.mode {
             ControllerMode::Standalone(_) => None,
             ControllerMode::Cluster(member) => Some(member),
@@ -98,7 +99,7 @@ impl ControllerClient {
     }
 
     /// Updates a standalone log's partitions to match the metadata, if an earlier update failed, and reports the
-    /// controller's background errors. Does nothing in a cluster, where [`ClusterMember`] does both by itself.
+    /// controller's background errors. Does nothing in a cluster, where the [`Membership`] does both by itself.
     pub(crate) fn reconcile(&self) {
         if let ControllerMode::Standalone(controller) = &self.mode
             && let Ok(mut admin) = controller.lock()
@@ -111,7 +112,7 @@ impl ControllerClient {
     }
 
     /// Runs `operation` under the admin lock, which keeps other threads from creating or deleting partitions.
-    pub(crate) fn exclusively<T>(&self, operation: impl FnOnce() -> T) -> T {
+    pub(crate) fn exclusively(&self, operation: &dyn Fn() -> Result<()>) -> Result<()> {
         match &self.mode {
             ControllerMode::Standalone(controller) => {
                 let _admin_guard = controller.lock_even_if_closed();
@@ -120,4 +121,30 @@ impl ControllerClient {
             ControllerMode::Cluster(member) => member.exclusively(operation),
         }
     }
+}
+
+/// This node's membership in a cluster, through which it reaches the controller.
+pub(crate) trait Membership: Any + Send + Sync {
+    /// Executes an administrative command, and waits until this node has applied its effect.
+    fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>>;
+
+    /// Like [`Self::execute`], for an application thread.
+    fn execute_blocking(&self, command: Command) -> Result<Reply>;
+
+    /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
+    fn sync_metadata(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<()>>;
+
+    /// Requests a block of producer ids from the controller.
+    fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>>;
+
+    /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
+    /// for its session to expire.
+    fn leave(&self);
+
+    /// Runs `operation` while no metadata is being applied.
+    fn exclusively(&self, operation: &dyn Fn() -> Result<()>) -> Result<()>;
+
+    /// Closes the withheld replicas, which are open but not yet allowed to lead or follow. The log manager closes
+    /// the others.
+    fn close(&self, reason: CloseReason);
 }

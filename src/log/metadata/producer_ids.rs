@@ -16,6 +16,7 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
+use crate::log::runtime::scheduler::Scheduler;
 use crate::types::ProducerId;
 use crate::util::sync::{Mutex, Notify};
 
@@ -26,6 +27,7 @@ const MAX_SKIPPED_ID: i64 = 1 << 62;
 /// Assigns producer ids, and requests a new block when the current one is used up.
 pub(crate) struct ProducerIdManager {
     env: Arc<Environment>,
+    scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
     available: Mutex<AvailableIds>,
@@ -51,8 +53,13 @@ impl AvailableIds {
 }
 
 impl ProducerIdManager {
-    pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, controller: Arc<ControllerClient>) -> Self {
-        Self { env, topics, controller, available: Mutex::default(), id_taken: Notify::default() }
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        topics: Arc<LocalTopics>,
+        controller: Arc<ControllerClient>,
+    ) -> Self {
+        Self { env, scheduler, topics, controller, available: Mutex::default(), id_taken: Notify::default() }
     }
 
     /// Returns an id that this log has never assigned. Once per [`PRODUCER_ID_BLOCK_SIZE`] calls, waits for the
@@ -61,7 +68,9 @@ impl ProducerIdManager {
         self.env.check_open()?;
         let controller = match self.controller.mode() {
             ControllerMode::Standalone(controller) => controller,
-            ControllerMode::Cluster(member) => return member.block_on(|deadline| self.allocate_async(deadline)),
+            ControllerMode::Cluster(_) => {
+                return self.scheduler.block_on(self.allocate_async(self.env.api_deadline()))?;
+            }
         };
         let mut available = self.available.lock();
         if let Some(id) = available.take() {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
+use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::coordinator::TransactionClient;

@@ -8,8 +8,9 @@ use bytes::Bytes;
 
 use super::MAX_REQUEST_BATCHES;
 use super::appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
-use crate::cluster::rpc::router::{Leader, Router};
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
+use crate::log::leader::Leader;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
 use crate::record::builder::BatchBuilder;

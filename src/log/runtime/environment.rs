@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::background_errors::BackgroundErrors;
+use super::backoff::Backoff;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{CloseReason, Error, Result};
@@ -63,6 +64,14 @@ impl Environment {
     /// Returns the cluster configuration, or `None` if the log is standalone.
     pub(crate) const fn cluster(&self) -> Option<&ClusterConfig> {
         self.cluster.as_ref()
+    }
+
+    /// Returns a backoff that starts at the cluster's `retry_backoff`.
+    pub(crate) fn backoff(&self) -> Backoff {
+        match self.cluster() {
+            Some(cluster) => Backoff::starting_at(cluster.retry_backoff),
+            None => Backoff::new(),
+        }
     }
 
     pub(crate) fn directory(&self) -> &Path {

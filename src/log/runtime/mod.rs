@@ -1,6 +1,7 @@
 //! Threads, timers and futures.
 
 pub(crate) mod background_errors;
+pub(crate) mod backoff;
 pub(crate) mod client_tasks;
 pub(crate) mod client_thread;
 pub(crate) mod completion;
@@ -9,4 +10,5 @@ pub(crate) mod executor;
 pub(crate) mod next_deadline;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
+pub(crate) mod spinner;
 pub(crate) mod thread_wait;

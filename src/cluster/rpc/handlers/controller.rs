@@ -453,7 +453,7 @@ mod tests {
 
     use super::*;
     use crate::clock::{ManualClock, MonotonicTime};
-    use crate::cluster::membership::{MemberOptions, QuorumProtocol};
+    use crate::cluster::membership::{ClusterMember, MemberOptions, QuorumProtocol};
     use crate::cluster::replica_manager::ReplicationFactory;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
@@ -492,7 +492,7 @@ mod tests {
         };
         format_voter(&options, node_id, &config).unwrap();
         let node = Node::open(options).unwrap();
-        node.controller().cluster().unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
+        ClusterMember::of(node.controller()).unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
         node
     }
 

@@ -22,12 +22,10 @@
 //! the caller learns from a probe that it was sent, but has not received it. This keeps a slow link from being flooded
 //! with copies.
 
-mod backoff;
 mod envelope;
 #[cfg(feature = "testkit")]
 pub(crate) mod fuzzing;
 mod inbound;
-mod leader;
 mod outbound;
 #[cfg(all(test, not(loom)))]
 mod tests;
@@ -46,7 +44,9 @@ use self::outbound::{Outbound, Outcome};
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::{Frame, Transport};
 use crate::error::{Error, Result};
+use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::environment::{Environment, mix_seed};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::NetworkPoller;
@@ -54,9 +54,6 @@ use crate::protocol::{Encoded, Message, Request, decode_error, encode_error};
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
-
-pub(crate) use backoff::Backoff;
-pub(crate) use leader::{Leader, is_routing_error};
 
 /// The interval at which expired responses are removed from the cache.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -174,30 +171,22 @@ impl Router {
         R::Response::decode(to, &response.body, &response.error_details).map_err(|error| self.malformed(error.into()))
     }
 
-    /// Runs `attempt` against the current leader of a partition until it returns anything but a
-    /// [routing error](is_routing_error). At `deadline`, returns the last error.
-    ///
-    /// An attempt on another node is abandoned when the leader changes. Attempts with an unknown outcome are repeated,
-    /// so they must be idempotent. Fails at once if this node does not know the partition.
+    /// Runs a [`LeaderCall`] with this node's backoff.
     pub(crate) fn call_leader<'a, T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
         &'a self,
         topics: &'a LocalTopics,
         topic: TopicId,
         partition: u32,
         deadline: MonotonicTime,
-        mut attempt: impl FnMut(Leader) -> F + Send + 'a,
+        attempt: impl FnMut(Leader) -> F + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
-        let call = leader::LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
-        let attempt: leader::Attempt<'a, T> = Box::new(move |leader| Box::pin(attempt(leader)));
-        Box::pin(call.run(self.backoff(), attempt))
+        let call = LeaderCall { executor: &self.executor, topics, topic, partition, deadline };
+        call.run(self.backoff(), attempt)
     }
 
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
     pub(crate) fn backoff(&self) -> Backoff {
-        match self.env.cluster() {
-            Some(cluster) => Backoff::starting_at(cluster.retry_backoff),
-            None => Backoff::new(),
-        }
+        self.env.backoff()
     }
 
     /// Returns the number of received frames that could not be decoded.

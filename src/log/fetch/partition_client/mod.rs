@@ -10,8 +10,9 @@ use super::read_service::{
     ReadService, has_progress_or_error,
 };
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::router::{Leader, Router, is_routing_error};
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
+use crate::log::leader::{Leader, is_routing_error};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race, yield_now};
 use crate::partition::RawFetch;

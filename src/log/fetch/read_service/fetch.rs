@@ -6,10 +6,10 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use super::{FetchSpec, PartitionQuery};
-use crate::cluster::replica::Replica;
-use crate::cluster::rpc::router::is_routing_error;
 use crate::error::Result;
+use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::replica::Replica;
 use crate::log::runtime::executor::current_waker;
 use crate::partition::{RawFetch, ReadOptions};
 use crate::types::{IsolationLevel, NodeId};

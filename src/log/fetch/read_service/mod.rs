@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::fetch::ParkedFetches;
-use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::partition::{Partition, RawFetch};
@@ -190,7 +190,7 @@ impl ReadService {
             {
                 stats.leader_epoch = query.leader_epoch;
                 stats.copied_offset =
-                    query.replica(&self.topics).ok().and_then(|replica| replica.cluster()?.copied_offset());
+                    query.replica(&self.topics).ok().and_then(|replica| replica.role()?.copied_offset());
                 stats.losses = self.losses.get((query.topic_id, query.partition), now);
             }
         }

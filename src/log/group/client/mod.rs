@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::rpc::router::{Leader, Router};
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
@@ -23,6 +23,7 @@ use crate::log::group::state_machine::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
     MemberIdentity, MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
 };
+use crate::log::leader::Leader;
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::runtime::completion::Completion;
@@ -304,7 +305,7 @@ impl GroupClient {
                 None => remote::list(router, leader.node, index, deadline).await,
             }
         };
-        coordinator.runtime().call_coordinator(router, topic, index, deadline, attempt).await
+        coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await
     }
 
     pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
@@ -449,7 +450,7 @@ impl GroupClient {
             Ok(Ok(reply))
         };
         let index = shard_index(request.group(), topic.routes.len());
-        self.coordinator.runtime().call_coordinator(&self.router, topic, index, deadline, attempt).await?
+        self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await?
     }
 }
 

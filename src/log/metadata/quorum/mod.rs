@@ -1,8 +1,6 @@
 //! The consensus interface through which the controller commits metadata, and the log that it stores.
 
 pub(crate) mod raft_log;
-#[cfg(feature = "raft")]
-mod raft_quorum;
 pub(crate) mod record;
 mod single_node;
 mod voter_set;
@@ -19,8 +17,6 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 pub use raft_log::RaftLog;
 pub(crate) use raft_log::RaftLogLoader;
-#[cfg(feature = "raft")]
-pub use raft_quorum::RaftQuorum;
 pub use single_node::SingleNodeQuorum;
 pub(crate) use voter_set::MAX_VOTERS;
 pub use voter_set::{ReplicaKey, VoterChange, VoterChangeError, VoterSet};

@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use super::partition::PartitionChange;
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
-use crate::cluster::transport::MAX_BATCH_BYTES;
-use crate::config::{HighWatermarkMode, TopicConfig};
+use crate::config::{ClusterConfig, HighWatermarkMode, TopicConfig};
 use crate::error::{Error, Result};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
@@ -134,8 +133,8 @@ fn check_config(config: &TopicConfig) -> Result<()> {
         let reason = "must be automatic in a cluster".to_owned();
         return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
     }
-    if config.partition.max_message_bytes as usize > MAX_BATCH_BYTES {
-        let reason = format!("must be at most {MAX_BATCH_BYTES} in a cluster");
+    if config.partition.max_message_bytes as usize > ClusterConfig::MAX_BATCH_BYTES {
+        let reason = format!("must be at most {} in a cluster", ClusterConfig::MAX_BATCH_BYTES);
         return Err(Error::InvalidConfig { setting: "max_message_bytes", reason });
     }
     config.validate()

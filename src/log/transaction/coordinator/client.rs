@@ -10,10 +10,11 @@ use super::marker_channel::MarkerChannel;
 use super::request::TxnRequest;
 use super::standalone::StandaloneCoordinator;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::rpc::router::{Leader, Router};
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::{CoordinatorRuntime, shard_index};
 use crate::log::group::coordinator::{GroupCoordinator, TransactionVerifier};
+use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -309,7 +310,7 @@ impl TransactionClient {
             }
         };
         loop {
-            let result = runtime.call_coordinator(&self.router, &topic, index, deadline, &mut attempt).await;
+            let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
             let retry_at = executor.now().after(backoff.next_delay());
             match result {
                 Err(Error::ConcurrentTransactions) if retry_at < deadline => executor.sleep_until(retry_at).await,

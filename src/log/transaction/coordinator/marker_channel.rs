@@ -7,14 +7,15 @@
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::Replica;
-use crate::cluster::rpc::router::{Router, is_routing_error};
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::coordinator::shard_driver::check_can_commit;
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::group::state_machine::OFFSETS_TOPIC;
+use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};

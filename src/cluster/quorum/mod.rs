@@ -13,7 +13,10 @@
 //! implementations can be tested with `taffrail::testkit::quorum_suite` and `multi_voter_quorum_suite`.
 
 #[cfg(feature = "raft")]
-pub use crate::log::metadata::quorum::RaftQuorum;
+mod raft_quorum;
+
+#[cfg(feature = "raft")]
+pub use self::raft_quorum::RaftQuorum;
 pub use crate::log::metadata::quorum::{
     Entry, EntryId, HardState, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext,
     QuorumFactory, QuorumStatus, RaftLog, ReplicaKey, ReplicaStatus, Role, SingleNodeQuorum, VoterChange,

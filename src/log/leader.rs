@@ -3,11 +3,11 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use super::backoff::Backoff;
 use crate::clock::MonotonicTime;
-use crate::cluster::replica::Replica;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::{LocalTopics, Target};
+use crate::log::replica::Replica;
+use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::executor::{BoxFuture, Executor, race};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
@@ -64,19 +64,33 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
     )
 }
 
-pub(super) type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
+type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
-/// The arguments of `Router::call_leader`.
-pub(super) struct LeaderCall<'a> {
-    pub(super) executor: &'a Executor,
-    pub(super) topics: &'a LocalTopics,
-    pub(super) topic: TopicId,
-    pub(super) partition: u32,
-    pub(super) deadline: MonotonicTime,
+/// An operation on the leader of a partition.
+pub(crate) struct LeaderCall<'a> {
+    pub(crate) executor: &'a Executor,
+    pub(crate) topics: &'a LocalTopics,
+    pub(crate) topic: TopicId,
+    pub(crate) partition: u32,
+    pub(crate) deadline: MonotonicTime,
 }
 
 impl<'a> LeaderCall<'a> {
-    pub(super) async fn run<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
+    /// Runs `attempt` against the current leader of a partition until it returns anything but a
+    /// [routing error](is_routing_error). At `deadline`, returns the last error.
+    ///
+    /// An attempt on another node is abandoned when the leader changes. Attempts with an unknown outcome are repeated,
+    /// so they must be idempotent. Fails at once if this node does not know the partition.
+    pub(crate) fn run<T: Send + 'a, F: Future<Output = Result<T>> + Send + 'a>(
+        self,
+        backoff: Backoff,
+        mut attempt: impl FnMut(Leader) -> F + Send + 'a,
+    ) -> BoxFuture<'a, Result<T>> {
+        let attempt: Attempt<'a, T> = Box::new(move |leader| Box::pin(attempt(leader)));
+        Box::pin(self.retry(backoff, attempt))
+    }
+
+    async fn retry<T>(self, mut backoff: Backoff, mut attempt: Attempt<'a, T>) -> Result<T> {
         loop {
             let (tried_epoch, error) = match self.leader() {
                 Ok(leader) => {

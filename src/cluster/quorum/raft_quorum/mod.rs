@@ -28,12 +28,12 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use self::member::Member;
-use super::{
+use crate::clock::MonotonicTime;
+use crate::error::{Error, LogDirProblem};
+use crate::log::metadata::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, PersistSeq, QuorumContext, QuorumStatus, Role,
     VoterChange, VoterChangeError,
 };
-use crate::clock::MonotonicTime;
-use crate::error::{Error, LogDirProblem};
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// The [`MetadataQuorum`] for a cluster with several voters. Requires the `raft` feature.

@@ -1,0 +1,137 @@
+//! A partition that this node stores, and the interface that decides when its writes are committed.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use crate::clock::MonotonicTime;
+use crate::error::Result;
+use crate::partition::{AppendTicket, Partition};
+use crate::types::{LeaderEpoch, Offset};
+use crate::util::sync::Notify;
+
+/// A local replica. In a standalone log it is always the leader, and a record is committed once it is durable.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    partition: Partition,
+    changed: Notify,
+    /// `None` in a standalone log.
+    role: Option<Arc<dyn ReplicaRole>>,
+}
+
+impl Replica {
+    pub(crate) fn standalone(partition: Partition) -> Arc<Self> {
+        let changed = Notify::default();
+        // Only the fetches of Kafka clients wait for a standalone replica.
+        if cfg!(feature = "wire") {
+            let changed = changed.clone();
+            partition.set_observer(Box::new(move || changed.notify()));
+        }
+        Arc::new(Self { partition, changed, role: None })
+    }
+
+    pub(crate) fn with_role(partition: Partition, changed: Notify, role: Arc<dyn ReplicaRole>) -> Arc<Self> {
+        Arc::new(Self { partition, changed, role: Some(role) })
+    }
+
+    pub(crate) fn role(&self) -> Option<&dyn ReplicaRole> {
+        self.role.as_deref()
+    }
+
+    #[inline]
+    pub(crate) const fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    #[inline]
+    pub(crate) const fn is_standalone(&self) -> bool {
+        self.role.is_none()
+    }
+
+    /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
+    #[inline]
+    pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        match self.role() {
+            Some(role) => role.check_leader(expected),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless this replica follows in the `expected` epoch and its high watermark keeps up with the leader's.
+    pub(crate) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
+        match self.role() {
+            Some(role) => role.check_readable_follower(expected),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless this replica is the leader and its ISR is large enough to commit records.
+    #[inline]
+    pub(crate) fn check_min_isr(&self) -> Result<()> {
+        match self.role() {
+            Some(role) => role.check_min_isr(),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails while the high watermark of a new leader may be below that of its predecessor (KIP-207).
+    pub(crate) fn check_offsets_available(&self) -> Result<()> {
+        match self.role() {
+            Some(role) => role.check_offsets_available(),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns `Ok` if an append was committed, an error if it failed, or `None` if it is still pending. In a cluster,
+    /// the records may still be committed after an error.
+    pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
+        match self.role() {
+            Some(role) => role.poll_committed(ticket),
+            None => self.partition.poll_durable(ticket),
+        }
+    }
+
+    /// Waits until [`Self::poll_committed`] has a result. A standalone replica syncs on the calling thread.
+    pub(crate) async fn committed(&self, ticket: AppendTicket) -> Result<()> {
+        if self.is_standalone() {
+            return self.partition.wait_durable(ticket);
+        }
+        if self.partition.durable_offset() < ticket.end() {
+            self.partition.request_flush();
+        }
+        self.changed.until(|| self.poll_committed(ticket)).await
+    }
+
+    /// Fires when the log start offset, the high watermark, the last stable offset, the role or the ISR
+    /// changes, and when the replica fails or is repaired. A standalone replica needs the `wire` feature for this.
+    pub(crate) const fn changed(&self) -> &Notify {
+        &self.changed
+    }
+
+    /// Returns the latest time at which this replica is known to have been the only leader, or `None` if there is no
+    /// such time.
+    pub(crate) fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        match self.role() {
+            Some(role) => role.leadership_confirmed_at(now),
+            None => Some(now),
+        }
+    }
+}
+
+/// The role of a replica in a cluster. [`Replica`] documents the methods that it forwards.
+pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
+    fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()>;
+
+    fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()>;
+
+    fn check_min_isr(&self) -> Result<()>;
+
+    fn check_offsets_available(&self) -> Result<()>;
+
+    fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>>;
+
+    fn leadership_confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime>;
+
+    /// During a reassignment, returns the offset up to which all target replicas have copied the leader's log.
+    fn copied_offset(&self) -> Option<Offset>;
+}
