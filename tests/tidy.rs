@@ -25,16 +25,17 @@ const LAYERS: &[&[&str]] = &[
         "log::metadata::quorum",
         "cluster::replication",
     ],
-    NODE,
+    &["cluster::quorum"],
+    &["log"],
     &["producer", "consumer", "lag"],
-    &["log::admin::groups", "log::admin::stats", "cluster::admin"],
+    &["log::admin::groups", "log::admin::stats"],
     &["log::handle"],
-    &["tools", "wire"],
+    &["cluster", "tools"],
+    &["cluster::admin"],
+    &["cluster::builder"],
+    &["wire"],
     &["admin", "testkit", "guide"],
 ];
-
-/// The components of a node, which may import from each other.
-const NODE: &[&str] = &["log", "cluster"];
 
 /// Restricted names, each with the files and directories that may use it.
 const RESTRICTED: &[(&str, &[&str])] = &[
@@ -281,9 +282,12 @@ fn modules_import_only_from_lower_layers() {
             {
                 violations.push(format!("{path} imports crate::{imported}; import it from its module"));
             }
+            // Some modules of `cluster` are in low layers only to limit what they import.
+            if import[0] == "cluster" && !matches!(module[0], "cluster" | "wire" | "testkit" | "guide") {
+                violations.push(format!("{path} imports {imported}; define an interface that `cluster` implements"));
+            }
             match layer(&import) {
                 Some((index, entry)) if index < own_layer || entry == own_entry => {}
-                Some((index, _)) if index == own_layer && LAYERS[index] == NODE => {}
                 Some(_) => violations.push(format!("{path} imports {imported}, which is not in a lower layer")),
                 None => violations.push(format!("{path} imports crate::{imported}; import it from its module")),
             }

@@ -41,8 +41,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
     let log_id = random.uuid();
     let directory_id = random.uuid();
 
-    let standalone =
-        NodeOptions { background_threads: false, cluster_id: None, member: None, transport: None, ..options };
+    let standalone = NodeOptions { background_threads: false, cluster_id: None, ..options };
     match Node::open(standalone) {
         Ok(node) => {
             // Close the node even after a failure.

@@ -3,15 +3,20 @@
 //! [`LogBuilder::cluster`](crate::LogBuilder::cluster) starts a node, and [`Cluster`] administers a running cluster.
 
 pub(crate) mod admin;
+mod builder;
+pub(crate) mod clients;
 pub(crate) mod conversion;
 pub(crate) mod disk_monitor;
 pub(crate) mod membership;
+pub(crate) mod peers;
 pub mod quorum;
 pub(crate) mod rejoin_backoff;
 pub(crate) mod replica;
 pub(crate) mod replica_manager;
 pub mod replication;
 pub(crate) mod rpc;
+pub(crate) mod startup;
+pub(crate) mod transaction;
 pub mod transport;
 
 pub use admin::description::{ClusterDescription, DataLoss, NodeDescription};

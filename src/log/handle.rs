@@ -1,30 +1,25 @@
 //! [`Log`], the main entry point: administration, and builders for producers, consumers and readers.
 
+use std::any::Any;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::cluster::admin::handle::Cluster;
-use crate::cluster::conversion::convert_to_cluster;
-use crate::cluster::membership::{MemberOptions, QuorumProtocol};
-use crate::cluster::replica_manager::ReplicationFactory;
-use crate::cluster::replication::{Replication, ReplicationContext};
-use crate::cluster::transport::Transport;
-use crate::config::{
-    CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig,
-};
+#[cfg(doc)]
+use crate::config::ClusterConfig;
+use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::error::{CloseReason, Error, Result};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
-use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
-use crate::log::startup::{NodeOptions, format_voter};
+use crate::log::startup::NodeOptions;
 use crate::partition::{CompactionReport, Partition, RecoveryReport};
 use crate::producer::{ProducerBuilder, TransactionalProducerBuilder};
 use crate::storage::{FileStorage, Storage};
-use crate::types::{NodeId, Offset, PartitionState, TopicId, TopicPartition};
+use crate::types::{Offset, PartitionState, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::sync::ProcessLocal;
 
@@ -121,13 +116,15 @@ pub struct LogBuilder {
     journal: JournalConfig,
     groups: GroupConfig,
     seed: Option<u64>,
-    cluster: Option<(NodeId, ClusterConfig)>,
-    transport: Option<Arc<dyn Transport>>,
-    rack: Option<String>,
+    /// `None` until a setting for clusters is changed.
+    pub(crate) opener: Option<Box<dyn NodeOpener>>,
     client_address: Option<(String, u16)>,
-    client_only: bool,
-    replication: ReplicationFactory,
-    quorum: QuorumProtocol,
+}
+
+/// The settings of a [`LogBuilder`] that a higher layer defines, and which decide how the node is opened.
+pub(crate) trait NodeOpener: Any + fmt::Debug + Send + Sync {
+    /// Opens the node. `client_address` is the host and port at which Kafka clients reach it.
+    fn open(self: Box<Self>, options: NodeOptions, client_address: Option<&(String, u16)>) -> Result<Arc<Node>>;
 }
 
 impl LogBuilder {
@@ -215,50 +212,6 @@ impl LogBuilder {
         self
     }
 
-    /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
-    ///
-    /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
-    ///
-    /// [`open`](Self::open) returns without waiting for the controller; use [`Cluster::wait_for_nodes`] for that. If
-    /// the cluster rejects the node, `wait_for_nodes` and all later calls return the reason.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use taffrail::config::ClusterConfig;
-    /// use taffrail::cluster::transport::InProcessNetwork;
-    /// use taffrail::types::NodeId;
-    /// use taffrail::{Log, TopicConfig};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let root = directory.path();
-    /// let network = InProcessNetwork::new();
-    /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
-    /// Log::format(root.join("1"), NodeId(1), &cluster)?;
-    ///
-    /// let open = |id: NodeId| {
-    ///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), network.join(id)).open()
-    /// };
-    /// let (first, second) = (open(NodeId(1))?, open(NodeId(2))?);
-    /// first.cluster()?.wait_for_nodes(2, Duration::from_secs(30))?;
-    /// second.create_topic("orders", TopicConfig::new().partitions(4).replication_factor(2))?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[doc(alias = "node.id")]
-    pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
-        self.cluster = Some((node_id, config));
-        self.transport = Some(Arc::new(transport));
-        self
-    }
-
-    /// Sets the rack or availability zone of a node in a cluster (Kafka: `broker.rack`). The replicas of a new
-    /// partition are spread over as many racks as possible. By default a node has no rack.
-    #[doc(alias = "broker.rack")]
-    pub fn rack(mut self, rack: impl Into<String>) -> Self {
-        self.rack = Some(rack.into());
-        self
-    }
-
     /// Sets the host and port at which Kafka clients reach this node's [`Server`](crate::wire::Server) (Kafka:
     /// `advertised.listeners`). In a cluster, the other nodes learn the address when this node registers. By default a
     /// node has no address, and Kafka clients cannot use the partitions that it leads.
@@ -267,62 +220,6 @@ impl LogBuilder {
     pub fn advertised_address(mut self, host: impl Into<String>, port: u16) -> Self {
         self.client_address = Some((host.into(), port));
         self
-    }
-
-    /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
-    /// to `false`.
-    pub const fn client_only(mut self, enabled: bool) -> Self {
-        self.client_only = enabled;
-        self
-    }
-
-    /// Sets the replication protocol of a node in a cluster. Defaults to
-    /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same protocol.
-    ///
-    /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
-    /// call into the log.
-    ///
-    /// The node logs and ignores impossible decisions by the protocol, such as a high watermark beyond the log end
-    /// offset. On a leader, such a decision also fails the writes that are waiting to be committed.
-    pub fn replication(
-        mut self,
-        factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
-    ) -> Self {
-        self.replication = ReplicationFactory(Arc::new(factory));
-        self
-    }
-
-    /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
-    /// otherwise to [`SingleNodeQuorum`](crate::cluster::quorum::SingleNodeQuorum). All voters must use the same
-    /// protocol.
-    ///
-    /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
-    /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
-    pub fn quorum<F>(mut self, factory: F) -> Self
-    where
-        F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
-    {
-        self.quorum = QuorumProtocol(Some(Arc::new(factory)));
-        self
-    }
-
-    /// Like [`Log::format`], but uses this builder's storage, clock, seed and quorum.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Log::format`].
-    pub fn format(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        self.quorum.validate(node_id, cluster)?;
-        format_voter(&self.into_options(), node_id, cluster)
-    }
-
-    /// Like [`Log::convert_to_cluster`], but uses this builder's storage, clock and seed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Log::convert_to_cluster`].
-    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        convert_to_cluster(self.into_options(), node_id, cluster)
     }
 
     /// Opens the log, creating the directory if it does not exist.
@@ -350,13 +247,16 @@ impl LogBuilder {
     /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
-    pub fn open(self) -> Result<Log> {
-        #[cfg(feature = "wire")]
-        let client_address = self.client_address.clone();
+    pub fn open(mut self) -> Result<Log> {
+        let opener = self.opener.take();
+        let client_address = self.client_address.take();
         let options = self.into_options();
         #[cfg(feature = "tools")]
         let storage = Arc::clone(&options.storage);
-        let node = Node::open(options)?;
+        let node = match opener {
+            Some(opener) => opener.open(options, client_address.as_ref())?,
+            None => Node::open(options)?,
+        };
         let inner = LogInner {
             node,
             #[cfg(feature = "tools")]
@@ -382,16 +282,6 @@ impl LogBuilder {
             journal: self.journal,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
-            member: self.cluster.map(|(node_id, config)| MemberOptions {
-                node_id,
-                config,
-                rack: self.rack,
-                client_only: self.client_only,
-                client_address: self.client_address,
-                replication: self.replication,
-                quorum: self.quorum,
-            }),
-            transport: self.transport,
         }
     }
 }
@@ -404,67 +294,6 @@ impl Log {
     /// Returns the same errors as [`LogBuilder::open`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::builder(directory).open()
-    }
-
-    /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
-    ///
-    /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
-    /// starts once all of them are running. Opening never formats a directory, so that voters that have lost their
-    /// disks cannot silently start an empty cluster. Do not format a node that joins or rejoins an existing cluster.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
-    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
-    ///   voters, or if it has several voters and the `raft` feature is disabled.
-    /// - [`Error::Locked`] if the directory is open.
-    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
-    pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        Self::builder(directory).format(node_id, cluster)
-    }
-
-    /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
-    ///
-    /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
-    /// be the only voter in `cluster`, and all other nodes start with an empty directory.
-    ///
-    /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
-    /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use taffrail::config::ClusterConfig;
-    /// use taffrail::cluster::transport::InProcessNetwork;
-    /// use taffrail::types::NodeId;
-    /// use taffrail::{Log, TopicConfig};
-    /// # let directory = tempfile::tempdir()?;
-    /// # let path = directory.path().join("data");
-    /// let standalone = Log::open(&path)?;
-    /// standalone.create_topic("orders", TopicConfig::new())?;
-    /// standalone.close()?;
-    ///
-    /// let (id, network) = (NodeId(1), InProcessNetwork::new());
-    /// let cluster = ClusterConfig::new("shop", [id]);
-    /// Log::convert_to_cluster(&path, id, &cluster)?;
-    /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
-    /// node.cluster()?.wait_for_nodes(1, Duration::from_secs(30))?;
-    /// assert_eq!(node.list_topics(), ["orders"]);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
-    ///   a setting that clusters do not support. The log stays standalone.
-    /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
-    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
-    ///   call with the same arguments.
-    /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.
-    pub fn convert_to_cluster(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-        Self::builder(directory).convert_to_cluster(node_id, cluster)
     }
 
     /// Returns a builder for opening the log with custom storage, clock or configuration.
@@ -482,13 +311,8 @@ impl Log {
             journal: JournalConfig::new(),
             groups: GroupConfig::new(),
             seed: None,
-            cluster: None,
-            transport: None,
-            rack: None,
+            opener: None,
             client_address: None,
-            client_only: false,
-            replication: ReplicationFactory::default(),
-            quorum: QuorumProtocol::default(),
         }
     }
 
@@ -1015,7 +839,7 @@ impl Log {
     /// Returns the time on the log's [`Clock`] at which [`Self::tick`] next has work, or `None` if the log is closed.
     ///
     /// The time may be in the past. Using the log or one of its clients can make it earlier. In a cluster, also call
-    /// `tick` whenever a frame has arrived on the [`Transport`].
+    /// `tick` whenever a frame has arrived on the [`Transport`](crate::Transport).
     #[must_use]
     pub fn next_tick(&self) -> Option<MonotonicTime> {
         if self.node().check_open().is_err() {
@@ -1031,15 +855,6 @@ impl Log {
             Some(cluster) => cluster.id.clone(),
             None => self.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),
         }
-    }
-
-    /// Returns a handle for administering the cluster that this node belongs to.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::InvalidConfig`] if the log is standalone, that is, was opened without [`LogBuilder::cluster`].
-    pub fn cluster(&self) -> Result<Cluster> {
-        Cluster::new(self.node())
     }
 
     /// Checks that the log is still running. This never waits for the disk or for another node.

@@ -11,6 +11,7 @@ pub(crate) mod leader;
 pub(crate) mod manager;
 pub(crate) mod metadata;
 pub(crate) mod node;
+pub(crate) mod peers;
 pub(crate) mod produce;
 pub(crate) mod replica;
 pub(crate) mod runtime;

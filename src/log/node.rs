@@ -7,16 +7,16 @@
 //!
 //! | Component | Responsibility |
 //! |---|---|
-//! | [`DiskMonitor`] | in a cluster, whether the disk is broken or does not respond |
-//! | [`DiskReserve`] | disk space for the writes that are needed to recover from a full disk |
+//! | `DiskMonitor` | in a cluster, whether the disk is broken or does not respond |
+//! | `DiskReserve` | disk space for the writes that are needed to recover from a full disk |
 //! | [`Environment`] | the clock, random numbers, the closed flag and the errors of background work |
 //! | [`Scheduler`] | background threads, deadlines, blocking waits and the executor for `async` tasks |
 //! | [`MetadataCache`] | the committed cluster metadata, without partition handles |
 //! | [`LocalTopics`] | the route to each partition: its leader and any local replica |
-//! | [`Router`] | requests to and from other nodes |
+//! | [`Peers`] | in a cluster, requests to and from other nodes |
 //! | [`LogManager`] | the log directory, checkpoints, the journal, the flush queue, the log cleaner and metrics |
-//! | [`ReplicaManager`] | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
-//! | [`ControllerClient`] | the controller and applying its metadata: [`StandaloneController`] or [`ClusterMember`] |
+//! | `ReplicaManager` | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
+//! | [`ControllerClient`] | the controller and applying its metadata: `StandaloneController` or `ClusterMember` |
 //! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
 //! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
 //! | [`ProducerIdManager`] | the current block of producer ids |
@@ -49,7 +49,7 @@
 //! 7. In a cluster, the role of one replica.
 //! 8. A decompression slot of the [`LeaderAppender`] or the pass lock of the `SpaceReclaimer`, and then a partition's
 //!    locks.
-//! 9. The resize lock of the [`DiskReserve`].
+//! 9. The resize lock of the `DiskReserve`.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
@@ -69,27 +69,20 @@ use std::{fmt, mem};
 use super::admin::topic_changes::Admin;
 use super::fetch::read_service::ReadService;
 use super::group::coordinator::GroupCoordinator;
-use super::manager::disk_reserve::DiskReserve;
 use super::manager::local_topics::{LocalTopics, Topic};
-use super::manager::log_manager::{LogManager, LogManagerOptions};
+use super::manager::log_manager::LogManager;
 use super::manager::maintenance::Maintenance;
 use super::manager::retention::RetentionManager;
 use super::metadata::cache::MetadataCache;
 use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
-use super::metadata::standalone_controller::StandaloneController;
-use super::produce::{LeaderAppender, ProduceClient};
+use super::peers::Peers;
+use super::produce::{BatchSender, LeaderAppender};
 use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
-use super::startup::{NodeOptions, Startup, StartupMode};
+use super::startup::{BaseComponents, NodeOptions, open_standalone};
 use crate::clock::Clock;
-use crate::cluster::disk_monitor::DiskMonitor;
-use crate::cluster::membership::{ClusterMember, MemberContext};
-use crate::cluster::replica_manager::ReplicaManager;
-use crate::cluster::rpc::handlers;
-use crate::cluster::rpc::handlers::produce::ProduceHandler;
-use crate::cluster::rpc::router::Router;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
@@ -99,13 +92,13 @@ use crate::util::trace;
 
 use super::fetch::partition_client::PartitionClient;
 use super::group::client::GroupClient;
-use super::transaction::coordinator::TransactionClient;
+use super::transaction::coordinator::{Coordinator, StandaloneCoordinator, TransactionClient};
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
-    router: Arc<Router>,
+    peers: Option<Box<dyn Peers>>,
     metadata: Arc<MetadataCache>,
     log_manager: Arc<LogManager>,
     #[cfg(feature = "wire")]
@@ -124,7 +117,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Opens a log directory, creating it if necessary.
+    /// Opens the directory of a standalone log, creating it if necessary.
     ///
     /// 1. Validate and lock the directory, and check `meta.properties`.
     /// 2. Delete the clean-shutdown file, load the checkpoints and the cluster metadata, and replay the journal.
@@ -132,79 +125,28 @@ impl Node {
     /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
     /// 5. Load the coordinators and start the background threads.
     ///
-    /// A node in a cluster skips step 3. It opens its replicas in the background, once it has registered.
-    ///
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
     /// recovery.
     pub(crate) fn open(mut options: NodeOptions) -> Result<Arc<Self>> {
-        let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory);
-        if options.member.is_some() {
-            options.storage = disk.storage();
-        }
-        let reserve = DiskReserve::new(options.storage, &options.directory, options.disk_reserve_bytes);
-        options.storage = reserve.storage();
-        let Startup { log_dir, meta, was_clean, checkpoints, node_id, seed, mode } = Startup::open(&options)?;
-        let cluster = options.member.map(|member| member.config);
-        let env = Arc::new(Environment::new(node_id, cluster, options.directory, options.storage, options.clock, seed));
-        let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
-        let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), options.transport);
-        let log_manager = LogManager::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            log_dir,
-            checkpoints,
-            mode.metadata_partition(),
-            LogManagerOptions {
-                cleaner: options.cleaner,
-                corruption_policy: options.corruption_policy,
-                journal: options.journal,
-                quota: options.disk_quota,
-                reserve,
-            },
-        );
-        log_manager.start_journal();
-        let log_manager = Arc::new(log_manager);
-        let metadata = Arc::new(MetadataCache::new());
-        let mode = match mode {
-            StartupMode::Standalone(controller) => {
-                let controller = StandaloneController::new(
-                    Arc::clone(&env),
-                    *controller,
-                    Arc::clone(&metadata),
-                    Arc::clone(&log_manager),
-                );
-                ControllerMode::Standalone(Box::new(controller))
-            }
-            StartupMode::Cluster(member) => {
-                log_manager.set_needs_recovery(!was_clean);
-                let replicas = ReplicaManager::new(
-                    Arc::clone(&env),
-                    member.options.config.clone(),
-                    Arc::clone(&scheduler),
-                    Arc::clone(&router),
-                    member.options.replication.clone(),
-                );
-                handlers::replica_fetch::register(&router, &replicas);
-                let context = MemberContext {
-                    env: &env,
-                    scheduler: &scheduler,
-                    router: &router,
-                    metadata: &metadata,
-                    log_manager: &log_manager,
-                    replicas: &replicas,
-                    disk: &disk,
-                };
-                let member = ClusterMember::start(&context, *member);
-                replicas.start(Arc::clone(&member) as _);
-                handlers::controller::register(&router, member.service());
-                ControllerMode::Cluster(member)
-            }
-        };
-        let node = Self::assemble(env, scheduler, router, metadata, log_manager, mode, options.groups);
-        if let Err(error) = node.start(meta.as_ref(), options.cluster_id) {
+        let (base, controller) = open_standalone(&mut options)?;
+        Self::start(options, base, ControllerMode::Standalone(Box::new(controller)), None)
+    }
+
+    /// Creates the remaining components and starts them. `peers` is `None` for a standalone log.
+    pub(crate) fn start(
+        options: NodeOptions,
+        base: BaseComponents,
+        mode: ControllerMode,
+        peers: Option<Box<dyn Peers>>,
+    ) -> Result<Arc<Self>> {
+        let BaseComponents { env, scheduler, metadata, log_manager, meta, was_clean } = base;
+        let node = Self::assemble(env, scheduler, peers, metadata, log_manager, mode, options.groups);
+        if let Err(error) = node.start_components(meta.as_ref(), options.cluster_id) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
-            node.router.shut_down();
+            if let Some(peers) = node.peers() {
+                peers.shut_down();
+            }
             node.log_manager.abort_startup(was_clean);
             return Err(error);
         }
@@ -215,7 +157,7 @@ impl Node {
     fn assemble(
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
-        router: Arc<Router>,
+        peers: Option<Box<dyn Peers>>,
         metadata: Arc<MetadataCache>,
         log_manager: Arc<LogManager>,
         mode: ControllerMode,
@@ -224,8 +166,8 @@ impl Node {
         let topics = log_manager.topics();
         let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
         let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
-        handlers::fetch::register(&router, &reads);
-        let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), &router, &reads));
+        let remote_reads = peers.as_ref().map(|peers| peers.connect_reads(&reads));
+        let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), remote_reads, &reads));
         let producer_ids = Arc::new(ProducerIdManager::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
@@ -240,34 +182,31 @@ impl Node {
             Arc::clone(&controller),
             group_config,
         ));
-        let transactions = Arc::new(TransactionClient::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            Arc::clone(&router),
-            Arc::clone(&metadata),
-            Arc::clone(topics),
-            Arc::clone(&controller),
-            Arc::clone(&producer_ids),
-            Arc::clone(&groups),
-        ));
-        handlers::groups::register(&router, &groups);
+        let coordinator = match &peers {
+            Some(peers) => Coordinator::Cluster(peers.transaction_coordinator(&controller, &producer_ids, &groups)),
+            None => Coordinator::Standalone(StandaloneCoordinator::new(
+                Arc::clone(&env),
+                Arc::clone(&scheduler),
+                Arc::clone(&metadata),
+                Arc::clone(topics),
+                Arc::clone(&controller),
+                Arc::clone(&producer_ids),
+                Arc::clone(&groups),
+            )),
+        };
+        let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
+        let remote_groups = peers.as_ref().map(|peers| peers.connect_groups(&groups));
         let groups = GroupClient::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
             Arc::clone(topics),
-            Arc::clone(&router),
+            remote_groups,
             Arc::clone(&controller),
             groups,
         );
         let appender = LeaderAppender::new(Arc::clone(scheduler.executor()), Arc::clone(&transactions));
-        if env.cluster().is_some() {
-            let handler = ProduceHandler {
-                node: env.node_id(),
-                executor: Arc::clone(scheduler.executor()),
-                topics: Arc::clone(topics),
-                appender: appender.clone(),
-            };
-            handler.register(&router);
+        if let Some(peers) = &peers {
+            peers.serve_appends(appender.clone());
         }
         let retention = RetentionManager::new(
             Arc::clone(&env),
@@ -281,7 +220,7 @@ impl Node {
         Self {
             env,
             scheduler,
-            router,
+            peers,
             metadata,
             log_manager,
             #[cfg(feature = "wire")]
@@ -298,7 +237,7 @@ impl Node {
         }
     }
 
-    fn start(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
+    fn start_components(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
         if let ControllerMode::Standalone(controller) = self.controller.mode() {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup()?;
@@ -311,15 +250,14 @@ impl Node {
         self.log_manager.reserve().refill()?;
         self.groups.local_coordinator().start();
         self.transactions.start();
-        if let Some(coordinator) = self.transactions.cluster() {
+        if self.peers.is_some() {
             self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
-            handlers::transactions::register(&self.router, coordinator);
         }
         self.log_manager.metrics().report_recoveries();
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
             flush_queue: Arc::clone(self.log_manager.flush_queue()),
-            network: self.router.poller(),
+            network: self.peers().map(Peers::poller),
             workers: vec![Arc::downgrade(&self.maintenance) as _, Arc::downgrade(self.log_manager.cleaner()) as _],
         })
     }
@@ -357,7 +295,9 @@ impl Node {
             return Ok(());
         }
         self.scheduler.close();
-        self.router.shut_down();
+        if let Some(peers) = self.peers() {
+            peers.shut_down();
+        }
         if let Some(member) = self.controller.cluster() {
             member.close(reason);
         }
@@ -406,8 +346,9 @@ impl Node {
         &self.scheduler
     }
 
-    pub(crate) fn router(&self) -> &Arc<Router> {
-        &self.router
+    /// Returns the connection to the other nodes, or `None` in a standalone log.
+    pub(crate) fn peers(&self) -> Option<&dyn Peers> {
+        self.peers.as_deref()
     }
 
     pub(crate) fn metadata(&self) -> &MetadataCache {
@@ -462,12 +403,9 @@ impl Node {
         async move { controller.sync_metadata(deadline).await }
     }
 
-    /// Creates the client through which a producer reaches the leaders of a cluster.
-    pub(crate) fn produce_client(&self, acks: Acks, transactional_id: Option<&str>) -> ProduceClient {
-        let executor = Arc::clone(self.scheduler.executor());
-        let router = Arc::clone(&self.router);
-        let timeout = self.env.cluster().map(|cluster| cluster.request_timeout).unwrap_or_default();
-        ProduceClient::new(executor, router, self.appender.clone(), timeout, acks, transactional_id.map(Arc::from))
+    /// Creates the sender through which a producer reaches the leaders, or returns `None` in a standalone log.
+    pub(crate) fn batch_sender(&self, acks: Acks, transactional_id: Option<&str>) -> Option<Box<dyn BatchSender>> {
+        Some(self.peers()?.batch_sender(self.appender.clone(), acks, transactional_id))
     }
 
     pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {
@@ -565,14 +503,12 @@ impl Node {
             corruption_policy: crate::config::CorruptionPolicy::default(),
             groups,
             seed: 7,
-            member: None,
-            transport: None,
         };
         Self::open(options).expect("the test node should open")
     }
 
     #[cfg(not(loom))]
-    pub(crate) fn transactions(&self) -> &super::transaction::coordinator::StandaloneCoordinator {
+    pub(crate) fn transactions(&self) -> &StandaloneCoordinator {
         self.transactions.standalone()
     }
 
@@ -610,8 +546,6 @@ mod tests {
                 corruption_policy: crate::config::CorruptionPolicy::default(),
                 groups: GroupConfig::new(),
                 seed: 7,
-                member: None,
-                transport: None,
             };
             let node = Node::open(options).unwrap();
             node.groups().ensure_offsets_topic().unwrap();

@@ -3,13 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
+use super::manager::disk_reserve::DiskReserve;
+use super::manager::log_dir::{LogDir, METADATA_DIR, check_meta_properties};
+use super::manager::log_manager::{LogManager, LogManagerOptions};
+use super::metadata::cache::MetadataCache;
 use super::metadata::metadata_log::MetadataLog;
 use super::metadata::quorum_controller::QuorumController;
-use super::runtime::environment::mix_seed;
+use super::metadata::standalone_controller::StandaloneController;
+use super::runtime::environment::{Environment, mix_seed};
+use super::runtime::scheduler::Scheduler;
 use crate::clock::Clock;
-use crate::cluster::membership::{ClusterDirectory, LoadedMember, MemberOptions};
-use crate::cluster::transport::Transport;
 use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::metadata::state_machine::check_cluster_id;
@@ -34,115 +37,100 @@ pub(crate) struct NodeOptions {
     pub(crate) journal: JournalConfig,
     pub(crate) groups: GroupConfig,
     pub(crate) seed: u64,
-    /// `None` for a standalone log.
-    pub(crate) member: Option<MemberOptions>,
-    /// `None` for a standalone log.
-    pub(crate) transport: Option<Arc<dyn Transport>>,
+}
+
+impl NodeOptions {
+    pub(crate) fn validate(&self) -> Result<()> {
+        self.cleaner.validate()?;
+        self.groups.validate()?;
+        self.journal.validate()?;
+        if let Some(quota) = &self.disk_quota {
+            quota.validate()?;
+        }
+        Ok(())
+    }
+
+    /// Creates the disk reserve, and replaces the storage with one that uses it.
+    pub(crate) fn install_disk_reserve(&mut self) -> Arc<DiskReserve> {
+        let reserve = DiskReserve::new(Arc::clone(&self.storage), &self.directory, self.disk_reserve_bytes);
+        self.storage = reserve.storage();
+        reserve
+    }
+
+    /// Creates the environment. `seed` must combine the configured seed with stored state, so that this run does not
+    /// generate the same ids as an earlier one.
+    pub(crate) fn environment(&self, node_id: NodeId, cluster: Option<ClusterConfig>, seed: u64) -> Arc<Environment> {
+        let storage = Arc::clone(&self.storage);
+        let clock = Arc::clone(&self.clock);
+        Arc::new(Environment::new(node_id, cluster, self.directory.clone(), storage, clock, seed))
+    }
 }
 
 /// A locked log directory whose clean-shutdown file has been removed.
-pub(crate) struct Startup {
-    pub(crate) log_dir: LogDir,
-    pub(crate) meta: Option<MetaProperties>,
-    pub(crate) was_clean: bool,
-    pub(crate) checkpoints: Arc<OffsetCheckpoints>,
-    pub(crate) node_id: NodeId,
-    /// The seed for this run. It combines the configured seed with stored state, so that this run does not generate the
-    /// same ids as an earlier one.
-    pub(crate) seed: u64,
-    pub(crate) mode: StartupMode,
-}
-
-/// The loaded state that depends on whether the log is part of a cluster.
-pub(crate) enum StartupMode {
-    Standalone(Box<QuorumController>),
-    Cluster(Box<LoadedMember>),
-}
-
-impl StartupMode {
-    pub(crate) fn metadata_partition(&self) -> Option<Partition> {
-        match self {
-            Self::Standalone(controller) => Some(controller.partition().clone()),
-            Self::Cluster(member) => member.metadata_partition().cloned(),
-        }
-    }
-}
-
-impl Startup {
-    pub(crate) fn open(options: &NodeOptions) -> Result<Self> {
-        let NodeOptions { directory, storage, clock, member, .. } = options;
-        options.cleaner.validate()?;
-        options.groups.validate()?;
-        options.journal.validate()?;
-        if let Some(member) = member {
-            member.quorum.validate(member.node_id, &member.config)?;
-        }
-        if let Some(quota) = &options.disk_quota {
-            quota.validate()?;
-        }
-
-        let (log_dir, meta) = lock_directory(options, member.as_ref().map(|member| (member.node_id, &member.config)))?;
-        let cluster = match member {
-            Some(member) => {
-                let cluster_directory =
-                    ClusterDirectory::open(&log_dir, member.node_id, &member.config, &**clock, options.seed)?;
-                Some((member, cluster_directory))
-            }
-            None if log_dir.is_in_cluster => return Err(log_dir.error(LogDirProblem::InCluster)),
-            None => None,
-        };
-        let node_id = match (member, &meta) {
-            (Some(member), _) => member.node_id,
-            (None, Some(meta)) => meta.node_id,
-            (None, None) => NodeId::default(),
-        };
-
-        let was_clean = log_dir.remove_clean_shutdown_file()?;
-        let restore_clean_shutdown_file = |_: &Error| log_dir.restore_clean_shutdown_file(was_clean);
-        let checkpoints = OffsetCheckpoints::open(Arc::clone(storage), directory, was_clean)
-            .inspect_err(restore_clean_shutdown_file)?;
-        let checkpoints = Arc::new(checkpoints);
-        let loader = ModeLoader { options, log_dir: &log_dir, meta: meta.as_ref(), checkpoints: &checkpoints, node_id };
-        let result = match cluster {
-            Some((member, cluster_directory)) => loader.load_cluster(member, cluster_directory),
-            None => loader.load_standalone(),
-        };
-        let (seed, mode) = result.inspect_err(restore_clean_shutdown_file)?;
-        Ok(Self { log_dir, meta, was_clean, checkpoints, node_id, seed, mode })
-    }
-}
-
-/// Loads the [`StartupMode`] and the seed for this run from a locked directory.
-struct ModeLoader<'a> {
+pub(crate) struct Startup<'a> {
     options: &'a NodeOptions,
-    log_dir: &'a LogDir,
-    meta: Option<&'a MetaProperties>,
-    checkpoints: &'a Arc<OffsetCheckpoints>,
-    node_id: NodeId,
+    pub(crate) checkpoints: Arc<OffsetCheckpoints>,
+    pub(crate) log_dir: LogDir,
+    meta: Option<MetaProperties>,
+    was_clean: bool,
 }
 
-impl ModeLoader<'_> {
-    fn load_cluster(&self, member: &MemberOptions, mut directory: ClusterDirectory) -> Result<(u64, StartupMode)> {
-        let seed = directory.next_seed();
-        let (voter_storage, voter) = directory.open_voter(
-            self.log_dir,
-            self.node_id,
-            &member.config,
-            &member.quorum,
-            self.checkpoints,
-            &self.options.clock,
-        )?;
-        if let Some(voter) = &voter {
-            self.check_stored_cluster_id(&voter.controller)?;
-        }
-        let member = LoadedMember { options: member.clone(), directory, voter_storage, voter };
-        Ok((seed, StartupMode::Cluster(Box::new(member))))
+impl<'a> Startup<'a> {
+    /// Removes the clean-shutdown file and loads the checkpoints.
+    pub(crate) fn begin(options: &'a NodeOptions, log_dir: LogDir, meta: Option<MetaProperties>) -> Result<Self> {
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        let checkpoints = OffsetCheckpoints::open(Arc::clone(&options.storage), &options.directory, was_clean)
+            .inspect_err(|_| log_dir.restore_clean_shutdown_file(was_clean))?;
+        Ok(Self { options, checkpoints: Arc::new(checkpoints), log_dir, meta, was_clean })
     }
 
-    fn load_standalone(&self) -> Result<(u64, StartupMode)> {
-        let controller = MetadataLog::open(self.log_dir, self.checkpoints, &self.options.clock)
-            .and_then(|log| QuorumController::open(log, self.node_id))
-            .map_err(|error| as_metadata_error(self.log_dir, error))?;
+    /// Restores the clean-shutdown file, if there was one, after the metadata has failed to load.
+    pub(crate) fn abort(&self) {
+        self.log_dir.restore_clean_shutdown_file(self.was_clean);
+    }
+
+    pub(crate) fn check_stored_cluster_id(&self, controller: &QuorumController) -> Result<()> {
+        let configured_id = self.options.cluster_id.as_deref();
+        check_cluster_ids_match(
+            &self.options.directory,
+            controller.image().cluster_id(),
+            self.meta.as_ref(),
+            configured_id,
+        )
+    }
+
+    /// Passes the directory to a new log manager, and starts its journal.
+    pub(crate) fn finish(
+        self,
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        metadata_partition: Option<Partition>,
+        reserve: Arc<DiskReserve>,
+    ) -> BaseComponents {
+        let Self { options, checkpoints, log_dir, meta, was_clean } = self;
+        let log_manager = LogManager::new(
+            Arc::clone(&env),
+            Arc::clone(&scheduler),
+            log_dir,
+            checkpoints,
+            metadata_partition,
+            LogManagerOptions {
+                cleaner: options.cleaner,
+                corruption_policy: options.corruption_policy,
+                journal: options.journal,
+                quota: options.disk_quota,
+                reserve,
+            },
+        );
+        log_manager.start_journal();
+        let metadata = Arc::new(MetadataCache::new());
+        BaseComponents { env, scheduler, metadata, log_manager: Arc::new(log_manager), meta, was_clean }
+    }
+
+    fn load_standalone(&self, node_id: NodeId) -> Result<QuorumController> {
+        let controller = MetadataLog::open(&self.log_dir, &self.checkpoints, &self.options.clock)
+            .and_then(|log| QuorumController::open(log, node_id))
+            .map_err(|error| as_metadata_error(&self.log_dir, error))?;
         let image = controller.image();
         if image.is_cluster() && image.nodes().next().is_none() {
             return Err(self.log_dir.error(LogDirProblem::UnfinishedConversion));
@@ -151,14 +139,61 @@ impl ModeLoader<'_> {
         if image.is_cluster() {
             return Err(self.log_dir.error(LogDirProblem::InCluster));
         }
-        let seed = mix_seed(self.options.seed, image.version());
-        Ok((seed, StartupMode::Standalone(Box::new(controller))))
+        Ok(controller)
     }
+}
 
-    fn check_stored_cluster_id(&self, controller: &QuorumController) -> Result<()> {
-        let configured_id = self.options.cluster_id.as_deref();
-        check_cluster_ids_match(&self.options.directory, controller.image().cluster_id(), self.meta, configured_id)
+/// The components on which the controller builds, and what startup found in the directory.
+pub(crate) struct BaseComponents {
+    pub(crate) env: Arc<Environment>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) metadata: Arc<MetadataCache>,
+    pub(crate) log_manager: Arc<LogManager>,
+    pub(crate) meta: Option<MetaProperties>,
+    pub(crate) was_clean: bool,
+}
+
+/// Locks the directory of a standalone log, and loads its controller.
+pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponents, StandaloneController)> {
+    let reserve = options.install_disk_reserve();
+    options.validate()?;
+    let cluster_id = options.cluster_id.as_deref();
+    if let Some(id) = cluster_id {
+        validate_cluster_id(id)?;
     }
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id)?;
+    check_no_unfinished_repair(&log_dir)?;
+    let meta = log_dir.read_meta_properties()?;
+    check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;
+    if log_dir.is_in_cluster {
+        return Err(log_dir.error(LogDirProblem::InCluster));
+    }
+    let node_id = meta.as_ref().map(|meta| meta.node_id).unwrap_or_default();
+
+    let startup = Startup::begin(options, log_dir, meta)?;
+    let controller = startup.load_standalone(node_id).inspect_err(|_| startup.abort())?;
+    let seed = mix_seed(options.seed, controller.image().version());
+    let env = options.environment(node_id, None, seed);
+    let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
+    let base = startup.finish(env, scheduler, Some(controller.partition().clone()), reserve);
+    let controller = StandaloneController::new(
+        Arc::clone(&base.env),
+        controller,
+        Arc::clone(&base.metadata),
+        Arc::clone(&base.log_manager),
+    );
+    Ok((base, controller))
+}
+
+pub(crate) fn validate_cluster_id(id: &str) -> Result<()> {
+    check_cluster_id(id).map_err(|reason| Error::InvalidName { name: id.to_owned(), reason })
+}
+
+pub(crate) fn check_no_unfinished_repair(log_dir: &LogDir) -> Result<()> {
+    if log_dir.has_unfinished_repair()? {
+        return Err(log_dir.error(LogDirProblem::UnfinishedRepair));
+    }
+    Ok(())
 }
 
 /// Converts corruption in a file of the metadata log to the error that explains how to repair it.
@@ -169,73 +204,6 @@ fn as_metadata_error(log_dir: &LogDir, error: Error) -> Error {
         _ => return error,
     };
     Error::CorruptMetadataLog { path: log_dir.path(METADATA_DIR), offset, reason }
-}
-
-/// Prepares the directory of a new cluster's voter.
-pub(crate) fn format_voter(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
-    if !cluster.voters.contains(&node_id) {
-        let reason = format!("node {node_id} is not a voter, and only voters are formatted");
-        return Err(Error::InvalidConfig { setting: "voters", reason });
-    }
-    let (log_dir, _) = lock_directory(options, Some((node_id, cluster)))?;
-    ClusterDirectory::format(&log_dir, node_id, cluster, &options.clock, options.seed)
-}
-
-/// Validates the configured ids, locks the directory and checks its cluster id.
-fn lock_directory(
-    options: &NodeOptions,
-    cluster: Option<(NodeId, &ClusterConfig)>,
-) -> Result<(LogDir, Option<MetaProperties>)> {
-    let mut cluster_id = options.cluster_id.as_deref();
-    if let Some((node_id, cluster)) = cluster {
-        cluster.validate()?;
-        if i32::try_from(node_id.0).is_err() {
-            return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
-        }
-        if cluster_id.is_some_and(|id| id != cluster.id) {
-            let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
-            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
-        }
-        cluster_id = Some(cluster.id.as_str());
-    }
-    if let Some(name) = cluster_id {
-        check_cluster_id(name).map_err(|reason| Error::InvalidName { name: name.to_owned(), reason })?;
-    }
-    let exists =
-        |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
-    // Opening a backup turns it into a log, so reject it first if it cannot be used.
-    let is_backup =
-        || options.storage.list(&options.directory).is_ok_and(|all| crate::log::manager::backup_dir::is_backup(&all));
-    if cluster.is_some() && is_backup() && !exists(NODE_STATE_FILE) {
-        return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
-    }
-    // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
-    // be corrected. Whether it has joined can be checked only after it is locked.
-    let may_be_unused = cluster.is_some() && exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
-    let required_id = if may_be_unused { None } else { cluster_id };
-    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
-        match error {
-            // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
-            // configuring the log's cluster id would not help.
-            Error::InconsistentClusterId { path, .. }
-                if cluster.is_some() && exists(METADATA_DIR) && !exists(NODE_STATE_FILE) =>
-            {
-                Error::InvalidLogDir { path, reason: LogDirProblem::Standalone }
-            }
-            other => other,
-        }
-    })?;
-    if log_dir.has_unfinished_repair()? {
-        return Err(log_dir.error(LogDirProblem::UnfinishedRepair));
-    }
-    let meta = log_dir.read_meta_properties()?;
-    if let Err(error) = check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
-        if may_be_unused && ClusterDirectory::is_unused(&log_dir)? {
-            return Ok((log_dir, None));
-        }
-        return Err(error);
-    }
-    Ok((log_dir, meta))
 }
 
 /// Checks the cluster id in the metadata log against `meta.properties` and the configured id. Missing ids are ignored.

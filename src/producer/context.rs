@@ -1,5 +1,6 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
+use std::future::ready;
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::buffer_pool::BufferPool;
@@ -7,10 +8,11 @@ use super::builder::ProducerConfig;
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::node::Node;
-use crate::log::produce::ProduceClient;
+use crate::log::produce::{Attempt, BatchSender, Destination};
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
 use crate::log::runtime::scheduled_task::ScheduledTask;
+use crate::record::builder::BatchBuilder;
 use crate::types::{Acks, ProducerId};
 use crate::util::sync::Mutex;
 
@@ -22,7 +24,8 @@ pub(super) struct ProducerContext {
     pub(super) buffer_pool: Arc<BufferPool>,
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
-    pub(super) client: ProduceClient,
+    /// `None` in a standalone log.
+    batch_sender: Option<Box<dyn BatchSender>>,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
     /// The task that flushes batches when their linger time expires.
@@ -58,7 +61,7 @@ impl ProducerContext {
     ) -> Arc<Self> {
         let transactional_id = txn_manager.as_ref().map(|manager| manager.id.as_str());
         Arc::new(Self {
-            client: node.produce_client(config.acks, transactional_id),
+            batch_sender: node.batch_sender(config.acks, transactional_id),
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
@@ -88,6 +91,14 @@ impl ProducerContext {
         match self.append_thread() {
             Some(thread) => thread.submit(|()| work()),
             None => work(),
+        }
+    }
+
+    /// Makes one attempt to send a batch to a leader in a cluster.
+    pub(super) fn send_to_leader(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+        match &self.batch_sender {
+            Some(sender) => sender.send(to, batch),
+            None => Box::pin(ready(Err(Error::Internal("a standalone log appends its batches directly")))),
         }
     }
 

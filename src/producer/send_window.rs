@@ -395,7 +395,7 @@ impl SendWindow {
                     is_pipelined,
                     is_retry: batch.is_in_doubt,
                 };
-                let attempt = self.context.client.send(destination, &mut batch.buffer.builder);
+                let attempt = self.context.send_to_leader(destination, &mut batch.buffer.builder);
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
             }

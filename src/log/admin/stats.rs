@@ -3,6 +3,7 @@
 use crate::error::Result;
 use crate::lag::{MonitorRegistry, Rate};
 use crate::log::node::Node;
+use crate::log::peers::Peers;
 
 /// A snapshot of a log's statistics, returned by [`Log::stats`](crate::Log::stats).
 ///
@@ -78,8 +79,8 @@ impl LogStats {
             syncs: totals.counters.syncs,
             groups: node.groups().local_group_count().ok(),
             open_files: node.log_manager().open_files(),
-            malformed_frames: node.router().malformed_frames(),
-            rejected_frames: node.router().rejected_frames(),
+            malformed_frames: node.peers().map_or(0, Peers::malformed_frames),
+            rejected_frames: node.peers().map_or(0, Peers::rejected_frames),
         })
     }
 }

@@ -63,7 +63,7 @@ impl LeaderAppender {
     }
 
     /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.
-    pub(super) fn append(
+    pub(crate) fn append(
         &self,
         replica: &Arc<Replica>,
         batch: &mut BatchBuilder,

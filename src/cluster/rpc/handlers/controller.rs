@@ -454,11 +454,13 @@ mod tests {
     use super::*;
     use crate::clock::{ManualClock, MonotonicTime};
     use crate::cluster::membership::{ClusterMember, MemberOptions, QuorumProtocol};
+    use crate::cluster::peers::testing::router_of;
     use crate::cluster::replica_manager::ReplicationFactory;
+    use crate::cluster::startup::{format_voter, open_member};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
     use crate::log::node::Node;
-    use crate::log::startup::{NodeOptions, format_voter};
+    use crate::log::startup::NodeOptions;
     use crate::storage::MemoryStorage;
     use crate::types::Offset;
 
@@ -479,25 +481,25 @@ mod tests {
             cleaner: CleanerConfig::new(),
             groups: GroupConfig::new(),
             seed: 7,
-            member: Some(MemberOptions {
-                node_id,
-                config: config.clone(),
-                rack: None,
-                client_address: None,
-                client_only: false,
-                replication: ReplicationFactory::default(),
-                quorum: QuorumProtocol::default(),
-            }),
-            transport: Some(Arc::new(InProcessNetwork::new().join(node_id))),
         };
+        let member = MemberOptions {
+            node_id,
+            config: config.clone(),
+            rack: None,
+            client_address: None,
+            client_only: false,
+            replication: ReplicationFactory::default(),
+            quorum: QuorumProtocol::default(),
+        };
+        let transport = Arc::new(InProcessNetwork::new().join(node_id));
         format_voter(&options, node_id, &config).unwrap();
-        let node = Node::open(options).unwrap();
+        let node = open_member(options, member, transport).unwrap();
         ClusterMember::of(node.controller()).unwrap().wait_for_nodes(1, Duration::MAX).unwrap();
         node
     }
 
     fn call<R: Request>(node: &Node, request: &R) -> Result<R::Response> {
-        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX)))?
+        node.scheduler().block_on(router_of(node).call(NodeId(0), request, MonotonicTime(u64::MAX)))?
     }
 
     #[test]

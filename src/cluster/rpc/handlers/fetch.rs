@@ -157,6 +157,7 @@ fn check_partition_count(count: usize) -> Result<()> {
 mod tests {
     use super::*;
     use crate::clock::{ManualClock, MonotonicTime};
+    use crate::cluster::peers::testing::{new_router, router_of};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
     use crate::log::handle::Log;
@@ -169,7 +170,9 @@ mod tests {
 
     fn call<R: Request>(request: &R) -> Result<R::Response> {
         let node = Node::new(Arc::new(ManualClock::default()));
-        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
+        let router = new_router(&node);
+        register(&router, node.partitions().local());
+        node.scheduler().block_on(router.call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
     }
 
     fn fetch_request(partitions: usize) -> FetchRequest {
@@ -230,7 +233,7 @@ mod tests {
             topics: vec![FetchTopic { topic_id, partitions, ..Default::default() }],
             ..FetchRequest::default()
         };
-        let response = node.scheduler().block_on(node.router().call(id, &request, MonotonicTime(u64::MAX))).unwrap();
+        let response = node.scheduler().block_on(router_of(node).call(id, &request, MonotonicTime(u64::MAX))).unwrap();
         let errors: Vec<_> = response.unwrap().responses[0].partitions.iter().map(|data| data.error.clone()).collect();
         assert!(
             matches!(errors[..], [Some(Error::FencedLeaderEpoch { .. }), None, Some(Error::UnknownLeaderEpoch { .. })]),

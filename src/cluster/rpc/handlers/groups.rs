@@ -132,6 +132,7 @@ fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPart
 mod tests {
     use super::*;
     use crate::clock::{ManualClock, MonotonicTime};
+    use crate::cluster::peers::testing::new_router;
     use crate::config::TopicConfig;
     use crate::error::Error;
     use crate::log::group::state_machine::OFFSETS_TOPIC;
@@ -141,7 +142,9 @@ mod tests {
     use crate::types::{LeaderEpoch, NodeId, TopicId};
 
     fn call<R: Request>(node: &Node, request: &R) -> Result<()> {
-        node.scheduler().block_on(node.router().call(NodeId(0), request, MonotonicTime(u64::MAX)))?.map(drop)
+        let router = new_router(node);
+        register(&router, node.groups().local_coordinator());
+        node.scheduler().block_on(router.call(NodeId(0), request, MonotonicTime(u64::MAX)))?.map(drop)
     }
 
     #[test]

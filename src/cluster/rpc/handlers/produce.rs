@@ -9,11 +9,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
-use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppender, MAX_REQUEST_BATCHES};
+use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
 use crate::log::runtime::executor::Executor;
 use crate::protocol::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
@@ -141,6 +142,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::cluster::peers::testing::router_of;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
     use crate::log::handle::Log;
@@ -181,7 +183,7 @@ mod tests {
         let topic_data = vec![TopicProduceData { topic_id, partition_data, ..Default::default() }];
         let request =
             ProduceRequest { transactional_id: id.map(str::to_owned), acks: -1, timeout: TIMEOUT, topic_data };
-        let call = node.router().call(NODE, &request, node.clock().monotonic().after(TIMEOUT));
+        let call = router_of(node).call(NODE, &request, node.clock().monotonic().after(TIMEOUT));
         let results = node.scheduler().block_on(call)??.responses.remove(0).partition_responses;
         Ok(results.into_iter().map(|result| result.base_offset.ok_or_else(|| result.error.unwrap())).collect())
     }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use crate::cluster::rpc::router::{RequestContext, Router};
+use crate::cluster::transaction::coordinator::ClusterCoordinator;
 use crate::error::{Error, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::{ClusterCoordinator, TxnRequest, expect_identity};
+use crate::log::transaction::coordinator::{TxnRequest, expect_identity};
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,

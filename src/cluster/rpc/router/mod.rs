@@ -42,7 +42,7 @@ use self::envelope::{
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use crate::clock::MonotonicTime;
-use crate::cluster::transport::{Frame, Transport};
+use crate::cluster::transport::Transport;
 use crate::error::{Error, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
@@ -63,8 +63,7 @@ pub(crate) struct Router {
     this: Weak<Self>,
     env: Arc<Environment>,
     executor: Arc<Executor>,
-    /// `None` in a standalone log.
-    transport: Option<Arc<dyn Transport>>,
+    transport: Arc<dyn Transport>,
     incarnation: u64,
     /// The handlers by API key and version.
     handlers: Mutex<SortedMap<(i16, i16), Handler>>,
@@ -93,12 +92,8 @@ pub(crate) struct RequestContext {
 type Handler = Arc<dyn Fn(RequestContext, Encoded) -> Result<BoxFuture<'static, Result<Encoded>>> + Send + Sync>;
 
 impl Router {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        executor: Arc<Executor>,
-        transport: Option<Arc<dyn Transport>>,
-    ) -> Arc<Self> {
-        let incarnation = if transport.is_some() { new_incarnation(&env) } else { 0 };
+    pub(crate) fn new(env: Arc<Environment>, executor: Arc<Executor>, transport: Arc<dyn Transport>) -> Arc<Self> {
+        let incarnation = new_incarnation(&env);
         let router = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env,
@@ -115,17 +110,8 @@ impl Router {
             malformed_frames: AtomicU64::new(0),
             rejected_frames: AtomicU64::new(0),
         });
-        if router.transport.is_some() {
-            router.executor.spawn(Arc::clone(&router).expire_responses()).detach();
-        }
+        router.executor.spawn(Arc::clone(&router).expire_responses()).detach();
         router
-    }
-
-    /// Returns the receiver of frames for the scheduler, or `None` in a standalone log.
-    pub(crate) fn poller(&self) -> Option<Weak<dyn NetworkPoller>> {
-        self.transport.as_ref()?;
-        let poller: Weak<Self> = Weak::clone(&self.this);
-        Some(poller)
     }
 
     /// Sets the handler for requests of type `R`. Call this before the scheduler starts. The handler is dropped at
@@ -211,9 +197,7 @@ impl Router {
         for waker in wakers {
             waker.wake();
         }
-        if let Some(transport) = &self.transport {
-            transport.close();
-        }
+        self.transport.close();
     }
 
     fn call_raw(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Encoded>> {
@@ -284,7 +268,7 @@ impl Router {
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-                self.send_frame(from, envelope::encode_rejection(call, self.cluster_id()));
+                self.transport.send(from, envelope::encode_rejection(call, self.cluster_id()));
             }
             Some(Decoded::Rejection { call, version, cluster_id }) => {
                 self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });
@@ -390,13 +374,7 @@ impl Router {
     }
 
     fn send(&self, to: NodeId, envelope: Envelope) {
-        self.send_frame(to, envelope.encode(self.cluster_id()));
-    }
-
-    fn send_frame(&self, to: NodeId, frame: Frame) {
-        if let Some(transport) = &self.transport {
-            transport.send(to, frame);
-        }
+        self.transport.send(to, envelope.encode(self.cluster_id()));
     }
 
     fn cluster_id(&self) -> &str {
@@ -415,8 +393,7 @@ impl Router {
 
 impl NetworkPoller for Router {
     fn poll(&self, timeout: Duration) -> bool {
-        let Some(transport) = &self.transport else { return false };
-        let Some((from, frame)) = transport.recv(timeout) else { return false };
+        let Some((from, frame)) = self.transport.recv(timeout) else { return false };
         let decoded = envelope::decode(frame, self.cluster_id());
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
@@ -425,8 +402,7 @@ impl NetworkPoller for Router {
     }
 
     fn receive(&self, timeout: Duration) {
-        let Some(transport) = &self.transport else { return };
-        if let Some((from, frame)) = transport.recv(timeout) {
+        if let Some((from, frame)) = self.transport.recv(timeout) {
             self.on_frame(from, envelope::decode(frame, self.cluster_id()));
         }
     }

@@ -4,33 +4,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::cluster::ClusterCoordinator;
-use super::hanging::HangingTransactions;
-use super::marker_channel::MarkerChannel;
 use super::request::TxnRequest;
 use super::standalone::StandaloneCoordinator;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::coordinator::runtime::{CoordinatorRuntime, shard_index};
-use crate::log::group::coordinator::{GroupCoordinator, TransactionVerifier};
-use crate::log::leader::Leader;
-use crate::log::manager::local_topics::LocalTopics;
-use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::producer_ids::ProducerIdManager;
+#[cfg(feature = "wire")]
+use crate::log::coordinator::runtime::shard_index;
+use crate::log::group::coordinator::TransactionVerifier;
+#[cfg(feature = "wire")]
+use crate::log::manager::local_topics::Topic;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
-use crate::protocol::{
-    AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
-    InitProducerIdRequest, group_by_topic,
-};
 use crate::record::control::TransactionResult;
-use crate::types::{ProducerEpoch, ProducerId, TopicId, TopicPartition};
+use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::Notify;
 use crate::util::trace;
 
@@ -42,80 +32,49 @@ use crate::util::trace;
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
-    topics: Arc<LocalTopics>,
-    router: Arc<Router>,
     coordinator: Coordinator,
     /// The number of unfinished calls to [`Self::abort_in_background`].
     pending_aborts: AtomicUsize,
     abort_finished: Notify,
 }
 
-enum Coordinator {
+/// This node's transaction coordinator.
+pub(crate) enum Coordinator {
     Standalone(StandaloneCoordinator),
-    Cluster(Arc<ClusterCoordinator>),
+    Cluster(Box<dyn ClusterTransactions>),
+}
+
+/// This node's coordinator in a cluster, and its access to those on the other nodes.
+pub(crate) trait ClusterTransactions: ScheduledTask {
+    /// Starts to load the shards that this node leads, and to serve other nodes.
+    fn start(&self);
+
+    /// Runs a request on the coordinator of `id`, and counts in `attempts` how often it was sent.
+    fn call<'a>(
+        &'a self,
+        id: &'a str,
+        request: TxnRequest<'a>,
+        deadline: MonotonicTime,
+        attempts: &'a mut u64,
+    ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Runs a request on this node's coordinator, without retries.
+    #[cfg(feature = "wire")]
+    fn call_local<'a>(
+        &'a self,
+        id: &'a str,
+        request: TxnRequest<'a>,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Returns the state topic, which is created if necessary.
+    #[cfg(feature = "wire")]
+    fn state_topic(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Arc<Topic>>>;
 }
 
 impl TransactionClient {
-    #[expect(clippy::too_many_arguments, reason = "each argument is a component of the node")]
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
-        router: Arc<Router>,
-        metadata: Arc<MetadataCache>,
-        topics: Arc<LocalTopics>,
-        controller: Arc<ControllerClient>,
-        producer_ids: Arc<ProducerIdManager>,
-        groups: Arc<GroupCoordinator>,
-    ) -> Self {
-        let coordinator = if env.cluster().is_some() {
-            let executor = scheduler.executor();
-            let markers = MarkerChannel::new(
-                Arc::clone(&env),
-                Arc::clone(executor),
-                Arc::clone(&topics),
-                Arc::clone(&router),
-                groups,
-            );
-            let runtime =
-                CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics), controller);
-            let coordinator = ClusterCoordinator::new(
-                Arc::clone(&env),
-                Arc::clone(executor),
-                Arc::clone(&topics),
-                producer_ids,
-                markers,
-                runtime,
-            );
-            let hanging = HangingTransactions {
-                env: Arc::clone(&env),
-                executor: Arc::clone(executor),
-                router: Arc::clone(&router),
-                metadata,
-                topics: Arc::clone(&topics),
-                coordinator: Arc::clone(&coordinator),
-            };
-            executor.spawn(hanging.run()).detach();
-            Coordinator::Cluster(coordinator)
-        } else {
-            Coordinator::Standalone(StandaloneCoordinator::new(
-                Arc::clone(&env),
-                Arc::clone(&scheduler),
-                metadata,
-                Arc::clone(&topics),
-                controller,
-                producer_ids,
-                groups,
-            ))
-        };
-        Self {
-            env,
-            scheduler,
-            topics,
-            router,
-            coordinator,
-            pending_aborts: AtomicUsize::new(0),
-            abort_finished: Notify::default(),
-        }
+    pub(crate) fn new(env: Arc<Environment>, scheduler: Arc<Scheduler>, coordinator: Coordinator) -> Self {
+        Self { env, scheduler, coordinator, pending_aborts: AtomicUsize::new(0), abort_finished: Notify::default() }
     }
 
     pub(crate) fn start(&self) {
@@ -125,11 +84,8 @@ impl TransactionClient {
         }
     }
 
-    pub(crate) const fn cluster(&self) -> Option<&Arc<ClusterCoordinator>> {
-        match &self.coordinator {
-            Coordinator::Standalone(_) => None,
-            Coordinator::Cluster(coordinator) => Some(coordinator),
-        }
+    const fn is_in_cluster(&self) -> bool {
+        matches!(self.coordinator, Coordinator::Cluster(_))
     }
 
     #[cfg(all(test, not(loom)))]
@@ -140,7 +96,7 @@ impl TransactionClient {
 
     /// Acquires a transactional id, after fencing its previous producer and aborting that producer's transaction.
     pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
-        if self.cluster().is_some() {
+        if self.is_in_cluster() {
             // Validate before sending, because some invalid values cannot be encoded in a request.
             validate_id(id)?;
             validate_timeout(timeout)?;
@@ -159,7 +115,7 @@ impl TransactionClient {
         // In a cluster, try an abort first, because it also bumps the epoch and is safe to retry. A new coordinator can
         // recognize a retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a
         // fenced producer.
-        if self.cluster().is_some() {
+        if self.is_in_cluster() {
             match self.end_transaction(id, producer, TransactionResult::Aborted) {
                 Err(error) if is_rejection(&error) => {}
                 result => return result,
@@ -201,20 +157,16 @@ impl TransactionClient {
     pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
         match &self.coordinator {
             Coordinator::Standalone(coordinator) => coordinator.handle(id, request),
-            Coordinator::Cluster(coordinator) => coordinator.handle(id, request, None, deadline).await,
+            Coordinator::Cluster(coordinator) => coordinator.call_local(id, request, deadline).await,
         }
     }
 
     /// Returns the state topic, which is created if necessary, and the index of the partition that stores `id`.
     #[cfg(feature = "wire")]
-    pub(crate) async fn state_partition(
-        &self,
-        id: &str,
-        deadline: MonotonicTime,
-    ) -> Result<(Arc<crate::log::manager::local_topics::Topic>, u32)> {
+    pub(crate) async fn state_partition(&self, id: &str, deadline: MonotonicTime) -> Result<(Arc<Topic>, u32)> {
         let topic = match &self.coordinator {
             Coordinator::Standalone(coordinator) => coordinator.runtime().state_topic(deadline).await?,
-            Coordinator::Cluster(coordinator) => coordinator.runtime().state_topic(deadline).await?,
+            Coordinator::Cluster(coordinator) => coordinator.state_topic(deadline).await?,
         };
         let index = shard_index(id, topic.routes.len());
         Ok((topic, index))
@@ -242,7 +194,7 @@ impl TransactionClient {
         let mut attempts = 0;
         let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, self.env.api_deadline(), &mut attempts);
         let result = self.scheduler.block_on(call).and_then(|reply| expect_identity(reply?));
-        if self.cluster().is_none() || outcome == TransactionResult::Aborted {
+        if !self.is_in_cluster() || outcome == TransactionResult::Aborted {
             return result;
         }
         let Err(error) = result else { return result };
@@ -286,95 +238,9 @@ impl TransactionClient {
         deadline: MonotonicTime,
         attempts: &mut u64,
     ) -> Result<Reply> {
-        let coordinator = match &self.coordinator {
-            Coordinator::Standalone(coordinator) => return coordinator.handle(id, request),
-            Coordinator::Cluster(coordinator) => coordinator,
-        };
-        let runtime = coordinator.runtime();
-        let executor = self.scheduler.executor();
-        let mut backoff = self.router.backoff();
-        let topic = runtime.state_topic(deadline).await?;
-        let index = shard_index(id, topic.routes.len());
-        let mut attempt = |leader: Leader| {
-            *attempts += 1;
-            async move {
-                // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries.
-                if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
-                    return Ok(Err(error));
-                }
-                let reply = match leader.replica {
-                    Some(_) => coordinator.handle(id, request, None, deadline).await?,
-                    None => self.call_remote(&leader, id, request, deadline).await?,
-                };
-                Ok(Ok(reply))
-            }
-        };
-        loop {
-            let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
-            let retry_at = executor.now().after(backoff.next_delay());
-            match result {
-                Err(Error::ConcurrentTransactions) if retry_at < deadline => executor.sleep_until(retry_at).await,
-                result => return result?,
-            }
-        }
-    }
-
-    async fn call_remote(
-        &self,
-        leader: &Leader,
-        id: &str,
-        request: TxnRequest<'_>,
-        deadline: MonotonicTime,
-    ) -> Result<Reply> {
-        let transactional_id = id.to_owned();
-        match request {
-            TxnRequest::InitProducerId { timeout, expected } => {
-                let request = InitProducerIdRequest {
-                    transactional_id: Some(transactional_id),
-                    transaction_timeout: timeout,
-                    producer_id: expected.map(|producer| producer.id),
-                    producer_epoch: expected.map(|producer| producer.epoch),
-                    coordinator_epoch: Some(leader.epoch),
-                };
-                let response = self.router.call(leader.node, &request, deadline).await?;
-                to_identity(response.error, response.producer_id, response.producer_epoch)
-            }
-            TxnRequest::AddPartitions { producer, partitions }
-            | TxnRequest::VerifyPartitions { producer, partitions } => {
-                let entries = partitions.iter().map(|(id, name)| ((*id, &name.topic), name.partition));
-                let topics = group_by_topic(entries).map(|((id, name), partitions)| AddPartitionsToTxnTopic {
-                    name: name.clone(),
-                    partitions,
-                    topic_id: Some(id),
-                });
-                let transaction = AddPartitionsToTxnTransaction {
-                    transactional_id,
-                    producer_id: producer.id,
-                    producer_epoch: producer.epoch,
-                    verify_only: matches!(request, TxnRequest::VerifyPartitions { .. }),
-                    topics: topics.collect(),
-                };
-                let request = AddPartitionsToTxnRequest { transactions: vec![transaction], ..Default::default() };
-                let response = self.router.call(leader.node, &request, deadline).await?;
-                match response.error {
-                    Some(error) => Err(error),
-                    None => Ok(Reply::Done),
-                }
-            }
-            TxnRequest::EndTxnInEpoch { .. } => {
-                Err(Error::Internal("Kafka clients send this request to the coordinator"))
-            }
-            TxnRequest::EndTxn { producer, outcome } => {
-                let committed = outcome == TransactionResult::Committed;
-                let request = EndTxnRequest {
-                    transactional_id,
-                    producer_id: producer.id,
-                    producer_epoch: producer.epoch,
-                    committed,
-                };
-                let response = self.router.call(leader.node, &request, deadline).await?;
-                to_identity(response.error, response.producer_id, response.producer_epoch)
-            }
+        match &self.coordinator {
+            Coordinator::Standalone(coordinator) => coordinator.handle(id, request),
+            Coordinator::Cluster(coordinator) => coordinator.call(id, request, deadline, attempts).await,
         }
     }
 }
@@ -395,21 +261,21 @@ impl ScheduledTask for TransactionClient {
     fn deadline(&self) -> Option<MonotonicTime> {
         match &self.coordinator {
             Coordinator::Standalone(coordinator) => coordinator.deadline(),
-            Coordinator::Cluster(coordinator) => coordinator.runtime().deadline(),
+            Coordinator::Cluster(coordinator) => coordinator.deadline(),
         }
     }
 
     fn run(&self, now: ClockReading) {
         match &self.coordinator {
             Coordinator::Standalone(coordinator) => coordinator.run(now),
-            Coordinator::Cluster(coordinator) => coordinator.run_timers(now),
+            Coordinator::Cluster(coordinator) => coordinator.run(now),
         }
     }
 
     fn fail(&self, error: &Error) {
         match &self.coordinator {
             Coordinator::Standalone(coordinator) => coordinator.fail(error),
-            Coordinator::Cluster(coordinator) => coordinator.runtime().fail_all(error),
+            Coordinator::Cluster(coordinator) => coordinator.fail(error),
         }
     }
 
@@ -430,16 +296,6 @@ const fn is_rejection(error: &Error) -> bool {
             | Error::TransactionAborted
             | Error::InvalidTransactionState(_)
     )
-}
-
-fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<ProducerEpoch>) -> Result<Reply> {
-    if let Some(error) = error {
-        return Err(error);
-    }
-    let (Some(id), Some(epoch)) = (id, epoch) else {
-        return Err(Error::InvalidRequest { reason: "the response has no producer id or epoch".to_owned() });
-    };
-    Ok(Reply::Identity(ProducerIdentity { id, epoch }))
 }
 
 pub(crate) const fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {

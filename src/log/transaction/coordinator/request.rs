@@ -36,7 +36,7 @@ pub(crate) enum TxnRequest<'a> {
 }
 
 impl TxnRequest<'_> {
-    pub(super) fn to_command(self, id: &str, new_producer_id: Option<ProducerId>) -> Command {
+    pub(crate) fn to_command(self, id: &str, new_producer_id: Option<ProducerId>) -> Command {
         let id = id.to_owned();
         let names =
             |partitions: &[(TopicId, TopicPartition)]| partitions.iter().map(|(_, name)| name.clone()).collect();

@@ -51,7 +51,7 @@ pub(crate) struct StandaloneCoordinator {
 }
 
 impl StandaloneCoordinator {
-    pub(super) fn new(
+    pub(crate) fn new(
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         metadata: Arc<MetadataCache>,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::clock::{Clock, ManualClock};
+use crate::cluster::transport::Frame;
 use crate::config::ClusterConfig;
 use crate::log::runtime::executor::Task;
 use crate::protocol::{request, structs};
@@ -91,7 +92,7 @@ impl Pair {
         let storage = MemoryStorage::new(0).shared();
         let env = Environment::new(node, Some(cluster), "/log".into(), storage, self.clock.clone(), 7);
         let executor = Executor::new(self.clock.clone(), || {});
-        let router = Router::new(Arc::new(env), Arc::clone(&executor), Some(self.wire.clone()));
+        let router = Router::new(Arc::new(env), Arc::clone(&executor), self.wire.clone());
         let started = Arc::clone(&self.started);
         router.register(move |_, request: EchoRequest| {
             started.lock().push(request.tag);

@@ -1,18 +1,103 @@
-//! Builds fetch, offset lookup and statistics requests from [`PartitionQuery`]s, and converts each response to results
+//! Sends fetch, offset lookup and statistics requests for [`PartitionQuery`]s, and converts each response to results
 //! in the order of the queries.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
+use crate::log::fetch::partition_client::RemoteReads;
+use crate::log::fetch::read_service::{
+    FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, has_progress_or_error,
+};
+use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{BoxFuture, Executor, yield_now};
 use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
     FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
     PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse, group_by_topic,
 };
-use crate::types::{IsolationLevel, Offset, TopicId};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
-pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> FetchRequest {
+/// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends the queries of this node's `PartitionClient` to other nodes.
+pub(crate) struct ReadClient {
+    pub(crate) env: Arc<Environment>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) topics: Arc<LocalTopics>,
+}
+
+impl RemoteReads for ReadClient {
+    fn fetch<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> BoxFuture<'a, Vec<Result<RawFetch>>> {
+        Box::pin(async move {
+            let request = fetch_request(queries, limits);
+            let has_follower = queries.iter().any(|query| query.spec.from_follower);
+            let mut backoff = self.router.backoff();
+            loop {
+                let deadline = if has_follower {
+                    self.executor.now().after(limits.max_wait).after(FOLLOWER_TIMEOUT)
+                } else {
+                    self.env.request_deadline()
+                };
+                let response = self.router.call(node, &request, deadline).await;
+                match response.and_then(|response| fetch_results(queries, response)) {
+                    Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => {
+                        return results;
+                    }
+                    Ok(_) => {
+                        backoff.reset();
+                        // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a
+                        // slot, so that idle consumers cannot starve it.
+                        yield_now().await;
+                    }
+                    Err(error) if is_routing_error(&error) && !has_follower => {
+                        self.executor.sleep(backoff.next_delay()).await;
+                    }
+                    Err(error) => return vec![Err(error); queries.len()],
+                }
+            }
+        })
+    }
+
+    fn list_offsets<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> BoxFuture<'a, Vec<Result<Offset>>> {
+        Box::pin(async move {
+            let request = list_offsets_request(&self.topics, queries, isolation);
+            let response = self.router.call(node, &request, self.env.request_deadline()).await;
+            let results = response.and_then(|response| list_offsets_results(queries, response));
+            results.unwrap_or_else(|error| vec![Err(error); queries.len()])
+        })
+    }
+
+    fn stats<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<Option<LocateSpec>>],
+    ) -> BoxFuture<'a, Vec<Result<LeaderStats>>> {
+        Box::pin(async move {
+            let response = self.router.call(node, &stats_request(queries), self.env.request_deadline()).await;
+            let results = response.and_then(|response| stats_results(queries.len(), response));
+            results.unwrap_or_else(|error| vec![Err(error); queries.len()])
+        })
+    }
+}
+
+fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> FetchRequest {
     let saturate = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
     let topics = by_topic(queries, |query| FetchPartition {
         partition: query.partition,
@@ -35,10 +120,7 @@ pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: Fetch
     }
 }
 
-pub(super) fn fetch_results(
-    queries: &[PartitionQuery<FetchSpec>],
-    response: FetchResponse,
-) -> Result<Vec<Result<RawFetch>>> {
+fn fetch_results(queries: &[PartitionQuery<FetchSpec>], response: FetchResponse) -> Result<Vec<Result<RawFetch>>> {
     if let Some(error) = response.error {
         return Err(error);
     }
@@ -74,7 +156,7 @@ fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
     })
 }
 
-pub(super) fn list_offsets_request(
+fn list_offsets_request(
     topics: &LocalTopics,
     queries: &[PartitionQuery<OffsetSpec>],
     isolation_level: IsolationLevel,
@@ -94,7 +176,7 @@ pub(super) fn list_offsets_request(
     ListOffsetsRequest { isolation_level, topics: topics.collect(), ..ListOffsetsRequest::default() }
 }
 
-pub(super) fn list_offsets_results(
+fn list_offsets_results(
     queries: &[PartitionQuery<OffsetSpec>],
     response: ListOffsetsResponse,
 ) -> Result<Vec<Result<Offset>>> {
@@ -111,7 +193,7 @@ pub(super) fn list_offsets_results(
     Ok(results.collect())
 }
 
-pub(super) fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {
+fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {
     let partitions = queries.iter().map(|query| PartitionStatsQuery {
         topic_id: query.topic_id,
         partition: query.partition,
@@ -123,7 +205,7 @@ pub(super) fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> P
     PartitionStatsRequest { partitions: partitions.collect() }
 }
 
-pub(super) fn stats_results(query_count: usize, response: PartitionStatsResponse) -> Result<Vec<Result<LeaderStats>>> {
+fn stats_results(query_count: usize, response: PartitionStatsResponse) -> Result<Vec<Result<LeaderStats>>> {
     if response.partitions.len() != query_count {
         return Err(mismatch());
     }

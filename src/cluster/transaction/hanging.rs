@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cluster::ClusterCoordinator;
+use super::coordinator::ClusterCoordinator;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};

@@ -1,26 +1,21 @@
 //! Sends fetches, offset lookups and requests for statistics to the leaders of partitions.
 
-mod messages;
-
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::read_service::{
     FetchLimits, FetchSpec, LeaderStats, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery,
-    ReadService, has_progress_or_error,
+    ReadService,
 };
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::leader::{Leader, is_routing_error};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race, yield_now};
+use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
 use crate::partition::RawFetch;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::collections::SortedMap;
 
-/// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of calls with [`RetryPolicy::BestEffort`].
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -49,7 +44,8 @@ struct PendingQuery<T> {
 pub(crate) struct PartitionClient {
     env: Arc<Environment>,
     executor: Arc<Executor>,
-    router: Arc<Router>,
+    /// `None` in a standalone log.
+    remote: Option<Box<dyn RemoteReads>>,
     local: Arc<ReadService>,
 }
 
@@ -57,15 +53,10 @@ impl PartitionClient {
     pub(crate) fn new(
         env: &Arc<Environment>,
         executor: &Arc<Executor>,
-        router: &Arc<Router>,
+        remote: Option<Box<dyn RemoteReads>>,
         local: &Arc<ReadService>,
     ) -> Self {
-        Self {
-            env: Arc::clone(env),
-            executor: Arc::clone(executor),
-            router: Arc::clone(router),
-            local: Arc::clone(local),
-        }
+        Self { env: Arc::clone(env), executor: Arc::clone(executor), remote, local: Arc::clone(local) }
     }
 
     /// Fetches from `node`, retrying until it responds. A fetch from a follower is not retried after an error, so that
@@ -80,29 +71,9 @@ impl PartitionClient {
         queries: &[PartitionQuery<FetchSpec>],
         limits: FetchLimits,
     ) -> Vec<Result<RawFetch>> {
-        let request = messages::fetch_request(queries, limits);
-        let has_follower = queries.iter().any(|query| query.spec.from_follower);
-        let mut backoff = self.router.backoff();
-        loop {
-            let deadline = if has_follower {
-                self.executor.now().after(limits.max_wait).after(FOLLOWER_TIMEOUT)
-            } else {
-                self.env.request_deadline()
-            };
-            let response = self.router.call(node, &request, deadline).await;
-            match response.and_then(|response| messages::fetch_results(queries, response)) {
-                Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => return results,
-                Ok(_) => {
-                    backoff.reset();
-                    // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a slot,
-                    // so that idle consumers cannot starve it.
-                    yield_now().await;
-                }
-                Err(error) if is_routing_error(&error) && !has_follower => {
-                    self.executor.sleep(backoff.next_delay()).await;
-                }
-                Err(error) => return vec![Err(error); queries.len()],
-            }
+        match &self.remote {
+            Some(remote) => remote.fetch(node, queries, limits).await,
+            None => vec![Err(Error::NodeUnavailable { node }); queries.len()],
         }
     }
 
@@ -124,13 +95,10 @@ impl PartitionClient {
         queries: &[PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
-        if node == self.env.node_id() {
-            return self.local.list_offsets(queries, isolation).await;
+        match &self.remote {
+            Some(remote) if node != self.env.node_id() => remote.list_offsets(node, queries, isolation).await,
+            _ => self.local.list_offsets(queries, isolation).await,
         }
-        let request = messages::list_offsets_request(self.local.topics(), queries, isolation);
-        let response = self.router.call(node, &request, self.env.request_deadline()).await;
-        let results = response.and_then(|response| messages::list_offsets_results(queries, response));
-        results.unwrap_or_else(|error| vec![Err(error); queries.len()])
     }
 
     /// Requests statistics from the current leaders, with one request to each.
@@ -147,12 +115,10 @@ impl PartitionClient {
         node: NodeId,
         queries: Vec<PartitionQuery<Option<LocateSpec>>>,
     ) -> Vec<Result<LeaderStats>> {
-        if node == self.env.node_id() {
-            return self.local.stats(&queries).await;
+        match &self.remote {
+            Some(remote) if node != self.env.node_id() => remote.stats(node, &queries).await,
+            _ => self.local.stats(&queries).await,
         }
-        let response = self.router.call(node, &messages::stats_request(&queries), self.env.request_deadline()).await;
-        let results = response.and_then(|response| messages::stats_results(queries.len(), response));
-        results.unwrap_or_else(|error| vec![Err(error); queries.len()])
     }
 
     /// Returns the deadline of a call that starts now.
@@ -195,7 +161,7 @@ impl PartitionClient {
         attempt: &Attempt<'_, T, R>,
     ) -> SortedMap<usize, Result<R>> {
         let deadline = self.deadline(policy);
-        let mut backoff = self.router.backoff();
+        let mut backoff = self.env.backoff();
         let mut results = SortedMap::new();
         loop {
             let mut by_leader: SortedMap<NodeId, Vec<PendingQuery<T>>> = SortedMap::new();
@@ -247,5 +213,38 @@ impl PartitionClient {
     fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
         let leader = Leader::find(self.local.topics(), query.topic_id, query.partition)?;
         Ok((leader.node, leader.epoch))
+    }
+}
+
+/// Reaches the [`ReadService`] of the other nodes of a cluster.
+pub(crate) trait RemoteReads: Send + Sync {
+    /// Implements [`PartitionClient::fetch_from`].
+    fn fetch<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> BoxFuture<'a, Vec<Result<RawFetch>>>;
+
+    /// Makes one attempt to look up offsets on `node`.
+    fn list_offsets<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> BoxFuture<'a, Vec<Result<Offset>>>;
+
+    /// Makes one attempt to request statistics from `node`.
+    fn stats<'a>(
+        &'a self,
+        node: NodeId,
+        queries: &'a [PartitionQuery<Option<LocateSpec>>],
+    ) -> BoxFuture<'a, Vec<Result<LeaderStats>>>;
+}
+
+#[cfg(all(test, not(loom)))]
+impl PartitionClient {
+    pub(crate) const fn local(&self) -> &Arc<ReadService> {
+        &self.local
     }
 }

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::MAX_REQUEST_BATCHES;
-use super::appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::leader::Leader;
+use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, BatchSender, Destination, LeaderAppender};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
 use crate::record::builder::BatchBuilder;
@@ -18,6 +16,8 @@ use crate::types::{Acks, NodeId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{Mutex, Notify};
 
+/// The maximum number of batches in a request.
+pub(crate) const MAX_REQUEST_BATCHES: usize = 256;
 /// The maximum total size of the batches in a request. A larger batch is sent alone. Kafka: `max.request.size`.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
 
@@ -41,19 +41,6 @@ struct RequestKey {
     is_retry: bool,
 }
 
-/// Where and how to send a batch.
-#[derive(Clone, Copy)]
-pub(crate) struct Destination<'a> {
-    pub(crate) topic_id: TopicId,
-    pub(crate) partition: u32,
-    pub(crate) leader: &'a Leader,
-    /// Whether the batch before this one has not been acknowledged.
-    pub(crate) is_pipelined: bool,
-    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
-    /// delaying the others.
-    pub(crate) is_retry: bool,
-}
-
 impl ProduceClient {
     pub(crate) fn new(
         executor: Arc<Executor>,
@@ -64,25 +51,6 @@ impl ProduceClient {
         transactional_id: Option<Arc<str>>,
     ) -> Self {
         Self { executor, router, appender, request_timeout, acks, transactional_id, latest: Mutex::default() }
-    }
-
-    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
-    /// The returned `Attempt` is a future for the leader's acknowledgement.
-    pub(crate) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
-        let attempt = match &to.leader.replica {
-            Some(replica) => {
-                let options = AppendOptions {
-                    acks: self.acks,
-                    transactional_id: self.transactional_id.clone(),
-                    topic_id: to.topic_id,
-                    leader_epoch: Some(to.leader.epoch),
-                    deadline: self.executor.now().after(self.request_timeout),
-                };
-                self.appender.append(replica, batch, options)
-            }
-            None => self.send_remote(to, batch),
-        };
-        attempt.unwrap_or_else(|error| Box::pin(ready(Err(error))))
     }
 
     fn send_remote(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Result<Attempt> {
@@ -133,6 +101,25 @@ impl ProduceClient {
             shared.responded.notify();
         });
         Arc::new(PendingRequest { exchange, _task: task })
+    }
+}
+
+impl BatchSender for ProduceClient {
+    fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+        let attempt = match &to.leader.replica {
+            Some(replica) => {
+                let options = AppendOptions {
+                    acks: self.acks,
+                    transactional_id: self.transactional_id.clone(),
+                    topic_id: to.topic_id,
+                    leader_epoch: Some(to.leader.epoch),
+                    deadline: self.executor.now().after(self.request_timeout),
+                };
+                self.appender.append(replica, batch, options)
+            }
+            None => self.send_remote(to, batch),
+        };
+        attempt.unwrap_or_else(|error| Box::pin(ready(Err(error))))
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::marker_channel::MarkerChannel;
-use super::request::TxnRequest;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
 use crate::error::{Error, Result};
@@ -20,6 +19,7 @@ use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::coordinator::TxnRequest;
 use crate::log::transaction::state_machine::{
     Action, Command, Reply, STATE_PARTITIONS, STATE_TOPIC, TransactionCoordinatorShard,
 };

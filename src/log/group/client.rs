@@ -8,14 +8,11 @@
 //! and the local coordinator's writes and timers. Requests that have already arrived are therefore processed before any
 //! session expires.
 
-mod remote;
-
 use std::fmt;
 use std::sync::{Arc, Weak};
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
@@ -32,7 +29,7 @@ use crate::log::runtime::executor::{BoxFuture, Task, join_all};
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::{self, Mutex, Notify, Signal};
 
@@ -45,7 +42,8 @@ pub(crate) struct GroupClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
-    router: Arc<Router>,
+    /// `None` in a standalone log.
+    remote: Option<Arc<dyn RemoteGroups>>,
     controller: Arc<ControllerClient>,
     coordinator: Arc<GroupCoordinator>,
     /// The group of each leave request that is in flight in the background.
@@ -58,7 +56,7 @@ impl GroupClient {
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         topics: Arc<LocalTopics>,
-        router: Arc<Router>,
+        remote: Option<Arc<dyn RemoteGroups>>,
         controller: Arc<ControllerClient>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
@@ -67,7 +65,7 @@ impl GroupClient {
             env,
             scheduler,
             topics,
-            router,
+            remote,
             controller,
             coordinator,
             leaving: Mutex::default(),
@@ -85,7 +83,7 @@ impl GroupClient {
     }
 
     pub(crate) fn is_standalone(&self) -> bool {
-        self.env.cluster().is_none()
+        self.remote.is_none()
     }
 
     /// Creates `__consumer_offsets` unless it exists.
@@ -298,11 +296,11 @@ impl GroupClient {
     }
 
     async fn list_shard(&self, topic: &Topic, index: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
-        let Self { coordinator, router, .. } = self;
+        let coordinator = &self.coordinator;
         let attempt = |leader: Leader| async move {
             match leader.replica {
                 Some(_) => coordinator.list(index).await,
-                None => remote::list(router, leader.node, index, deadline).await,
+                None => self.remote()?.list_groups(leader.node, index, deadline).await,
             }
         };
         coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await
@@ -374,6 +372,10 @@ impl GroupClient {
 
 /// Routing.
 impl GroupClient {
+    fn remote(&self) -> Result<&dyn RemoteGroups> {
+        self.remote.as_deref().ok_or(Error::Internal("a standalone log has no remote coordinator"))
+    }
+
     fn call(&self, request: GroupRequest) -> Result<Reply> {
         self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
     }
@@ -445,7 +447,7 @@ impl GroupClient {
             let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
             let reply = match leader.replica {
                 Some(_) => self.coordinator.handle(request).await?,
-                None => remote::call(&self.router, leader.node, request, deadline).await?,
+                None => self.remote()?.call_group(leader.node, request, deadline).await?,
             };
             Ok(Ok(reply))
         };
@@ -544,6 +546,20 @@ fn commit_request(
 ) -> GroupRequest {
     let commit = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
     GroupRequest { topic_ids: topic_ids.to_vec(), ..commit.into() }
+}
+
+/// Reaches the group coordinators on the other nodes of a cluster. Each call makes one attempt.
+pub(crate) trait RemoteGroups: Send + Sync {
+    /// Sends a request for one group.
+    fn call_group(&self, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>>;
+
+    /// Lists the groups in one partition of the offsets topic.
+    fn list_groups(
+        &self,
+        to: NodeId,
+        partition: u32,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'_, Result<Vec<GroupSummary>>>;
 }
 
 #[cfg(all(test, not(loom)))]

@@ -3,9 +3,11 @@
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
+use crate::log::group::client::RemoteGroups;
 use crate::log::group::coordinator::GroupRequest;
 use crate::log::group::messages::{self as messages, only_group};
 use crate::log::group::state_machine::{Command, GroupSummary, Reply, check_offsets};
+use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
@@ -13,7 +15,22 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, TopicPartition};
 
-pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+impl RemoteGroups for Router {
+    fn call_group(&self, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(call(self, to, request, deadline))
+    }
+
+    fn list_groups(
+        &self,
+        to: NodeId,
+        partition: u32,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'_, Result<Vec<GroupSummary>>> {
+        Box::pin(list(self, to, partition, deadline))
+    }
+}
+
+async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
     // Validate before sending, because an offset that is out of range would be encoded as a negative one.
     check_offsets(request.group(), request.new_offsets())?;
     let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
@@ -93,12 +110,7 @@ pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, dea
 }
 
 /// Lists the groups in one partition of the offsets topic.
-pub(super) async fn list(
-    router: &Router,
-    to: NodeId,
-    partition: u32,
-    deadline: MonotonicTime,
-) -> Result<Vec<GroupSummary>> {
+async fn list(router: &Router, to: NodeId, partition: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
     let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
     response.groups.into_iter().map(messages::decode_summary).collect()
 }

@@ -1,0 +1,233 @@
+//! The methods of [`LogBuilder`] and [`Log`] that create, open and administer a node of a cluster.
+
+use std::any::Any;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::admin::handle::Cluster;
+use super::conversion::convert_to_cluster;
+use super::membership::{MemberOptions, QuorumProtocol};
+use super::replica_manager::ReplicationFactory;
+use super::replication::{Replication, ReplicationContext};
+use super::startup::{format_voter, open_member};
+use super::transport::Transport;
+use crate::config::ClusterConfig;
+#[cfg(doc)]
+use crate::error::Error;
+use crate::error::Result;
+use crate::log::handle::{Log, LogBuilder, NodeOpener};
+use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
+use crate::log::node::Node;
+use crate::log::startup::NodeOptions;
+use crate::types::NodeId;
+
+impl LogBuilder {
+    /// Makes the log a node of a cluster, with the id `node_id` (Kafka: `node.id`). By default a log is standalone.
+    ///
+    /// The voters of a new cluster must have been [formatted](Log::format). Other nodes start with an empty directory.
+    ///
+    /// [`open`](Self::open) returns without waiting for the controller; use [`Cluster::wait_for_nodes`] for that. If
+    /// the cluster rejects the node, `wait_for_nodes` and all later calls return the reason.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::cluster::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let root = directory.path();
+    /// let network = InProcessNetwork::new();
+    /// let cluster = ClusterConfig::new("shop", [NodeId(1)]);
+    /// Log::format(root.join("1"), NodeId(1), &cluster)?;
+    ///
+    /// let open = |id: NodeId| {
+    ///     Log::builder(root.join(id.to_string())).cluster(id, cluster.clone(), network.join(id)).open()
+    /// };
+    /// let (first, second) = (open(NodeId(1))?, open(NodeId(2))?);
+    /// first.cluster()?.wait_for_nodes(2, Duration::from_secs(30))?;
+    /// second.create_topic("orders", TopicConfig::new().partitions(4).replication_factor(2))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[doc(alias = "node.id")]
+    pub fn cluster(mut self, node_id: NodeId, config: ClusterConfig, transport: impl Transport) -> Self {
+        let mut settings = self.take_cluster_settings();
+        settings.node = Some((node_id, config, Arc::new(transport)));
+        self.opener = Some(settings);
+        self
+    }
+
+    /// Sets the rack or availability zone of a node in a cluster (Kafka: `broker.rack`). The replicas of a new
+    /// partition are spread over as many racks as possible. By default a node has no rack.
+    #[doc(alias = "broker.rack")]
+    pub fn rack(mut self, rack: impl Into<String>) -> Self {
+        let mut settings = self.take_cluster_settings();
+        settings.rack = Some(rack.into());
+        self.opener = Some(settings);
+        self
+    }
+
+    /// Sets whether a node in a cluster holds no replicas. Such a node can still run clients and be a voter. Defaults
+    /// to `false`.
+    pub fn client_only(mut self, enabled: bool) -> Self {
+        let mut settings = self.take_cluster_settings();
+        settings.client_only = enabled;
+        self.opener = Some(settings);
+        self
+    }
+
+    /// Sets the replication protocol of a node in a cluster. Defaults to
+    /// [`IsrReplication`](crate::cluster::replication::IsrReplication). All nodes must use the same protocol.
+    ///
+    /// `factory` is called once for each replica that the node opens, including those of internal topics. It must not
+    /// call into the log.
+    ///
+    /// The node logs and ignores impossible decisions by the protocol, such as a high watermark beyond the log end
+    /// offset. On a leader, such a decision also fails the writes that are waiting to be committed.
+    pub fn replication(
+        mut self,
+        factory: impl Fn(&ReplicationContext) -> Box<dyn Replication> + Send + Sync + 'static,
+    ) -> Self {
+        let mut settings = self.take_cluster_settings();
+        settings.replication = ReplicationFactory(Arc::new(factory));
+        self.opener = Some(settings);
+        self
+    }
+
+    /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
+    /// otherwise to [`SingleNodeQuorum`](crate::cluster::quorum::SingleNodeQuorum). All voters must use the same
+    /// protocol.
+    ///
+    /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
+    /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
+    pub fn quorum<F>(mut self, factory: F) -> Self
+    where
+        F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
+    {
+        let mut settings = self.take_cluster_settings();
+        settings.quorum = QuorumProtocol(Some(Arc::new(factory)));
+        self.opener = Some(settings);
+        self
+    }
+
+    /// Like [`Log::format`], but uses this builder's storage, clock, seed and quorum.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::format`].
+    pub fn format(mut self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        self.take_cluster_settings().quorum.validate(node_id, cluster)?;
+        format_voter(&self.into_options(), node_id, cluster)
+    }
+
+    /// Like [`Log::convert_to_cluster`], but uses this builder's storage, clock and seed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Log::convert_to_cluster`].
+    pub fn convert_to_cluster(self, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        convert_to_cluster(self.into_options(), node_id, cluster)
+    }
+
+    /// Removes the settings for clusters from the builder. Returns the defaults if none were changed.
+    fn take_cluster_settings(&mut self) -> Box<ClusterSettings> {
+        let Some(opener) = self.opener.take() else { return Box::default() };
+        let opener: Box<dyn Any> = opener;
+        opener.downcast().unwrap_or_default()
+    }
+}
+
+impl Log {
+    /// Prepares the directory of one of a new cluster's voters, like `kafka-storage format`.
+    ///
+    /// Call this once for each voter in `cluster`, before it is first opened with [`LogBuilder::cluster`]. The cluster
+    /// starts once all of them are running. Opening never formats a directory, so that voters that have lost their
+    /// disks cannot silently start an empty cluster. Do not format a node that joins or rejoins an existing cluster.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory is already formatted or contains a standalone log.
+    /// - [`Error::InconsistentClusterId`] if it belongs to another cluster.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or `node_id` is not one of its
+    ///   voters, or if it has several voters and the `raft` feature is disabled.
+    /// - [`Error::Locked`] if the directory is open.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The call can be repeated.
+    pub fn format(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).format(node_id, cluster)
+    }
+
+    /// Turns the closed standalone log in `directory` into the first node of a new cluster. This cannot be undone.
+    ///
+    /// Call this instead of [`Log::format`], and then open the directory with [`LogBuilder::cluster`]. `node_id` must
+    /// be the only voter in `cluster`, and all other nodes start with an empty directory.
+    ///
+    /// The log keeps its topics, configurations, committed offsets, transactions and producer ids, and takes the id of
+    /// `cluster`. Its topics have one replica until they are reassigned. Internal topics gain replicas as nodes join.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use taffrail::config::ClusterConfig;
+    /// use taffrail::cluster::transport::InProcessNetwork;
+    /// use taffrail::types::NodeId;
+    /// use taffrail::{Log, TopicConfig};
+    /// # let directory = tempfile::tempdir()?;
+    /// # let path = directory.path().join("data");
+    /// let standalone = Log::open(&path)?;
+    /// standalone.create_topic("orders", TopicConfig::new())?;
+    /// standalone.close()?;
+    ///
+    /// let (id, network) = (NodeId(1), InProcessNetwork::new());
+    /// let cluster = ClusterConfig::new("shop", [id]);
+    /// Log::convert_to_cluster(&path, id, &cluster)?;
+    /// let node = Log::builder(&path).cluster(id, cluster, network.join(id)).open()?;
+    /// node.cluster()?.wait_for_nodes(1, Duration::from_secs(30))?;
+    /// assert_eq!(node.list_topics(), ["orders"]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
+    ///   a setting that clusters do not support. The log stays standalone.
+    /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
+    /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
+    ///   call with the same arguments.
+    /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.
+    pub fn convert_to_cluster(directory: impl AsRef<Path>, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+        Self::builder(directory).convert_to_cluster(node_id, cluster)
+    }
+
+    /// Returns a handle for administering the cluster that this node belongs to.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the log is standalone, that is, was opened without [`LogBuilder::cluster`].
+    pub fn cluster(&self) -> Result<Cluster> {
+        Cluster::new(self.node())
+    }
+}
+
+/// The settings of a [`LogBuilder`] that apply only to a node of a cluster.
+#[derive(Debug, Default)]
+struct ClusterSettings {
+    /// The arguments of [`LogBuilder::cluster`]. Without them, the log is standalone and ignores the other settings.
+    node: Option<(NodeId, ClusterConfig, Arc<dyn Transport>)>,
+    rack: Option<String>,
+    client_only: bool,
+    replication: ReplicationFactory,
+    quorum: QuorumProtocol,
+}
+
+impl NodeOpener for ClusterSettings {
+    fn open(self: Box<Self>, options: NodeOptions, client_address: Option<&(String, u16)>) -> Result<Arc<Node>> {
+        let Self { node, rack, client_only, replication, quorum } = *self;
+        let Some((node_id, config, transport)) = node else { return Node::open(options) };
+        let client_address = client_address.cloned();
+        let member = MemberOptions { node_id, config, rack, client_only, client_address, replication, quorum };
+        open_member(options, member, transport)
+    }
+}

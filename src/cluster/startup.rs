@@ -1,0 +1,158 @@
+//! Formats and opens the directory of a node, and creates the components that only a cluster has.
+
+use std::sync::Arc;
+
+use super::disk_monitor::DiskMonitor;
+use super::membership::{ClusterDirectory, ClusterMember, LoadedMember, MemberContext, MemberOptions};
+use super::peers::ClusterPeers;
+use super::replica_manager::ReplicaManager;
+use super::rpc::handlers;
+use super::rpc::router::Router;
+use super::transport::Transport;
+use crate::config::ClusterConfig;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::backup_dir;
+use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
+use crate::log::metadata::controller_client::ControllerMode;
+use crate::log::node::Node;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::log::startup::{BaseComponents, NodeOptions, Startup, check_no_unfinished_repair, validate_cluster_id};
+use crate::storage::checkpoint::properties::MetaProperties;
+use crate::types::NodeId;
+
+/// Like [`Node::open`], for a node of a cluster. It opens its replicas in the background, once it has registered.
+pub(crate) fn open_member(
+    mut options: NodeOptions,
+    member: MemberOptions,
+    transport: Arc<dyn Transport>,
+) -> Result<Arc<Node>> {
+    let disk = DiskMonitor::new(Arc::clone(&options.storage), &options.directory);
+    options.storage = disk.storage();
+    let reserve = options.install_disk_reserve();
+    let node_id = member.node_id;
+    let config = member.config.clone();
+    options.validate()?;
+    member.quorum.validate(node_id, &config)?;
+
+    let (log_dir, meta) = lock_directory(&options, node_id, &config)?;
+    let mut directory = ClusterDirectory::open(&log_dir, node_id, &config, &*options.clock, options.seed)?;
+    let startup = Startup::begin(&options, log_dir, meta)?;
+    let seed = directory.next_seed();
+    let loaded = load_member(&options, &startup, member, directory).inspect_err(|_| startup.abort())?;
+
+    let env = options.environment(node_id, Some(config.clone()), seed);
+    let scheduler = Arc::new(Scheduler::new(Arc::clone(&env), options.background_threads));
+    let router = Router::new(Arc::clone(&env), Arc::clone(scheduler.executor()), transport);
+    let base = startup.finish(env, scheduler, loaded.metadata_partition().cloned(), reserve);
+    let member = start_member(&base, &router, &disk, loaded);
+    let peers = ClusterPeers {
+        env: Arc::clone(&base.env),
+        scheduler: Arc::clone(&base.scheduler),
+        router,
+        metadata: Arc::clone(&base.metadata),
+        topics: Arc::clone(base.log_manager.topics()),
+        request_timeout: config.request_timeout,
+    };
+    Node::start(options, base, ControllerMode::Cluster(member), Some(Box::new(peers)))
+}
+
+fn load_member(
+    options: &NodeOptions,
+    startup: &Startup<'_>,
+    member: MemberOptions,
+    mut directory: ClusterDirectory,
+) -> Result<LoadedMember> {
+    let (voter_storage, voter) = directory.open_voter(
+        &startup.log_dir,
+        member.node_id,
+        &member.config,
+        &member.quorum,
+        &startup.checkpoints,
+        &options.clock,
+    )?;
+    if let Some(voter) = &voter {
+        startup.check_stored_cluster_id(&voter.controller)?;
+    }
+    Ok(LoadedMember { options: member, directory, voter_storage, voter })
+}
+
+fn start_member(
+    base: &BaseComponents,
+    router: &Arc<Router>,
+    disk: &Arc<DiskMonitor>,
+    loaded: LoadedMember,
+) -> Arc<ClusterMember> {
+    let BaseComponents { env, scheduler, metadata, log_manager, .. } = base;
+    log_manager.set_needs_recovery(!base.was_clean);
+    let replicas = ReplicaManager::new(
+        Arc::clone(env),
+        loaded.options.config.clone(),
+        Arc::clone(scheduler),
+        Arc::clone(router),
+        loaded.options.replication.clone(),
+    );
+    handlers::replica_fetch::register(router, &replicas);
+    let context = MemberContext { env, scheduler, router, metadata, log_manager, replicas: &replicas, disk };
+    let member = ClusterMember::start(&context, loaded);
+    replicas.start(Arc::clone(&member) as _);
+    handlers::controller::register(router, member.service());
+    member
+}
+
+/// Prepares the directory of a new cluster's voter.
+pub(crate) fn format_voter(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    if !cluster.voters.contains(&node_id) {
+        let reason = format!("node {node_id} is not a voter, and only voters are formatted");
+        return Err(Error::InvalidConfig { setting: "voters", reason });
+    }
+    let (log_dir, _) = lock_directory(options, node_id, cluster)?;
+    ClusterDirectory::format(&log_dir, node_id, cluster, &options.clock, options.seed)
+}
+
+/// Validates the configured ids, locks the directory and checks its cluster id.
+fn lock_directory(
+    options: &NodeOptions,
+    node_id: NodeId,
+    cluster: &ClusterConfig,
+) -> Result<(LogDir, Option<MetaProperties>)> {
+    cluster.validate()?;
+    if i32::try_from(node_id.0).is_err() {
+        return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
+    }
+    if options.cluster_id.as_deref().is_some_and(|id| id != cluster.id) {
+        let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
+        return Err(Error::InvalidConfig { setting: "cluster_id", reason });
+    }
+    validate_cluster_id(&cluster.id)?;
+    let cluster_id = Some(cluster.id.as_str());
+    let exists =
+        |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
+    // Opening a backup turns it into a log, so reject it first if it cannot be used.
+    let is_backup = options.storage.list(&options.directory).is_ok_and(|all| backup_dir::is_backup(&all));
+    if is_backup && !exists(NODE_STATE_FILE) {
+        return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
+    }
+    // A directory that has never joined a cluster may be opened with a different cluster id, so that a mistyped id can
+    // be corrected. Whether it has joined can be checked only after it is locked.
+    let may_be_unused = exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
+    let required_id = if may_be_unused { None } else { cluster_id };
+    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
+        match error {
+            // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
+            // configuring the log's cluster id would not help.
+            Error::InconsistentClusterId { path, .. } if exists(METADATA_DIR) && !exists(NODE_STATE_FILE) => {
+                Error::InvalidLogDir { path, reason: LogDirProblem::Standalone }
+            }
+            other => other,
+        }
+    })?;
+    check_no_unfinished_repair(&log_dir)?;
+    let meta = log_dir.read_meta_properties()?;
+    if let Err(error) = check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
+        if may_be_unused && ClusterDirectory::is_unused(&log_dir)? {
+            return Ok((log_dir, None));
+        }
+        return Err(error);
+    }
+    Ok((log_dir, meta))
+}
