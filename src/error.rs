@@ -168,7 +168,7 @@ pub enum LogDirProblem {
     #[error("it already belongs to a cluster; open it without formatting it again")]
     AlreadyFormatted,
     /// The directory of a node in a cluster was opened as a standalone log.
-    #[error("it belongs to a cluster; open it with `LogBuilder::cluster`")]
+    #[error("it belongs to a cluster; open it with `LogBuilder::cluster` (Cargo feature `cluster`)")]
     InCluster,
     /// The directory of a standalone log was used for a node in a cluster, or the node has lost `node.taffrail`.
     #[error(

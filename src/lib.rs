@@ -55,8 +55,9 @@
 //!
 //! # Cargo features
 //!
-//! - `log` (default): [`Log`], with its topics, clients and clusters. Without it, only the engine is compiled:
+//! - `log` (default): [`Log`], with its topics and clients. Without it, only the engine is compiled:
 //!   [`Partition`], [`Segment`], [`record`] and [`storage`].
+//! - `cluster` (default): replicates a log over [several nodes](cluster). `raft`, `tcp` and `wire` enable it.
 //! - `tracing` (default): events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
@@ -81,36 +82,38 @@
 
 // The engine, which is always built.
 pub mod clock;
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod config;
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod error;
-#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(all(feature = "cluster", feature = "tools")), allow(dead_code, reason = "used by upper layers"))]
 pub mod partition;
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod record;
-#[cfg_attr(not(feature = "tools"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(all(feature = "cluster", feature = "tools")), allow(dead_code, reason = "used by upper layers"))]
 pub mod segment;
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 pub mod storage;
 pub mod types;
-#[cfg_attr(not(feature = "log"), allow(dead_code, reason = "has helpers for the upper layers"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]
 mod util;
 
 // The optional layers.
 #[cfg(feature = "log")]
 pub mod admin;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub mod cluster;
 #[cfg(feature = "log")]
 pub mod consumer;
 #[cfg(feature = "log")]
 pub mod lag;
 #[cfg(feature = "log")]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, unreachable_pub, unused_imports, reason = "used by `cluster`"))]
 mod log;
 #[cfg(feature = "log")]
 pub mod producer;
 #[cfg(feature = "log")]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, unused_imports, reason = "used by `cluster`"))]
 mod protocol;
 #[cfg(feature = "testkit")]
 pub mod testkit;
@@ -119,7 +122,7 @@ pub mod tools;
 #[cfg(feature = "wire")]
 pub mod wire;
 
-#[cfg(all(feature = "log", any(doc, doctest)))]
+#[cfg(all(feature = "cluster", any(doc, doctest)))]
 pub mod guide;
 
 /// The `bytes` crate, whose `Bytes` type appears in this API.
@@ -133,13 +136,14 @@ pub use types::{Acks, Offset, Timestamp, TopicPartition};
 
 #[cfg(feature = "log")]
 pub use self::{
-    cluster::replication::Replication,
-    cluster::transport::Transport,
     config::TopicConfig,
     consumer::{Consumer, Reader},
     log::handle::{Log, LogBuilder},
     producer::Producer,
 };
+
+#[cfg(feature = "cluster")]
+pub use cluster::{replication::Replication, transport::Transport};
 
 /// Compiles the code in the README. `tests/process/readme.rs` runs it.
 #[cfg(doctest)]

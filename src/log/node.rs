@@ -29,7 +29,7 @@
 //! | [`Admin`] | requests to create, change and delete topics |
 //!
 //! Calls to a component further down the table, and calls to clients, go through weak references to traits such as
-//! [`ScheduledTask`] and [`LocalMember`]. The executor's tasks and the router's handlers may hold any component.
+//! `ScheduledTask` and `LocalMember`. The executor's tasks and the router's handlers may hold any component.
 //! Closing the node drops them, which leaves no reference cycles.
 //!
 //! # Lock order

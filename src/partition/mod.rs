@@ -86,15 +86,22 @@ pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
 pub use write::append::AppendInfo;
 pub use write::writer::TruncateMode;
 
-#[cfg(all(feature = "log", feature = "testkit"))]
+#[cfg(all(feature = "cluster", feature = "testkit"))]
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 pub(crate) use write::quota::DiskFullHandler;
 
+#[cfg(feature = "cluster")]
+pub(crate) use self::{
+    corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
+    read::raw_fetch::AbortedRange,
+    replica::api::LogState,
+    replica::history::CatchUpPoint,
+};
+
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
-    corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
     internal_api::{AppendTicket, ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
     metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file},
@@ -102,9 +109,7 @@ pub(crate) use self::{
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,
     read::offset_location::{AppendTotals, OffsetLocation},
-    read::raw_fetch::{AbortedRange, RawFetch},
-    replica::api::LogState,
-    replica::history::CatchUpPoint,
+    read::raw_fetch::RawFetch,
     retention::rules::GroupProgress,
     write::batch_limits::BatchLimits,
     write::decompression_slots::DecompressionSlots,

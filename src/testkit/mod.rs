@@ -46,41 +46,41 @@
 //! });
 //! ```
 
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 mod log_ext;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 mod multi_voter;
 mod partition_ext;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 mod quorum;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 mod replication;
 mod storage;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 mod transport;
 
 #[doc(hidden)]
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub mod fuzzing;
 #[doc(hidden)]
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub mod group_bench;
 #[doc(hidden)]
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub mod group_records;
 #[doc(hidden)]
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub mod messages;
 
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub use log_ext::LogTestExt;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub use multi_voter::multi_voter_quorum_suite;
 pub use partition_ext::PartitionTestExt;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub use quorum::quorum_suite;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub use replication::replication_suite;
 pub use storage::storage_suite;
-#[cfg(feature = "log")]
+#[cfg(feature = "cluster")]
 pub use transport::transport_suite;
