@@ -4,6 +4,7 @@ use crate::config::PartitionConfig;
 
 /// The subset of [`PartitionConfig`] that applies to a segment, with the same defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 pub(crate) struct SegmentConfig {
     /// Maximum size of the segment in bytes before it rolls (Kafka: `segment.bytes`).
     pub(crate) segment_bytes: u32,

@@ -87,7 +87,8 @@ fn restore_creates_a_log_and_keeps_the_backup() {
 
     assert!(backup.backup_info().unwrap().is_some());
     assert_eq!(builder(&storage, "new").open_read_only().unwrap().backup_info().unwrap(), None);
-    assert_eq!(contents(&builder(&storage.crash(1), "new").open().unwrap()), contents(&log));
+    let expected = contents(&log);
+    assert_eq!(contents(&builder(&storage.crash(1), "new").open().unwrap()), expected);
 }
 
 #[test]

@@ -122,7 +122,7 @@ impl<'a> Scan<'a> {
                 leader_epochs: Some(epochs.entries()),
                 ..ReadBounds::default()
             };
-            let path = SegmentFileName::log(base).path_in(&verifier.path);
+            let path = SegmentFileName::log(base).path_in(verifier.path);
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
             let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
