@@ -16,7 +16,7 @@
 //! 10. [Testing](testing): running the tests and reproducing a failure
 
 // Lets the pages link to API items by their short names.
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, transport};
 use crate::log::admin::partition_handle::PartitionHandle;
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
 
