@@ -105,6 +105,7 @@ impl Lifecycle {
         let mut duplicate_since = None;
         loop {
             self.connection.locator().until_safe_to_register().await;
+            let sent_at = executor.now();
             match self.send_registration(&request).await {
                 Ok(Some(node_epoch)) => return Ok(node_epoch),
                 Ok(None) => return Err(invalid_response("the node epoch is missing")),
@@ -112,7 +113,8 @@ impl Lifecycle {
                 // session timeouts, so that the old session can expire.
                 Err(error @ Error::DuplicateNodeId { .. }) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
-                    if executor.now().since(since) > session_timeout.saturating_mul(2) {
+                    // A pause can delay the response, which then says nothing about the present.
+                    if sent_at.since(since) > session_timeout.saturating_mul(2) {
                         return Err(error);
                     }
                 }

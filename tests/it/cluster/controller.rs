@@ -470,6 +470,24 @@ fn duplicate_node_id_is_refused() {
 }
 
 #[test]
+fn wiped_node_that_is_paused_does_not_take_its_previous_run_for_a_duplicate() {
+    let cluster = TestCluster::new(1);
+    let session_timeout = cluster.config().session_timeout;
+    cluster.wipe(1);
+    cluster.try_restart(1, cluster.config().clone()).unwrap();
+    cluster.run_for(session_timeout / 10);
+
+    // The node reads the next rejection only after the session of its previous run has expired.
+    let delay = 2 * cluster.config().retry_backoff;
+    cluster.clog(0, 1, 2 * delay);
+    cluster.run_for(delay);
+    cluster.pause(1);
+    cluster.run_for(2 * session_timeout);
+    cluster.resume(1);
+    cluster.log(1).cluster().unwrap().wait_for_nodes(1, MINUTE).unwrap();
+}
+
+#[test]
 fn power_loss_on_all_nodes_loses_nothing_under_sync() {
     let cluster = cluster_with_record(3, TopicConfig::new().durability(Durability::Sync));
     (0..=3).for_each(|id| cluster.power_loss(id));
