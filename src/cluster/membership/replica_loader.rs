@@ -23,7 +23,7 @@ use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, ReplicaCondition, ReplicaReport, TopicImage};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
-use crate::partition::{Partition, TruncateMode};
+use crate::partition::Partition;
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{sync, trace};
@@ -389,7 +389,7 @@ impl ReplicaLoader {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
-                partition.truncate_whole_batches(first.max(partition.log_start_offset()), TruncateMode::Force)?;
+                partition.truncate_at_corruption(first)?;
             } else if partition.log_start_offset() == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }

@@ -28,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, current_waker};
-use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, TruncateMode};
+use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
@@ -356,8 +356,7 @@ impl ClusterReplica {
         if (should_discard && has_leader) || self.partition.is_discarding_log() {
             self.partition.discard_log()?;
         } else if has_leader && let Some(corrupt_offset) = corrupt_offset {
-            let offset = corrupt_offset.max(self.partition.log_start_offset());
-            self.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
+            self.partition.truncate_at_corruption(corrupt_offset)?;
         }
         self.partition.repair_remaining_ranges();
         let mut state = self.state.lock();

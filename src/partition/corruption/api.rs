@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::findings::Findings;
 use super::segment_repair::{CHUNK_BYTES, RepairStep, SegmentRepair, WantedRange};
 use crate::error::{Error, Result};
-use crate::partition::Partition;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::recovery::report::CorruptRange;
+use crate::partition::{Partition, TruncateMode};
 use crate::segment::{Decoding, ReadBounds, SegmentBatches};
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
@@ -172,6 +172,19 @@ impl Partition {
             }
         });
         tracker.require_replay_after_repair();
+    }
+
+    /// Removes a replica's records from `first_corrupt` onwards, so that it fetches them again.
+    ///
+    /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
+    /// for ever, so in that case the replica also forgets its producers.
+    pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
+        let log_start = self.log_start_offset();
+        if first_corrupt < log_start {
+            return self.truncate_fully_and_start_at(log_start);
+        }
+        self.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
+        Ok(())
     }
 
     /// Empties a replica, so that it copies the leader's whole log.

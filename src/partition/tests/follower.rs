@@ -387,3 +387,26 @@ fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
     }
     assert!(gap_count > 0);
 }
+
+#[test]
+fn marker_lost_below_the_log_start_offset_leaves_no_open_transaction() {
+    let storage = MemoryStorage::new(1);
+    let partition = open_replica(&storage, PartitionConfig::new());
+    partition.become_leader(LeaderEpoch(0)).unwrap();
+    append(&partition, transactional(0));
+    let marker_position = partition.stats().bytes;
+    end_transaction(&partition, TransactionResult::Committed).unwrap();
+    append(&partition, batch(1));
+    append(&partition, batch(1));
+    partition.sync().unwrap();
+    partition.update_high_watermark(Offset(4));
+    partition.delete_records(Offset(3)).unwrap();
+
+    let storage = storage.kill();
+    storage.flip_bit("data/t-0/00000000000000000000.log", marker_position + 16, 6).unwrap();
+    let partition = open_replica(&storage, PartitionConfig::new());
+    assert_eq!(partition.open_transactions().len(), 1);
+    partition.truncate_at_corruption(Offset(1)).unwrap();
+    assert_eq!(log_start_and_end(&partition), (3, 3));
+    assert!(partition.open_transactions().is_empty());
+}
