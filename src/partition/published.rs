@@ -89,6 +89,12 @@ impl LogSegments {
         }
     }
 
+    /// Returns the bounds with which every step of a truncation searches the segment that contains `offset`. With weaker
+    /// bounds, a step could take an earlier batch with a corrupt base offset for the one at `offset`.
+    pub(super) fn truncation_bounds(&self, offset: Offset, log_end: Offset) -> ReadBounds<'_> {
+        ReadBounds { log_end_offset: log_end, ..self.read_bounds(self.segment_index(offset), log_end) }
+    }
+
     /// Returns a segment's largest timestamp, or its modification time if it has none. The time index can underestimate
     /// the timestamp. If its value is before `cutoff`, which would make the segment count as old, the batch headers are
     /// scanned for the exact value.

@@ -8,7 +8,7 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use super::bounds::ReadBounds;
 use super::index::offset_index::IndexEntry;
-use super::scan::{BatchCursor, conflicts_with_successors, find_next_valid_batch};
+use super::scan::{BatchCursor, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES};
@@ -209,13 +209,11 @@ impl<'a> FileScan<'a> {
         }
     }
 
-    /// Returns the header of the next batch if it is valid. Unlike [`Self::peek`], does not verify the checksum.
+    /// Returns the header of the next batch if it is valid. Unlike [`Self::peek`], normally skips the checksum.
     pub(super) fn peek_header(&mut self) -> io::Result<Option<BatchHeader>> {
         let position = self.position();
-        let Ok(header) = self.cursor.read_header(position, &self.validator, self.expected)? else { return Ok(None) };
-        let is_corrupt =
-            conflicts_with_successors(&mut self.cursor, position, &header, &self.validator, self.expected)?;
-        Ok(if is_corrupt { None } else { Some(header) })
+        let header = self.cursor.read_header_with_lookahead(position, &self.validator, self.expected)?;
+        Ok(header.ok())
     }
 
     /// Moves past the next batch, which has `header`.

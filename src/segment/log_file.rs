@@ -136,7 +136,8 @@ impl LogFile {
         let mut expected = validator.expected_anywhere();
         let mut end_offset = self.base_offset;
         while position < size {
-            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            let header =
+                cursor.read_header_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
             if let Ok(header) = header {
                 end_offset = header.next_offset();
                 position += header.size();
@@ -188,7 +189,8 @@ impl LogFile {
         let mut largest = None;
         let mut position = start;
         while position < end {
-            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
+            let header =
+                cursor.read_header_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
             if let Ok(header) = header {
                 largest = largest.max(header.max_timestamp());
                 expected = validator.expected_after(&header);

@@ -343,9 +343,9 @@ impl SegmentReader {
     }
 
     /// Returns the end offset after removing the batch or corrupt range that contains `offset`, and all later ones.
-    pub(crate) fn truncation_point(&self, offset: Offset) -> Result<Offset> {
+    pub(crate) fn truncation_point(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Offset> {
         let offset = offset.max(self.log.base_offset);
-        match self.search().locate(offset, &ReadBounds::default()) {
+        match self.search().locate(offset, bounds) {
             Ok(Some(batch)) => self.truncation_point_at(batch.position, batch.header.base_offset().min(offset)),
             Ok(None) => self.truncation_point_at(self.size(), offset),
             Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
@@ -423,7 +423,8 @@ impl SegmentReader {
         let mut position = self.indexed_position(from)?;
         let mut expected = validator.expected_anywhere();
         while position < end {
-            let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else {
+            let header = cursor.read_header_with_lookahead(position, &validator, expected).map_err(read_error)?;
+            let Ok(header) = header else {
                 if expected.offset < to {
                     has_skipped = true;
                 }

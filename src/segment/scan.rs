@@ -148,6 +148,30 @@ impl<'a> BatchCursor<'a> {
         Ok(Ok(header))
     }
 
+    /// Reads the header like [`Self::read_header`], for a scan that moves past the batch without reading its records.
+    ///
+    /// If the next header does not fit, this one may have a corrupt length or offset, which would make the scan reject
+    /// valid batches. Only then is the whole batch verified.
+    pub(super) fn read_header_with_lookahead(
+        &mut self,
+        position: u64,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
+    ) -> io::Result<Result<BatchHeader, Corruption>> {
+        let header = match self.read_header(position, validator, expected)? {
+            Ok(header) => header,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let next_position = position + header.size();
+        if next_position == self.end {
+            return Ok(Ok(header));
+        }
+        match self.parse_header(next_position)? {
+            Ok(next) if validator.is_valid_successor(&header, &next) => Ok(Ok(header)),
+            _ => self.verify_with_lookahead(position, validator, expected),
+        }
+    }
+
     /// Returns whether all bytes from `from` onwards are zero.
     pub(super) fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
         static ZEROS: [u8; 4096] = [0; 4096];

@@ -536,8 +536,8 @@ impl Segment {
     /// # Errors
     ///
     /// Returns the same errors as [`Segment::truncate_bytes`].
-    pub(crate) fn truncate(&mut self, offset: Offset) -> Result<()> {
-        match self.reader.position_of(offset, &ReadBounds::default()) {
+    pub(crate) fn truncate(&mut self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
+        match self.reader.position_of(offset, bounds) {
             Ok(None) => Ok(()),
             Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
                 self.shrink(position, /* file_len */ position, offset)
@@ -560,8 +560,8 @@ impl Segment {
     /// Replaces the reader with one that ends before the batch that contains `offset`. Unlike `truncate`, this leaves
     /// the hidden batches in the file until the segment is sealed, so the previous reader can still read them until
     /// then.
-    pub(crate) fn hide_from(&mut self, offset: Offset) -> Result<()> {
-        let position = self.reader.position_of(offset, &ReadBounds::default())?;
+    pub(crate) fn hide_from(&mut self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
+        let position = self.reader.position_of(offset, bounds)?;
         match position {
             Some(position) => self.shrink(position, self.file_len, offset),
             None => Ok(()),

@@ -40,10 +40,10 @@ pub(crate) struct BatchSplit {
 impl BatchSplit {
     /// Returns whether truncating at `offset` would split a valid batch, that is, one that starts below `offset` and
     /// contains it.
-    pub(crate) fn is_needed(view: &LogSegments, offset: Offset) -> Result<bool> {
+    pub(crate) fn is_needed(view: &LogSegments, offset: Offset, bounds: &ReadBounds<'_>) -> Result<bool> {
         let index = view.segment_index(offset);
         let Some(segment) = view.segments.get(index) else { return Ok(false) };
-        match segment.header_for_offset(offset, &view.read_bounds(index, Offset::MAX)) {
+        match segment.header_for_offset(offset, bounds) {
             Ok(header) => Ok(header.is_some_and(|header| header.base_offset() < offset)),
             Err(Error::Corrupt { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -51,11 +51,17 @@ impl BatchSplit {
     }
 
     /// Writes the part of a batch that is below `end` to a new segment (step 1). Does not change the log.
-    pub(crate) fn prepare(dir: &PartitionDir, view: &LogSegments, end: Offset, config: &SegmentConfig) -> Result<Self> {
+    pub(crate) fn prepare(
+        dir: &PartitionDir,
+        view: &LogSegments,
+        end: Offset,
+        bounds: &ReadBounds<'_>,
+        config: &SegmentConfig,
+    ) -> Result<Self> {
         const NO_BATCH: Error = Error::Internal("no batch contains the truncation offset");
         let index = view.segment_index(end);
         let source = view.segments.get(index).ok_or(NO_BATCH)?;
-        let read = source.read(end, 0, &view.read_bounds(index, Offset::MAX))?;
+        let read = source.read(end, 0, bounds)?;
         let batch = read.batches.iter().next().ok_or(NO_BATCH)?;
         let original = batch.header().base_offset()..batch.header().next_offset();
         let mut rewriter = BatchRewriter::default();
@@ -85,7 +91,7 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
         Err(error) => return Err(error),
     };
     if has_original {
-        segment.truncate(base)?;
+        segment.truncate(base, &ReadBounds::default())?;
         segment.seal()?;
     }
     segment.sync()

@@ -17,7 +17,9 @@ use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::retention::pending_deletes::PendingDeletes;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
-use crate::segment::{AbortedTransaction, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader};
+use crate::segment::{
+    AbortedTransaction, ReadBounds, RollParams, Segment, SegmentConfig, SegmentFileName, SegmentReader,
+};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
@@ -333,10 +335,10 @@ impl LocalLog {
         if offset < segment.base_offset() {
             return Ok(offset);
         }
-        let limit = view.read_bounds(index, self.published.log_end());
-        match segment.header_for_offset(offset, &limit) {
-            Ok(Some(batch)) => segment.truncation_point(batch.base_offset().min(offset)),
-            Ok(None) => segment.truncation_point(offset),
+        let bounds = view.truncation_bounds(offset, self.published.log_end());
+        match segment.header_for_offset(offset, &bounds) {
+            Ok(Some(batch)) => segment.truncation_point(batch.base_offset().min(offset), &bounds),
+            Ok(None) => segment.truncation_point(offset, &bounds),
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.log_start.min(offset);
@@ -348,7 +350,13 @@ impl LocalLog {
 
     /// Durably removes the segments that start after `new_end`, and the batches from `boundary` onwards. The two differ
     /// if `new_end` is inside a batch. Returns the remaining segments for the caller to publish.
-    pub(crate) fn truncate(&mut self, view: &LogSegments, new_end: Offset, boundary: Offset) -> Result<SegmentList> {
+    pub(crate) fn truncate(
+        &mut self,
+        view: &LogSegments,
+        new_end: Offset,
+        boundary: Offset,
+        bounds: &ReadBounds<'_>,
+    ) -> Result<SegmentList> {
         let mut retained = view.segments.clone();
         retained.truncate(view.segments.partition_point(|base| base <= new_end));
         let deleted: Vec<_> = view.segments.range(retained.len()..view.segments.len()).cloned().collect();
@@ -356,7 +364,7 @@ impl LocalLog {
         self.delete_newest_first(&deleted)?;
         match retained.last() {
             None => self.create_first_segment(new_end)?,
-            Some(new_active) => self.truncate_segment(new_active, boundary)?,
+            Some(new_active) => self.truncate_segment(new_active, boundary, bounds)?,
         }
         self.index_unloaded = false;
         retained.set_last(Arc::clone(self.active()));
@@ -365,7 +373,12 @@ impl LocalLog {
 
     /// Durably replaces the last batch of the log with the `.cleaned` segment `next`, which ends at `new_end`.
     /// Publishes and returns the new list of segments. See [`batch_split`](super::batch_split) for the steps.
-    pub(crate) fn replace_last_batch(&mut self, next: Segment, new_end: Offset) -> Result<SegmentList> {
+    pub(crate) fn replace_last_batch(
+        &mut self,
+        next: Segment,
+        new_end: Offset,
+        bounds: &ReadBounds<'_>,
+    ) -> Result<SegmentList> {
         segment_swap::remove_stale_files(&self.dir, std::slice::from_ref(&next))?;
         segment_swap::commit(&self.dir, std::slice::from_ref(&next))?;
         let base = next.base_offset();
@@ -373,7 +386,7 @@ impl LocalLog {
         let mut segments = self.published.view().segments.clone();
         let keeps_previous = previous.base_offset() < base;
         if keeps_previous {
-            previous.hide_from(base)?;
+            previous.hide_from(base, bounds)?;
             segments.set_last(Arc::clone(previous.reader()));
             segments.push(Arc::clone(self.active()));
         } else {
@@ -428,12 +441,17 @@ impl LocalLog {
     }
 
     /// Truncates a segment durably and makes it the active one.
-    fn truncate_segment(&mut self, reader: &Arc<SegmentReader>, new_end: Offset) -> Result<()> {
+    fn truncate_segment(
+        &mut self,
+        reader: &Arc<SegmentReader>,
+        new_end: Offset,
+        bounds: &ReadBounds<'_>,
+    ) -> Result<()> {
         if !Arc::ptr_eq(reader, self.files.active.reader()) {
             self.files.active = Segment::reopen_for_append(reader)?;
         }
         self.files.unsynced.retain(|other| !Arc::ptr_eq(reader, other));
-        self.files.active.truncate(new_end)?;
+        self.files.active.truncate(new_end, bounds)?;
         self.files.active.reader().sync()?;
         self.dir.sync_directory()
     }

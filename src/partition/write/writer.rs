@@ -777,13 +777,14 @@ impl Writer {
         let view = self.published.view();
         let end = self.published.log_end();
         view.check_not_deleted(&self.dir.name, offset, end)?;
-        if offset >= end || !BatchSplit::is_needed(&view, offset)? {
+        let bounds = view.truncation_bounds(offset, end);
+        if offset >= end || !BatchSplit::is_needed(&view, offset, &bounds)? {
             return self.truncate_to_boundary(offset, mode, /* keeps_log_start */ true);
         }
         let _suspended = self.high_watermark.suspend_requests();
         self.check_truncation(offset, mode)?;
         abort_compaction();
-        let split = BatchSplit::prepare(&self.dir, &view, offset, &SegmentConfig::from(&self.config))?;
+        let split = BatchSplit::prepare(&self.dir, &view, offset, &bounds, &SegmentConfig::from(&self.config))?;
         self.truncate(&view, offset, Some(split)).map_err(|error| self.health.poison(error))?;
         trace::info(&self.dir.path, || format!("truncated log from offset {end} to {offset}, inside a batch"));
         Ok(())
@@ -894,6 +895,7 @@ impl Writer {
     /// one (see `batch_split.rs`).
     fn truncate(&mut self, view: &LogSegments, new_end: Offset, split: Option<BatchSplit>) -> Result<()> {
         self.begin_truncation()?;
+        let bounds = view.truncation_bounds(new_end, self.published.log_end());
         let unchanged_end;
         let boundary;
         if let Some(split) = &split {
@@ -923,7 +925,7 @@ impl Writer {
         }
         // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
         self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
-        let mut segments = self.log.truncate(view, new_end, boundary)?;
+        let mut segments = self.log.truncate(view, new_end, boundary, &bounds)?;
         if let Some(split) = split {
             self.published.update_view(|view| view.segments = segments);
             self.producers.record_txn_index_checksum(self.metadata.flags());
@@ -931,7 +933,7 @@ impl Writer {
                 // The earlier segments may now be entirely below the log start offset, and recovery deletes those.
                 self.producers.ensure_durable_snapshot(unchanged_end)?;
             }
-            segments = self.log.replace_last_batch(split.segment, new_end)?;
+            segments = self.log.replace_last_batch(split.segment, new_end, &bounds)?;
             self.producers.truncate(self.metadata.flags(), new_end)?;
         }
         self.producers.remove_snapshots_above(new_end)?;

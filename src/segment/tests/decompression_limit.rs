@@ -31,6 +31,6 @@ fn compaction_reads_use_current_limit() {
 #[test]
 fn truncation_keeps_current_limit() {
     let mut segment = segment_with_raised_limit();
-    segment.truncate(Offset(1)).unwrap();
+    segment.truncate(Offset(1), &ReadBounds::default()).unwrap();
     assert_eq!(segment.reader().read(Offset(0), 10_000, &ReadBounds::default()).unwrap().batches.len(), 1);
 }

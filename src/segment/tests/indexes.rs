@@ -239,7 +239,7 @@ proptest! {
                 3 if !model.is_empty() => {
                     model.truncate(model.len() * size / 400);
                     let end = model.last().map_or(Offset(40), |bytes| header(bytes).next_offset());
-                    segment.truncate(end).unwrap();
+                    segment.truncate(end, &ReadBounds::default()).unwrap();
                 }
                 _ => {
                     let base = model.last().map_or(40, |bytes| header(bytes).next_offset().0);

@@ -273,9 +273,9 @@ fn truncate_removes_containing_and_later_batches() {
             segment.append_aborted_transaction(aborted(offset)).unwrap();
         }
         let old_reader = Arc::clone(segment.reader());
-        segment.truncate(Offset(20)).unwrap();
+        segment.truncate(Offset(20), &ReadBounds::default()).unwrap();
         assert_eq!(segment.size(), 1000);
-        segment.truncate(Offset(11)).unwrap();
+        segment.truncate(Offset(11), &ReadBounds::default()).unwrap();
         assert_eq!((segment.size(), old_reader.size()), (500, 1000), "{}", dir.name);
         assert!(!Arc::ptr_eq(&old_reader, segment.reader()));
         assert_eq!(*segment.reader().aborted_transactions().unwrap(), [aborted(2), aborted(8)]);
@@ -287,7 +287,7 @@ fn truncate_removes_containing_and_later_batches() {
         assert_eq!(read, [&batches[..5], &[replacement]].concat());
         segment.append_aborted_transaction(aborted(12)).unwrap();
         assert_eq!(dir.read_file(0, "txnindex").unwrap().len(), 3 * 34);
-        segment.truncate(Offset(0)).unwrap();
+        segment.truncate(Offset(0), &ReadBounds::default()).unwrap();
         assert_eq!((segment.size(), dir.read_file(0, "log").unwrap().len()), (0, 0));
         assert_eq!((segment.offset_index().len(), segment.time_index().len()), (0, 0));
     }

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use taffrail::config::{CleanupPolicy, HighWatermarkMode};
+use taffrail::config::{CleanupPolicy, CorruptionPolicy, HighWatermarkMode};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::BatchHeader;
 use taffrail::storage::MemoryStorage;
@@ -134,17 +134,17 @@ enum Damage {
     ZeroedHeader,
     Payload,
     LastOffsetDelta,
+    BaseOffset,
 }
 
 impl Damage {
-    const ALL: [Self; 4] = [Self::None, Self::ZeroedHeader, Self::Payload, Self::LastOffsetDelta];
-
     fn apply(self, batch: &mut [u8]) {
         match self {
             Self::None => {}
             Self::ZeroedHeader => batch[..30].fill(0),
             Self::Payload => batch[66] ^= 1,
             Self::LastOffsetDelta => batch[26] ^= 16,
+            Self::BaseOffset => batch[5] ^= 1,
         }
     }
 }
@@ -184,9 +184,10 @@ fn open_damaged(offsets: &[u64], damages: &[Damage]) -> Partition {
 /// below that end, their offsets would look like a gap from compaction, and nothing would restore them.
 #[test]
 fn truncation_does_not_turn_corrupt_batches_into_a_gap() {
+    let kinds = [Damage::None, Damage::ZeroedHeader, Damage::Payload, Damage::LastOffsetDelta];
     for offsets in [[0, 1, 2, 3, 4], [0, 3, 6, 9, 12]] {
         for combination in 0..256 {
-            let damages = [1, 4, 16, 64].map(|digit| Damage::ALL[combination / digit % 4]);
+            let damages = [1, 4, 16, 64].map(|digit| kinds[combination / digit % 4]);
             for target in [offsets[3], offsets[4]] {
                 let context = format!("offsets {offsets:?} with {damages:?}, truncated to {target}");
                 let partition = open_damaged(&offsets, &damages);
@@ -218,5 +219,53 @@ fn is_readable(partition: &Partition, offset: u64, context: &str) -> bool {
         }
         Err(Error::Corrupt { .. }) => false,
         Err(error) => panic!("{context}: {error}"),
+    }
+}
+
+/// The corrupt batch that follows it cannot show that the base offset is wrong. Only the bounds of the segment can.
+#[test]
+fn truncation_keeps_the_records_after_a_corrupt_base_offset() {
+    let partition = open_damaged(&[0, 1, 2, 3, 4], &[Damage::None, Damage::BaseOffset, Damage::Payload]);
+    assert_eq!(partition.truncate_to(Offset(4), TruncateMode::Force).unwrap(), Offset(4));
+    assert!(is_readable(&partition, 3, "truncated between batches"));
+
+    let mut batch = BatchBuilder::new();
+    for key in ["a", "b"] {
+        batch.push(&Record::new("v").key(key)).unwrap();
+    }
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    assert_eq!(partition.truncate_to(Offset(5), TruncateMode::Force).unwrap(), Offset(5));
+    let readable = [0, 1, 2, 3, 4].map(|offset| is_readable(&partition, offset, "truncated inside a batch"));
+    assert_eq!(readable, [true, false, false, true, true]);
+}
+
+/// Recovery reads only the headers of the batches below the recovery point.
+#[test]
+fn corrupt_header_below_the_recovery_point_does_not_cost_later_records() {
+    // Corrupt the last offset delta, and the length in both directions.
+    for (byte, bit) in [(26, 4), (11, 1), (11, 2)] {
+        let config = PartitionConfig::new().index_interval_bytes(1).high_watermark_mode(HighWatermarkMode::Manual);
+        let open = |storage: &MemoryStorage| {
+            let builder = Partition::builder("data/wal-0").corruption_policy(CorruptionPolicy::Tolerate);
+            builder.config(config.clone()).storage(storage.shared()).open().unwrap()
+        };
+        let storage = MemoryStorage::new(1);
+        let partition = open(&storage);
+        for offset in 0..4 {
+            replicate_one_record(&partition, offset);
+        }
+        partition.close().unwrap();
+        let partition = open(&storage);
+        replicate_one_record(&partition, 4);
+
+        let storage = storage.kill();
+        let path = "data/wal-0/00000000000000000000.log";
+        let batch_bytes = BatchHeader::parse(&storage.contents(path).unwrap()).unwrap().size();
+        storage.flip_bit(path, 2 * batch_bytes + byte, bit).unwrap();
+        let partition = open(&storage);
+        let context = format!("bit {bit} of byte {byte}: {:?}", partition.recovery());
+        assert_eq!(partition.log_end_offset(), Offset(5), "{context}");
+        let readable = [0, 1, 2, 3, 4].map(|offset| is_readable(&partition, offset, &context));
+        assert_eq!(readable, [true, true, false, true, true], "{context}");
     }
 }
