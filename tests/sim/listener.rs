@@ -62,7 +62,14 @@ impl RebalanceListener for RecordingListener {
         partitions: &[TopicPartition],
     ) -> Result<()> {
         self.assigned.extend(partitions.iter().cloned());
-        self.push(MemberEvent::Assigned(fetch_positions(context, partitions.iter())));
+        let mut positions = fetch_positions(context, partitions.iter());
+        // A lookup that succeeds also initializes the partitions whose lookups had failed. The model must learn those
+        // positions now, while it can still compare them with the ends of the partitions.
+        let succeeded_after_failure = positions.windows(2).any(|pair| matches!(pair, [(_, None), (_, Some(_))]));
+        if succeeded_after_failure {
+            positions = fetch_positions(context, partitions.iter());
+        }
+        self.push(MemberEvent::Assigned(positions));
         Ok(())
     }
 
