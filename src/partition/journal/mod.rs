@@ -47,9 +47,11 @@ use crate::util::sync::{Condvar, Mutex};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
-pub(crate) use replay::{JournalContents, LogMarkers, remove_files};
+#[cfg(any(feature = "tools", all(feature = "testkit", feature = "cluster")))]
+pub(crate) use replay::PendingReplays;
 #[cfg(feature = "tools")]
-pub(crate) use replay::{PendingReplays, check_exists};
+pub(crate) use replay::check_exists;
+pub(crate) use replay::{JournalContents, LogMarkers, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.
