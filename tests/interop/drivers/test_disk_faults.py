@@ -176,15 +176,17 @@ class Workload:
         self.is_producing = False
         self.producing.result()
         assert self.delivery_errors == []
-        expected = {(number, partition, offset) for number, (partition, offset) in self.acknowledged.items()}
-        assert len(expected) == self.sent
+        assert len(self.acknowledged) == self.sent
         stored = [self._decode(record) for record in read(self.cluster, TOPIC)]
-        assert set(stored) == expected
         for index in range(len(ASSIGNMENT)):
             numbers = [number for number, partition, _ in stored if partition == index]
             assert numbers == list(range(index, self.sent, len(ASSIGNMENT)))
-        self._wait_until("the group has read everything", lambda: self.polled.issuperset(expected))
-        assert self.polled == expected
+        for number, partition, offset in stored:
+            # If a request times out and a later one succeeds, librdkafka concludes from the sequence numbers that both
+            # were written. It then reports the records of the first one as delivered, without an offset.
+            assert self.acknowledged[number] in [(partition, offset), (partition, None)]
+        self._wait_until("the group has read everything", lambda: self.polled.issuperset(stored))
+        assert self.polled == set(stored)
 
     def _wait_until(self, description, condition):
         def is_done():
