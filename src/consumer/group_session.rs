@@ -10,6 +10,7 @@ use crate::log::group::state_machine::{
     Epoch, MemberConfig, MemberDetails, MemberIdentity, PartitionSet, Subscription, check_details, check_timeout,
 };
 use crate::types::TopicPartition;
+use crate::util::sort::sort_by;
 
 /// The group that a consumer commits to, and its membership if it subscribes to topics.
 pub(super) struct GroupSession {
@@ -191,7 +192,7 @@ impl GroupSession {
                 }
             }
         }
-        assigned.sort();
+        sort_by(&mut assigned, Ord::cmp);
         assigned
     }
 

@@ -30,6 +30,7 @@ use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, current_waker};
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
 
@@ -431,7 +432,7 @@ impl ClusterReplica {
         }
         let assignment = state.assignment.as_ref()?;
         let mut nodes = assignment.state.replicas.clone();
-        nodes.sort_by_key(|node| !assignment.state.isr.contains(node));
+        sort_by_key(&mut nodes, |node| !assignment.state.isr.contains(node));
         Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
     }
 

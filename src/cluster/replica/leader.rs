@@ -196,7 +196,7 @@ impl Leader {
         if self.violation.is_none()
             && let Some(violation) = violation
         {
-            trace::warn(log.partition.path(), || violation);
+            trace::warn(log.partition.path(), || &violation);
         }
         self.violation = violation;
         if violation.is_none() && output.high_watermark > self.high_watermark {

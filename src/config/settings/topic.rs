@@ -21,6 +21,7 @@ use crate::config::retention::{format_group_list, parse_group_list};
 use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType, TopicConfig};
 use crate::error::Result;
 use crate::types::{Compression, Named, ParseError};
+use crate::util::sort::sort_by;
 
 /// A stored setting's key, with functions to format and parse its value.
 pub(super) struct Setting {
@@ -383,7 +384,7 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
         return Err("an empty policy is not supported; to keep all records, set retention.ms to -1".to_owned());
     }
     let mut policies: Vec<_> = text.split(',').map(str::trim).collect();
-    policies.sort_unstable();
+    sort_by(&mut policies, Ord::cmp);
     policies.dedup();
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))
 }

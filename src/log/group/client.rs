@@ -31,6 +31,7 @@ use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
+use crate::util::sort::{sort_by, sort_by_key};
 use crate::util::sync::{self, Mutex, Notify, Signal};
 
 /// Offsets to commit, and the expected topic id of each.
@@ -291,7 +292,7 @@ impl GroupClient {
         for shard_groups in join_all(shards).await {
             groups.extend(shard_groups?);
         }
-        groups.sort_by(|left, right| left.group.cmp(&right.group));
+        sort_by(&mut groups, |left, right| left.group.cmp(&right.group));
         Ok(groups)
     }
 
@@ -341,7 +342,7 @@ impl GroupClient {
             return Err(Error::UnknownInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
         }
         // Replaced members go first, so that none of them becomes the owner of the instance id again.
-        members.sort_by_key(|member| !member.is_replaced);
+        sort_by_key(&mut members, |member| !member.is_replaced);
         for member in members {
             self.leave(HeartbeatRequest {
                 group: group.to_owned(),

@@ -24,6 +24,7 @@ use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
 use crate::types::{Offset, Timestamp, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -199,7 +200,7 @@ impl RetentionManager {
             }
         }
         // The sort is stable, so the segments of each partition stay in order.
-        candidates.sort_by_key(|candidate| candidate.newest_timestamp);
+        sort_by_key(&mut candidates, |candidate| candidate.newest_timestamp);
         candidates
     }
 

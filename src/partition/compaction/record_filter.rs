@@ -31,6 +31,7 @@ use crate::segment::AbortedTransaction;
 use crate::types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::mutants;
+use crate::util::sort::sort_by_key;
 
 /// The aborted transactions of each producer, sorted by last offset.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +44,7 @@ impl AbortedTransactions {
             aborted.0.entry(entry.producer_id).or_default().push(entry);
         }
         for entries in aborted.0.values_mut() {
-            entries.sort_by_key(|entry| entry.last_offset);
+            sort_by_key(entries, |entry| entry.last_offset);
         }
         aborted
     }

@@ -12,6 +12,7 @@ use crate::storage::directory::{list, list_partition, sync_directory};
 use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
+use crate::util::sort::sort_by_key;
 
 /// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
@@ -56,7 +57,7 @@ impl JournalContents {
             }
         }
         for entries in entries.values_mut() {
-            entries.sort_by_key(|entry| (entry.base_offset, entry.position));
+            sort_by_key(entries, |entry| (entry.base_offset, entry.position));
         }
         Ok(Self { entries, is_file_missing })
     }

@@ -26,6 +26,7 @@ use super::mmap::ForkDetector;
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
+use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
 use access::CreationMode;
 use handle::FileHandle;
@@ -243,7 +244,7 @@ impl Storage for FileStorage {
                 entries.push(entry);
             }
         }
-        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        sort_by(&mut entries, |a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 

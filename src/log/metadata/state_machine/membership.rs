@@ -24,6 +24,7 @@ use crate::clock::MonotonicTime;
 use crate::error::{Error, Result};
 use crate::types::NodeId;
 use crate::util::mutants;
+use crate::util::sort::sort_by;
 
 /// The maximum number of registered nodes.
 const MAX_NODES: usize = 10_000;
@@ -169,7 +170,7 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
     active_nodes.retain(|node| !nodes.contains(node));
     if status == NodeStatus::Active {
         active_nodes.extend(nodes);
-        active_nodes.sort_unstable();
+        sort_by(&mut active_nodes, Ord::cmp);
     }
     let mut events: Vec<_> = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status }).collect();
     // The partitions need no edit beyond adapting them to the active nodes.

@@ -12,6 +12,7 @@ use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::error::{Error, Result};
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sort::sort_by_key;
 
 /// The new replicas of the partitions that change.
 pub(crate) type Targets = BTreeMap<TopicPartition, Vec<NodeId>>;
@@ -210,7 +211,7 @@ impl<'a> Planner<'a> {
     /// Moves replicas that share a rack to racks with fewer replicas of the partition.
     fn spread_over_racks(&mut self, partition: usize) {
         let mut replicas = self.partitions[partition].replicas.clone();
-        replicas.sort_by_key(|node| Reverse(self.load(Role::Replica, *node)));
+        sort_by_key(&mut replicas, |node| Reverse(self.load(Role::Replica, *node)));
         for from in replicas {
             let others_in_rack = self.replicas_in_rack(partition, from, Some(from));
             if others_in_rack == 0 {
@@ -233,7 +234,7 @@ impl<'a> Planner<'a> {
         let mut exhausted = SortedSet::new();
         let mut has_moved = false;
         loop {
-            nodes.sort_by_key(|node| (self.load(role, *node), *node));
+            sort_by_key(&mut nodes, |node| (self.load(role, *node), *node));
             let Some((from, to)) = self.find_uneven_pair(role, &nodes, &exhausted) else {
                 if !has_moved {
                     return;
@@ -296,7 +297,7 @@ impl<'a> Planner<'a> {
     fn find_direct_move(&self, role: Role, from: NodeId, to: NodeId, scope: Scope) -> Option<Move> {
         let source_load = self.loads.get(&(role, from))?;
         let mut topics: Vec<_> = source_load.by_topic.iter().collect();
-        topics.sort_by_cached_key(|(id, partitions)| {
+        sort_by_key(&mut topics, |(id, partitions)| {
             let on_source = partitions.len().cast_signed();
             let on_destination = self.load_in_topic(role, to, **id).cast_signed();
             Reverse(on_source - on_destination)
