@@ -415,14 +415,22 @@ fn public_structs_can_gain_fields() {
 }
 
 #[test]
-fn error_variants_can_gain_fields() {
-    let lines: Vec<_> = include_str!("../src/error.rs").lines().collect();
-    for pair in lines.windows(2) {
-        let Some(name) = pair[1].trim_start().strip_suffix(" {") else { continue };
-        if name.starts_with(char::is_uppercase) && name.chars().all(is_identifier_char) {
-            assert_eq!(pair[0].trim_start(), "#[non_exhaustive]", "mark {name} as #[non_exhaustive]");
+fn public_variants_can_gain_fields() {
+    let mut violations = Vec::new();
+    // Applications cannot name `ProtocolError`.
+    for source in sources().iter().filter(|source| source.path != "error/protocol.rs") {
+        for item in source.code.split("\n}") {
+            let Some((_, declaration)) = item.rsplit_once("\npub enum ") else { continue };
+            let lines: Vec<_> = declaration.lines().map(str::trim_start).collect();
+            for pair in lines.windows(2) {
+                let Some(name) = pair[1].strip_suffix(" {") else { continue };
+                if name.chars().all(is_identifier_char) && pair[0] != "#[non_exhaustive]" {
+                    violations.push(format!("{}: mark {name} as #[non_exhaustive]", source.path));
+                }
+            }
         }
     }
+    assert_no_violations(violations);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::membership::NodeState;
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::error::{CloseReason, DataError, Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::controller_client::ControllerMode;
 use crate::log::metadata::metadata_log::MetadataLog;
@@ -94,7 +94,7 @@ fn check_arguments(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConf
 /// Commits the conversion to the metadata log of the standalone `node`.
 fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id: [u8; 16]) -> Result<()> {
     let ControllerMode::Standalone(controller) = node.controller().mode() else {
-        return Err(Error::Internal("only a standalone log can be converted"));
+        return Err(Error::Internal { reason: "only a standalone log can be converted" });
     };
     // The conversion needs the leader epochs of all partitions.
     for topic in node.metadata().image().topics() {
@@ -138,7 +138,7 @@ fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, clus
     {
         let found = format!("cluster {found}");
         let expected = format!("cluster {}", cluster.id);
-        return Err(Error::InconsistentClusterId { path: log_dir.directory.clone(), found, expected });
+        return Err(Error::Data(DataError::InconsistentClusterId { path: log_dir.directory.clone(), found, expected }));
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
         let found = partition.last_known_leader;

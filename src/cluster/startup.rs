@@ -10,7 +10,7 @@ use super::rpc::handlers;
 use super::rpc::router::Router;
 use super::transport::Transport;
 use crate::config::ClusterConfig;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{DataError, Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, NODE_STATE_FILE, check_meta_properties};
 use crate::log::metadata::controller_client::ControllerMode;
@@ -140,7 +140,9 @@ fn lock_directory(
         match error {
             // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
             // configuring the log's cluster id would not help.
-            Error::InconsistentClusterId { path, .. } if exists(METADATA_DIR) && !exists(NODE_STATE_FILE) => {
+            Error::Data(DataError::InconsistentClusterId { path, .. })
+                if exists(METADATA_DIR) && !exists(NODE_STATE_FILE) =>
+            {
                 Error::InvalidLogDir { path, reason: LogDirProblem::Standalone }
             }
             other => other,

@@ -22,7 +22,7 @@ use super::membership::MembershipManager;
 use super::position::{FetchPosition, Position};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{DataError, Error, ErrorKind, GroupError, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::{ClientThread, Reply};
 use crate::types::{Offset, TopicId};
@@ -224,8 +224,8 @@ fn recurs_until_resolved(error: &Error) -> bool {
             error,
             Error::OffsetOutOfRange { .. }
                 | Error::LogTruncation { .. }
-                | Error::NoCommittedOffset { .. }
-                | Error::DecompressedSizeExceeded { .. }
+                | Error::Group(GroupError::NoCommittedOffset { .. })
+                | Error::Data(DataError::DecompressedSizeExceeded { .. })
         )
 }
 

@@ -29,7 +29,7 @@ use super::membership::MembershipManager;
 use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, MembershipProblem, Result};
+use crate::error::{Error, GroupError, MembershipProblem, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
@@ -519,8 +519,12 @@ impl CommitRequest {
             }
             let result = self.take_response(blocking)?;
             match result {
-                Err(Error::StaleMemberEpoch { .. }) if self.retries_left > 0 => self.retries_left -= 1,
-                Err(Error::UnknownMemberId { member, .. }) => return Some(Err(session.unknown_member_error(member))),
+                Err(Error::Group(GroupError::StaleMemberEpoch { .. })) if self.retries_left > 0 => {
+                    self.retries_left -= 1
+                }
+                Err(Error::Group(GroupError::UnknownMemberId { member, .. })) => {
+                    return Some(Err(session.unknown_member_error(member)));
+                }
                 result => return Some(result),
             }
         }
@@ -543,7 +547,7 @@ impl CommitRequest {
     fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
             let mut error = session.not_a_member_error();
-            if let Error::UnknownMemberId { reason, .. } = &mut error
+            if let Error::Group(GroupError::UnknownMemberId { reason, .. }) = &mut error
                 && matches!(reason, MembershipProblem::Removed)
             {
                 *reason = MembershipProblem::PartitionReassigned;

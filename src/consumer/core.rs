@@ -8,7 +8,7 @@ use super::position::Position;
 use super::position_initializer::PositionInitializer;
 use super::subscription_state::PartitionSelector;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result};
 use crate::log::group::state_machine::PartitionSet;
 use crate::types::TopicPartition;
 
@@ -35,7 +35,7 @@ impl ConsumerCore {
             return Ok(position);
         }
         let partition = TopicPartition { topic: topic.to_owned(), partition };
-        Err(Error::UnstableOffsetCommit { group: self.session.group().to_owned(), partition })
+        Err(Error::Group(GroupError::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }))
     }
 
     /// Clears the selected positions, so that they are initialized again from the committed offsets.
@@ -56,7 +56,7 @@ impl ConsumerCore {
             return Ok(());
         }
         match self.initialize_positions(/* blocking */ false) {
-            Err(Error::CoordinatorLoading { .. }) => Ok(()),
+            Err(Error::Group(GroupError::CoordinatorLoading { .. })) => Ok(()),
             result => result,
         }
     }

@@ -23,7 +23,7 @@ use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, RequestError, Result};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::Target;
@@ -185,7 +185,7 @@ impl Fetcher {
 
     fn not_assigned_error(&self, topic: &str, partition: Option<u32>) -> Error {
         match self.check_exists(topic, partition) {
-            Ok(()) => Error::NotAssigned { topic: topic.to_owned(), partition },
+            Ok(()) => Error::Request(RequestError::NotAssigned { topic: topic.to_owned(), partition }),
             Err(error) => error,
         }
     }
@@ -278,7 +278,7 @@ impl Fetcher {
         for (&index, result) in indexes.iter().zip(results) {
             match result {
                 Ok(offset) => positions.push(Position::from(offset)),
-                Err(Error::UnknownTopicId { .. }) => {
+                Err(Error::Protocol(ProtocolError::UnknownTopicId { .. })) => {
                     return Err(Error::UnknownTopic { name: states[index].topic.to_string() });
                 }
                 Err(error) => return Err(error),
@@ -627,7 +627,7 @@ impl Fetcher {
         }
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
-            Err(Error::ReplicaUnderRepair { .. }) => Ok(None),
+            Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) => Ok(None),
             Err(error) if !replica.is_standalone() => {
                 // Ignore the error if the replica is no longer the leader, because new metadata will redirect the
                 // fetch.

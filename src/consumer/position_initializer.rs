@@ -14,7 +14,7 @@ use super::fetcher::Fetcher;
 use super::position::{FetchPosition, StartOffset};
 use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result};
 use crate::log::group::client::PendingReply;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::log::manager::local_topics::Topics;
@@ -182,7 +182,9 @@ impl PositionInitializer {
                 result
             };
             match result {
-                Err(Error::UnstableOffsetCommit { partition, .. }) if partitions.contains(&partition) => {
+                Err(Error::Group(GroupError::UnstableOffsetCommit { partition, .. }))
+                    if partitions.contains(&partition) =>
+                {
                     partitions.retain(|candidate| *candidate != partition);
                 }
                 Err(error) if !blocking && error.is_transient() => return Ok(None),

@@ -10,6 +10,8 @@ use super::poll_waiter;
 use super::position::{OffsetResetPolicy, Position, StartOffset};
 use super::subscription_state::PartitionSelector;
 use super::waker::PollWaker;
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Timestamp, TopicPartition};
@@ -235,8 +237,8 @@ impl Reader {
     ///   beginning. Partitions that the recreated topic lacks are unassigned if they came from
     ///   [`ReaderBuilder::topics`].
     /// - [`Error::UnknownPartition`] if a recreated topic lacks a partition passed to [`ReaderBuilder::partitions`].
-    /// - [`Error::Io`], [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if a
-    ///   batch cannot be read or decoded.
+    /// - [`Error::Io`], [`DataError::CodecDisabled`], [`DataError::DecompressedSizeExceeded`] or
+    ///   [`DataError::LegacyFormat`] if a batch cannot be read or decoded.
     pub fn poll(&mut self, timeout: Duration) -> Result<ConsumerRecords> {
         poll_waiter::poll(&mut *self.fetcher, timeout)
     }
@@ -266,7 +268,7 @@ impl Reader {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`Error::NotAssigned`] if it is not assigned to this reader.
+    /// - [`RequestError::NotAssigned`] if it is not assigned to this reader.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
     pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
@@ -283,7 +285,7 @@ impl Reader {
     /// No position changes if an error is returned.
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the named topic or partition does not exist.
-    /// - [`Error::NotAssigned`] if it is not assigned.
+    /// - [`RequestError::NotAssigned`] if it is not assigned.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "seekToBeginning")]
     pub fn seek_to_beginning<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
@@ -295,8 +297,9 @@ impl Reader {
     /// # Errors
     ///
     /// Returns the same errors as [`Reader::seek_to_beginning`]. In a cluster, this call waits for the leaders, and
-    /// returns [`Error::LeaderNotAvailable`], [`Error::OffsetNotAvailable`], [`Error::RequestTimedOut`] or another
-    /// retriable error after [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// returns [`ClusterError::LeaderNotAvailable`], [`ClusterError::OffsetNotAvailable`],
+    /// [`ClusterError::RequestTimedOut`] or another retriable error after
+    /// [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "seekToEnd")]
     pub fn seek_to_end<'a>(&mut self, partitions: impl Into<PartitionSelector<'a>>) -> Result<()> {
         self.fetcher.seek_to(partitions.into(), StartOffset::Latest)
@@ -325,7 +328,7 @@ impl Reader {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::NotAssigned`] if it is not assigned.
+    /// [`RequestError::NotAssigned`] if it is not assigned.
     ///
     /// In a cluster, a position that no poll has resolved to an offset yet is looked up on the leader, which can fail
     /// like [`Reader::seek_to_end`].

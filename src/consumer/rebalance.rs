@@ -15,6 +15,8 @@ use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::core::ConsumerCore;
 use super::position::Position;
 use super::subscription_state::TopicPartitionState;
+#[cfg(doc)]
+use crate::error::GroupError;
 use crate::error::Result;
 use crate::log::group::state_machine::{AssignmentChanges, PartitionSet};
 use crate::types::TopicPartition;
@@ -102,7 +104,7 @@ pub trait RebalanceListener: Send {
     /// Handles partitions that were lost, for example because the poll interval or the session expired.
     ///
     /// Another member may already be reading them from the last committed offset, so commits fail here, typically with
-    /// [`Error::UnknownMemberId`](crate::Error::UnknownMemberId). The default implementation calls
+    /// [`GroupError::UnknownMemberId`]. The default implementation calls
     /// [`RebalanceListener::on_partitions_revoked`].
     ///
     /// # Errors

@@ -8,6 +8,8 @@ use crate::config::settings::{
     COMMON_CLIENT_PROPERTIES, Lookup, NO_CONNECTIONS, ParseResult, Setter, Unsupported, parse_bool, parse_duration,
     parse_enum, parse_number, set,
 };
+#[cfg(doc)]
+use crate::error::RequestError;
 use crate::error::Result;
 use crate::log::group::state_machine::Assignor;
 use crate::types::{IsolationLevel, Named};
@@ -134,7 +136,7 @@ impl ConsumerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -161,7 +163,7 @@ impl ReaderBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
 use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
@@ -135,7 +135,7 @@ impl Prefetch {
     /// position is valid.
     pub(super) fn fall_back_to_leader(&mut self, error: &Error, now: MonotonicTime) {
         let backoff = match error {
-            Error::RequestTimedOut { .. } => UNREACHABLE_FOLLOWER_BACKOFF,
+            Error::Cluster(ClusterError::RequestTimedOut { .. }) => UNREACHABLE_FOLLOWER_BACKOFF,
             _ => FOLLOWER_BACKOFF,
         };
         self.use_leader_until = Some(now.after(backoff));

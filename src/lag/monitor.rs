@@ -291,7 +291,7 @@ impl MonitorTask {
         let Some(callback) = guard.as_mut() else { return };
         let has_panicked = catch_unwind(AssertUnwindSafe(|| callback(alert))).is_err();
         if has_panicked {
-            let error = Error::Internal("lag monitor callback panicked and will not be called again");
+            let error = Error::Internal { reason: "lag monitor callback panicked and will not be called again" };
             self.node.env().background_errors().report("deliver an alert", &error);
             *guard = None;
         }

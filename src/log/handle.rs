@@ -11,6 +11,8 @@ use crate::config::ClusterConfig;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, TopicConfig};
 use crate::consumer::{ConsumerBuilder, PartitionSelector, ReaderBuilder};
 use crate::error::{CloseReason, Error, Result};
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError, GroupError, RequestError};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
@@ -242,9 +244,9 @@ impl LogBuilder {
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
-    /// - [`Error::InconsistentClusterId`] if the directory belongs to another cluster.
-    /// - [`Error::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
-    /// - [`Error::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
+    /// - [`DataError::InconsistentClusterId`] if the directory belongs to another cluster.
+    /// - [`DataError::InconsistentTopicId`] if the partition directories of a topic have different topic ids.
+    /// - [`DataError::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(mut self) -> Result<Log> {
@@ -399,9 +401,9 @@ impl Log {
     ///
     /// The topic is not created after these errors:
     ///
-    /// - [`Error::TopicExists`] or [`Error::TopicNameCollision`] if the name is in use.
+    /// - [`Error::TopicExists`] or [`RequestError::TopicNameCollision`] if the name is in use.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if an argument is invalid.
-    /// - [`Error::InvalidReplicationFactor`] if the cluster has too few nodes.
+    /// - [`ClusterError::InvalidReplicationFactor`] if the cluster has too few nodes.
     /// - [`Error::InvalidLogDir`] if a file or a non-empty directory has the name of one of its partitions.
     /// - [`Error::Closed`] if the log is closed.
     ///
@@ -409,8 +411,8 @@ impl Log {
     ///
     /// - [`Error::Io`] if a file operation fails. Creating the missing partitions is retried automatically.
     /// - [`Error::Poisoned`] if writing the metadata log fails. The next topic change reopens the metadata log.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`].
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<TopicId> {
         let id = self.node().env().new_topic_id();
         let command = Command::CreateTopic { name: name.to_owned(), id, config };
@@ -426,7 +428,7 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidPartitions`] if the topic exists with a different partition count. See
+    /// Returns [`RequestError::InvalidPartitions`] if the topic exists with a different partition count. See
     /// [`Log::create_topic`] for the other errors.
     pub fn ensure_topic(&self, name: &str, config: TopicConfig) -> Result<EnsureTopicResult> {
         let id = self.node().env().new_topic_id();
@@ -449,8 +451,8 @@ impl Log {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The topic may still have been deleted, in
     ///   which case removing its files is retried automatically.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         self.node().admin().execute(name, Command::DeleteTopic { name: name.to_owned() })?;
         Ok(())
@@ -488,8 +490,8 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`Error::InvalidPartitions`] if it already has
-    /// at least `total` partitions. See [`Log::create_topic`] for the other errors.
+    /// Returns [`Error::UnknownTopic`] if the topic does not exist, or [`RequestError::InvalidPartitions`] if it
+    /// already has at least `total` partitions. See [`Log::create_topic`] for the other errors.
     pub fn add_partitions(&self, name: &str, total: u32) -> Result<PartitionsAdded> {
         let command = Command::AddPartitions { name: name.to_owned(), total };
         match self.node().admin().execute(name, command)? {
@@ -523,11 +525,11 @@ impl Log {
     ///
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     /// - [`Error::InvalidConfig`] if a setting is invalid, or `config` changes the replication factor.
-    /// - [`Error::InvalidPartitions`] if `config` has a different partition count.
+    /// - [`RequestError::InvalidPartitions`] if `config` has a different partition count.
     /// - [`Error::Closed`] if the log is closed.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. The change may still take effect.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller of a cluster
-    ///   does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller of a cluster does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn set_topic_config(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.node().admin().execute(name, Command::SetTopicConfig { name: name.to_owned(), config })?;
         Ok(())
@@ -584,8 +586,8 @@ impl Log {
     /// # Errors
     ///
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
-    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`Error::NotLeader`] if this node has no open
-    /// replica of the partition.
+    /// [`Error::Closed`] if the log is closed. In a cluster, returns [`ClusterError::NotLeader`] if this node has no
+    /// open replica of the partition.
     pub fn partition(&self, topic: &str, partition: u32) -> Result<PartitionHandle> {
         self.raw_partition(topic, partition).map(PartitionHandle::new)
     }
@@ -699,8 +701,8 @@ impl Log {
     ///
     /// No offset is changed after these errors:
     ///
-    /// - [`Error::GroupNotEmpty`] if the group has members. Close its consumers first.
-    /// - [`Error::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
+    /// - [`GroupError::GroupNotEmpty`] if the group has members. Close its consumers first.
+    /// - [`GroupError::NoCommittedOffset`] if the target is a shift and a partition has no committed offset.
     /// - [`Error::UnknownGroup`] if the selector is `All` and the group does not exist.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a selected partition does not exist.
     /// - [`Error::InvalidName`] if the group id is invalid.
@@ -726,8 +728,8 @@ impl Log {
     /// No offset is deleted after these errors:
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`Error::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
-    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    /// - [`GroupError::GroupSubscribedToTopic`] if a member subscribes to one of the topics.
+    /// - [`GroupError::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
@@ -753,7 +755,7 @@ impl Log {
     /// # Errors
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`Error::UnknownInstanceId`] if it has no member with this instance id.
+    /// - [`GroupError::UnknownInstanceId`] if it has no member with this instance id.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for
@@ -770,8 +772,8 @@ impl Log {
     /// The group is unchanged after these errors:
     ///
     /// - [`Error::UnknownGroup`] if the group does not exist.
-    /// - [`Error::GroupNotEmpty`] if it has members.
-    /// - [`Error::UnstableOffsetCommit`] if a transactional offset commit is pending.
+    /// - [`GroupError::GroupNotEmpty`] if it has members.
+    /// - [`GroupError::UnstableOffsetCommit`] if a transactional offset commit is pending.
     ///
     /// Also fails if the log is closed or `__consumer_offsets` cannot be written.
     /// In a cluster, returns a retriable error if a node that the call needs stays unavailable for

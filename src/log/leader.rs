@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, GroupError, ProtocolError, Result};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::log::replica::Replica;
 use crate::log::runtime::backoff::Backoff;
@@ -21,7 +21,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Looks up the leader of a partition. Returns [`Error::LeaderNotAvailable`] if it has none.
+    /// Looks up the leader of a partition. Returns [`ClusterError::LeaderNotAvailable`] if it has none.
     pub(crate) fn find(topics: &LocalTopics, topic: TopicId, partition: u32) -> Result<Self> {
         let topic = topics.get_by_id(topic)?;
         let route = topic.route(partition)?;
@@ -29,7 +29,7 @@ impl Leader {
         match (route.target(), route.state.leader) {
             (Target::Local(replica), Some(node)) => Ok(Self { node, epoch, replica: Some(Arc::clone(replica)) }),
             (Target::Remote(node), _) => Ok(Self { node, epoch, replica: None }),
-            _ => Err(Error::LeaderNotAvailable { partition: (&*topic.name, partition).into() }),
+            _ => Err(Error::Cluster(ClusterError::LeaderNotAvailable { partition: (&*topic.name, partition).into() })),
         }
     }
 
@@ -46,21 +46,23 @@ impl Leader {
 pub(crate) const fn is_routing_error(error: &Error) -> bool {
     matches!(
         error,
-        Error::NotLeader { .. }
-            | Error::LeaderNotAvailable { .. }
-            | Error::LeadershipLost { .. }
-            | Error::FencedLeaderEpoch { .. }
-            | Error::UnknownLeaderEpoch { .. }
-            | Error::OffsetNotAvailable { .. }
-            | Error::ReplicaUnderRepair { .. }
-            | Error::UnknownTopic { .. }
-            | Error::UnknownTopicId { .. }
+        Error::Cluster(
+            ClusterError::NotLeader { .. }
+                | ClusterError::LeaderNotAvailable { .. }
+                | ClusterError::LeadershipLost { .. }
+                | ClusterError::OffsetNotAvailable { .. }
+                | ClusterError::ReplicaUnderRepair { .. }
+                | ClusterError::RequestTimedOut { .. }
+        ) | Error::Protocol(
+            ProtocolError::FencedLeaderEpoch { .. }
+                | ProtocolError::UnknownLeaderEpoch { .. }
+                | ProtocolError::UnknownTopicId { .. }
+                | ProtocolError::NotCoordinator { .. }
+                | ProtocolError::NotController { .. }
+                | ProtocolError::NodeUnavailable { .. }
+        ) | Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
-            | Error::NotCoordinator { .. }
-            | Error::CoordinatorLoading { .. }
-            | Error::NotController { .. }
-            | Error::NodeUnavailable { .. }
-            | Error::RequestTimedOut { .. }
+            | Error::Group(GroupError::CoordinatorLoading { .. })
     )
 }
 
@@ -105,7 +107,7 @@ impl<'a> LeaderCall<'a> {
                         result => return result,
                     }
                 }
-                Err(error @ Error::LeaderNotAvailable { .. }) => (None, error),
+                Err(error @ Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => (None, error),
                 Err(error) => return Err(error),
             };
             let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
@@ -138,7 +140,7 @@ impl<'a> LeaderCall<'a> {
             }
         };
         self.executor.timeout_at(self.deadline, replaced).await;
-        Error::RequestTimedOut { node: leader.node }
+        Error::Cluster(ClusterError::RequestTimedOut { node: leader.node })
     }
 
     async fn wait_for(&self, condition: impl Fn(Option<Leader>) -> bool) {

@@ -157,11 +157,10 @@ impl Health {
     }
 
     fn poisoned_error(&self) -> Error {
-        let cause = self
-            .poison_cause
-            .lock()
-            .clone()
-            .unwrap_or_else(|| Arc::new(Error::Internal("the cause was cleared by a concurrent reopen")));
+        let cause =
+            self.poison_cause.lock().clone().unwrap_or_else(|| {
+                Arc::new(Error::Internal { reason: "the cause was cleared by a concurrent reopen" })
+            });
         Error::Poisoned { path: self.dir.path.clone(), cause }
     }
 

@@ -49,6 +49,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use crate::clock::Clock;
 use crate::config::{CleanerConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, Result};
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError, RequestError};
 use crate::partition::metadata::leader_epochs::end_offset_for;
 use crate::types::{LeaderEpoch, Offset, TopicPartition};
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
@@ -133,9 +135,9 @@ pub(crate) use self::{
 /// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
 /// log, writes its checkpoints and records a clean shutdown.
 ///
-/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`Error::NotLeader`] unless it is
-/// the leader. The methods for replicating, truncating and reopening it fail with [`Error::ManagedPartition`], because
-/// the cluster performs those operations itself.
+/// In a cluster, a partition is this node's replica. Appends and deletions fail with [`ClusterError::NotLeader`] unless
+/// it is the leader. The methods for replicating, truncating and reopening it fail with
+/// [`RequestError::ManagedPartition`], because the cluster performs those operations itself.
 ///
 /// ```
 /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
@@ -188,7 +190,7 @@ impl Partition {
     /// - [`Error::Locked`] if the partition or its enclosing log is already open.
     /// - [`Error::InvalidConfig`] if `config` is not valid.
     /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
-    /// - [`Error::LegacyFormat`] or [`Error::UnsupportedVersion`] if a file has an unsupported format.
+    /// - [`DataError::LegacyFormat`] or [`DataError::UnsupportedVersion`] if a file has an unsupported format.
     /// - [`Error::InvalidLogDir`] if the directory holds a whole log or an incomplete export.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {

@@ -18,9 +18,9 @@ use super::write::writer::Writer;
 use super::{ClockMonitor, Components, Partition};
 use crate::clock::{Clock, SystemClock};
 use crate::config::{CleanerConfig, CorruptionPolicy, HighWatermarkMode, PartitionConfig};
-#[cfg(doc)]
-use crate::error::Error;
 use crate::error::Result;
+#[cfg(doc)]
+use crate::error::{Error, RequestError};
 use crate::partition::journal::Journal;
 use crate::segment::SegmentConfig;
 use crate::storage::{FileStorage, Storage};
@@ -261,7 +261,7 @@ impl Partition {
     ///
     /// Returns [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used. If recovery fails,
     /// returns [`Error::Poisoned`] with the new cause and leaves the partition poisoned. Returns
-    /// [`Error::ManagedPartition`] in a cluster, which recovers its replicas automatically.
+    /// [`RequestError::ManagedPartition`] in a cluster, which recovers its replicas automatically.
     pub fn reopen(&self) -> Result<()> {
         self.check_not_replicated()?;
         self.recover()

@@ -4,7 +4,7 @@ use super::Partition;
 #[cfg(doc)]
 use crate::config::Durability;
 use crate::config::PartitionConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 
 impl Partition {
     /// Returns the current configuration.
@@ -21,14 +21,15 @@ impl Partition {
     ///
     /// - [`Error::InvalidConfig`] if the config is invalid, changes the high watermark mode, or uses
     ///   [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups).
-    /// - [`Error::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log). Set the topic config instead.
+    /// - [`RequestError::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log). Set the topic config
+    ///   instead.
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
     ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
         if !self.inner.dir.is_standalone() {
-            return Err(Error::ManagedPartition {
+            return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
-            });
+            }));
         }
         check_no_group_hold(&config)?;
         self.apply_config(config)

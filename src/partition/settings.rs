@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::config::{Durability, HighWatermarkMode, PartitionConfig, TimestampType};
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, RequestError, Result};
 use crate::record::builder::BatchBuilder;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::{Compression, Offset, Timestamp};
@@ -170,7 +170,7 @@ impl AtomicSettings {
         let records_size = size - HEADER_BYTES;
         let limit = self.max_decompressed_bytes();
         if header.compression() != Compression::None && records_size > limit {
-            return Err(Error::DecompressedSizeExceeded { codec: header.compression().name(), limit });
+            return Err(Error::Data(DataError::DecompressedSizeExceeded { codec: header.compression().name(), limit }));
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl AtomicSettings {
         if let Some(index) = batch.first_null_key()
             && self.is_compacted()
         {
-            return Err(Error::NullKey { index });
+            return Err(Error::Request(RequestError::NullKey { index }));
         }
         if self.uses_log_append_time() {
             return Ok(Some(clock.wall()));
@@ -209,11 +209,11 @@ impl AtomicSettings {
         self.cached_wall_time.store(now, Ordering::Relaxed);
         if min.0 < now.saturating_sub(max_before_ms) {
             let reason = "further in the past than max_timestamp_before allows";
-            return Err(Error::InvalidTimestamp { timestamp: min, reason });
+            return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: min, reason }));
         }
         if max.0 > now.saturating_add(max_after_ms) {
             let reason = "further in the future than max_timestamp_after allows; timestamps are in milliseconds";
-            return Err(Error::InvalidTimestamp { timestamp: max, reason });
+            return Err(Error::Request(RequestError::InvalidTimestamp { timestamp: max, reason }));
         }
         Ok(())
     }

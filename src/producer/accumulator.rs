@@ -12,7 +12,7 @@ use super::context::ProducerContext;
 use super::linger_queue::LingerQueue;
 use super::partition_queue::PartitionQueue;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::runtime::executor::BoxFuture;
 use crate::log::runtime::scheduled_task::ScheduledTask;
@@ -194,7 +194,7 @@ impl RecordAccumulator {
     pub(super) fn abort_batches(&self) {
         // The transaction has ended, so flushing fails the open batches instead of writing them.
         self.flush_open_batches();
-        self.fail_unacknowledged(&Error::TransactionAborted);
+        self.fail_unacknowledged(&Error::Transaction(TransactionError::TransactionAborted));
     }
 
     /// Flushes all batches, which also waits for those that other threads are appending or queueing. In a cluster, then

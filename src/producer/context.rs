@@ -98,7 +98,7 @@ impl ProducerContext {
     pub(super) fn send_to_leader(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
         match &self.batch_sender {
             Some(sender) => sender.send(to, batch),
-            None => Box::pin(ready(Err(Error::Internal("a standalone log appends its batches directly")))),
+            None => Box::pin(ready(Err(Error::Internal { reason: "a standalone log appends its batches directly" }))),
         }
     }
 

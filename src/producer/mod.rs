@@ -59,6 +59,8 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+#[cfg(doc)]
+use crate::error::{DataError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::node::Node;
 use crate::log::runtime::client_thread::ClientThread;
@@ -186,10 +188,10 @@ impl Producer {
     /// - [`Error::UnknownTopic`] or
     ///   [`Error::UnknownPartition`] if the destination does not exist.
     /// - [`Error::InvalidName`] if the topic is internal.
-    /// - [`Error::NullKey`] if the topic is compacted and the record has no key.
-    /// - [`Error::InvalidTimestamp`] if the timestamp is out of range.
+    /// - [`RequestError::NullKey`] if the topic is compacted and the record has no key.
+    /// - [`RequestError::InvalidTimestamp`] if the timestamp is out of range.
     /// - [`Error::BatchTooLarge`] or
-    ///   [`Error::DecompressedSizeExceeded`] if the record exceeds the topic's
+    ///   [`DataError::DecompressedSizeExceeded`] if the record exceeds the topic's
     ///   size limits.
     /// - [`Error::RecordTooLarge`] if it exceeds the producer's total buffer memory.
     /// - [`Error::BufferExhausted`] if no buffer memory is available. See

@@ -33,7 +33,7 @@ use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
 use super::standalone_sender::{SendState, StandaloneSender};
 use super::transaction_manager::TxnPartition;
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::{Acknowledgement, StandaloneLeader};
 use crate::log::runtime::executor::Task;
@@ -176,7 +176,7 @@ impl PartitionQueue {
         }
         if size > limit.max(self.max_compressible_bytes()) {
             let limit = self.limits.max_decompressed_bytes();
-            return Err(Error::DecompressedSizeExceeded { codec: compression.name(), limit });
+            return Err(Error::Data(DataError::DecompressedSizeExceeded { codec: compression.name(), limit }));
         }
         Ok(())
     }
@@ -403,8 +403,10 @@ impl PartitionQueue {
 
     fn append_batch(&self, sender: &StandaloneSender, state: &mut SendState, batch: ProducerBatch) -> Result<()> {
         self.linger_queue.mark_in_flight(batch.completion.id);
-        let mut in_flight =
-            InFlightBatch { batch, result: Err(Error::Internal("a thread panicked while appending the batch")) };
+        let mut in_flight = InFlightBatch {
+            batch,
+            result: Err(Error::Internal { reason: "a thread panicked while appending the batch" }),
+        };
         let compression = in_flight.batch.compression;
         let buffer = &mut in_flight.batch.buffer;
         if compression != Compression::None {
@@ -612,7 +614,7 @@ impl BatchCompletion {
         // Only the first failure is logged, because an outage fails many batches at once.
         if let Err(error) = &result
             && !self.queue.context.has_unreported_failures()
-            && !matches!(error, Error::TransactionAborted)
+            && !matches!(error, Error::Transaction(TransactionError::TransactionAborted))
         {
             self.queue.log_failure(error);
         }
@@ -678,7 +680,8 @@ impl BatchCompletion {
                 self.flush();
             }
         }
-        let result = self.result.get_or_init(|| Err(Error::Internal("the batch was flushed but has no result")));
+        let result =
+            self.result.get_or_init(|| Err(Error::Internal { reason: "the batch was flushed but has no result" }));
         result.clone()
     }
 
@@ -718,7 +721,7 @@ impl Drop for InFlightBatch {
 
 /// Returns `true` for the size errors that `send` returns directly for the record that filled the batch.
 pub(super) fn is_too_large(error: &Error) -> bool {
-    matches!(error, Error::BatchTooLarge { .. } | Error::DecompressedSizeExceeded { .. })
+    matches!(error, Error::BatchTooLarge { .. } | Error::Data(DataError::DecompressedSizeExceeded { .. }))
 }
 
 fn batch_metadata(appended: &AppendInfo<'_>) -> BatchMetadata {

@@ -22,7 +22,7 @@ use std::task::{Context, Poll, ready};
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, Result, TransactionError};
 use crate::log::leader::{Leader, is_routing_error};
 use crate::log::produce::{Acknowledgement, Attempt, Destination};
 use crate::log::runtime::backoff::Backoff;
@@ -202,7 +202,7 @@ impl SendWindow {
         self.context.node.check_open()?;
         match Leader::find(self.context.node.local_topics(), self.topic_id, self.partition.partition) {
             Ok(leader) => Ok(Some(leader)),
-            Err(Error::LeaderNotAvailable { .. }) => Ok(None),
+            Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => Ok(None),
             Err(_) => Err(Error::UnknownTopic { name: self.partition.topic.clone() }),
         }
     }
@@ -223,7 +223,9 @@ impl SendWindow {
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             batch.progress = match batch.progress {
                 Progress::InFlight { .. } if batch.producer.is_none() => {
-                    Progress::Rejected(Error::LeadershipLost { partition: self.partition.clone() })
+                    Progress::Rejected(Error::Cluster(ClusterError::LeadershipLost {
+                        partition: self.partition.clone(),
+                    }))
                 }
                 Progress::InFlight { .. } => Progress::Queued,
                 // Only the previous leader acknowledged this batch, so the new leader may lack it.
@@ -282,8 +284,8 @@ impl SendWindow {
         }
         match self.leader {
             Some(leader) if leader.node == self.context.node.env().node_id() => Error::TimedOut,
-            Some(leader) => Error::RequestTimedOut { node: leader.node },
-            None => Error::LeaderNotAvailable { partition: self.partition.clone() },
+            Some(leader) => Error::Cluster(ClusterError::RequestTimedOut { node: leader.node }),
+            None => Error::Cluster(ClusterError::LeaderNotAvailable { partition: self.partition.clone() }),
         }
     }
 
@@ -294,11 +296,13 @@ impl SendWindow {
         // A retry cannot duplicate a batch that has a sequence, or that was never written.
         let is_retry_safe = producer.is_some() || !is_in_doubt;
         match error {
-            Error::OutOfOrderSequence { .. } if can_renumber => {
+            Error::Request(RequestError::OutOfOrderSequence { .. }) if can_renumber => {
                 self.bump_epoch_if_current(producer);
                 self.schedule_retry(error, now);
             }
-            Error::ProducerFenced { .. } | Error::InvalidTransactionState(_) if can_renumber => {
+            Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidTransactionState { .. })
+                if can_renumber =>
+            {
                 // Another writer is using the producer id, so allocate a new id before the retry.
                 self.next_sequence = None;
                 self.schedule_retry(error, now);
@@ -511,10 +515,12 @@ const fn ends_transaction(context: &ProducerContext, error: &Error) -> bool {
         && matches!(
             error,
             Error::ProducerFenced { .. }
-                | Error::InvalidProducerIdMapping { .. }
-                | Error::TransactionAborted
+                | Error::Transaction(
+                    TransactionError::InvalidProducerIdMapping { .. }
+                        | TransactionError::TransactionAborted
+                        | TransactionError::TransactionTimedOut { .. }
+                )
                 | Error::TransactionAbortable { .. }
-                | Error::TransactionTimedOut { .. }
         )
 }
 
@@ -522,18 +528,19 @@ const fn ends_transaction(context: &ProducerContext, error: &Error) -> bool {
 const fn may_have_been_written(error: &Error) -> bool {
     matches!(
         error,
-        Error::LeadershipLost { .. }
-            | Error::NotEnoughReplicasAfterAppend { .. }
-            | Error::RequestTimedOut { .. }
-            | Error::TimedOut
-            | Error::NodeUnavailable { .. }
+        Error::Cluster(
+            ClusterError::LeadershipLost { .. }
+                | ClusterError::NotEnoughReplicasAfterAppend { .. }
+                | ClusterError::RequestTimedOut { .. }
+                | ClusterError::ReplicationViolation { .. }
+                | ClusterError::InvalidRequest { .. }
+                | ClusterError::UnsupportedProtocol { .. }
+        ) | Error::TimedOut
+            | Error::Protocol(ProtocolError::NodeUnavailable { .. })
             | Error::Closed { .. }
             | Error::Poisoned { .. }
-            | Error::ReplicationViolation { .. }
-            | Error::InvalidRequest { .. }
-            | Error::InconsistentClusterId { .. }
-            | Error::UnsupportedProtocol { .. }
+            | Error::Data(DataError::InconsistentClusterId { .. })
             | Error::Remote { .. }
-            | Error::Internal(_)
+            | Error::Internal { .. }
     )
 }

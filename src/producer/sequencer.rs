@@ -7,8 +7,8 @@
 //!
 //! - If the log is unchanged, the sequence is reused.
 //! - After [`Error::Poisoned`], the sequence advances, because the batch may have been written.
-//! - After [`Error::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is retried
-//!   at sequence 0, with a producer id that the partition has never seen.
+//! - After [`RequestError::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is
+//!   retried at sequence 0, with a producer id that the partition has never seen.
 //!
 //! A mismatch has two possible causes. A reopen or truncation may have removed earlier batches of this producer, whose
 //! deliveries then failed or were never checked. Or the partition may have been copied from a log in which another
@@ -17,7 +17,7 @@
 //! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition needs
 //! intervention, through [`Log::reopen_partition`](crate::Log::reopen_partition).
 
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result, TransactionError};
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::partition::AppendInfo;
@@ -62,7 +62,7 @@ impl Sequencer {
                 *self = Self::new(new_producer_id, node, leader)?;
                 return self.append(node, leader, builder, append);
             }
-            Ok(appended) if appended.duplicate => Err(Error::InvalidRecord(UNEXPECTED_DUPLICATE)),
+            Ok(appended) if appended.duplicate => Err(Error::InvalidRecord { reason: UNEXPECTED_DUPLICATE }),
             other => other,
         };
         if let Err(error) = &appended
@@ -87,7 +87,12 @@ impl Sequencer {
 
 /// Returns `true` if the partition's state for this producer id disagrees with the producer's.
 fn is_producer_state_mismatch(error: &Error) -> bool {
-    matches!(error, Error::OutOfOrderSequence { .. } | Error::ProducerFenced { .. } | Error::InvalidTransactionState(_))
+    matches!(
+        error,
+        Error::Request(RequestError::OutOfOrderSequence { .. })
+            | Error::ProducerFenced { .. }
+            | Error::Transaction(TransactionError::InvalidTransactionState { .. })
+    )
 }
 
 /// Returns `true` if the error guarantees that nothing was written.

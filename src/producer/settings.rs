@@ -6,6 +6,8 @@ use crate::config::settings::{
     COMMON_CLIENT_PROPERTIES, COMPRESSION_LEVELS, Lookup, NO_CONNECTIONS, Setter, Unsupported, parse_bool,
     parse_duration, parse_enum, parse_number, set,
 };
+#[cfg(doc)]
+use crate::error::RequestError;
 use crate::error::Result;
 use crate::types::{Acks, Compression, Named};
 
@@ -99,7 +101,7 @@ impl ProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
@@ -129,7 +131,7 @@ impl TransactionalProducerBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {

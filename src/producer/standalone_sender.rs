@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::context::ProducerContext;
 use super::sequencer::Sequencer;
 use super::transaction_manager::TxnPartition;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
@@ -118,7 +118,7 @@ impl StandaloneSender {
             Ok(appended) => appended,
             // The batch would start a transaction in the partition, but the partition has no record that the
             // coordinator verified that transaction. Verify it now and try again.
-            Err(Error::TransactionAborted) => {
+            Err(Error::Transaction(TransactionError::TransactionAborted)) => {
                 self.verify_transaction(state)?;
                 self.leader.append(builder)?
             }

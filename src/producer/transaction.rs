@@ -20,7 +20,9 @@ use super::delivery::{Delivery, RecordMetadata};
 use super::partitioner::Partitioner;
 use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
 use super::{BufferFullPolicy, Producer};
-use crate::error::{Error, ErrorKind, Result};
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError};
+use crate::error::{Error, ErrorKind, GroupError, Result, TransactionError};
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
@@ -118,13 +120,13 @@ impl TransactionalProducerBuilder {
     ///
     /// - [`Error::InvalidConfig`] if a setting is out of range.
     /// - [`Error::InvalidName`] if the id is empty or longer than 32,767 bytes.
-    /// - [`Error::ConcurrentTransactions`] if the previous transaction cannot complete because one of its partitions
-    ///   rejects writes.
-    /// - [`Error::CodecDisabled`] if the codec's feature is disabled.
+    /// - [`TransactionError::ConcurrentTransactions`] if the previous transaction cannot complete because one of its
+    ///   partitions rejects writes.
+    /// - [`DataError::CodecDisabled`] if the codec's feature is disabled.
     /// - [`Error::Closed`] if the log is closed.
     /// - A storage error, such as [`Error::Io`], if the coordinator cannot write its state.
-    /// - A retriable error, such as [`Error::RequestTimedOut`], if a cluster has no available coordinator within its
-    ///   [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
+    /// - A retriable error, such as [`ClusterError::RequestTimedOut`], if a cluster has no available coordinator within
+    ///   its [`api_timeout`](crate::config::ClusterConfig::api_timeout()).
     #[doc(alias = "initTransactions")]
     pub fn open(self) -> Result<TransactionalProducer> {
         let Self { node, id, timeout, producer } = self;
@@ -230,9 +232,10 @@ impl TransactionalProducer {
     /// Returns [`Error::Closed`] if the log is closed.
     ///
     /// If the result of the previous commit or abort is unknown, this call retries it and returns any error.
-    /// [`Error::TransactionTimedOut`], [`Error::TransactionAborted`] and [`Error::InvalidTransactionState`] mean that
-    /// the transaction ended differently than requested. After these errors, call `begin` again to continue. After any
-    /// other error, the result is still unknown. If the producer was fenced, it can never learn the result.
+    /// [`TransactionError::TransactionTimedOut`], [`TransactionError::TransactionAborted`] and
+    /// [`TransactionError::InvalidTransactionState`] mean that the transaction ended differently than requested. After
+    /// these errors, call `begin` again to continue. After any other error, the result is still unknown. If the
+    /// producer was fenced, it can never learn the result.
     #[doc(alias = "beginTransaction")]
     pub fn begin(&mut self) -> Result<Transaction<'_>> {
         self.producer.accumulator.check_open()?;
@@ -279,9 +282,10 @@ impl TransactionalProducer {
         self.state = match &response {
             Ok(_) => SessionState::Ready,
             Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
-            Err(error @ (Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. })) => {
-                SessionState::Fenced(error.clone())
-            }
+            Err(
+                error @ (Error::ProducerFenced { .. }
+                | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })),
+            ) => SessionState::Fenced(error.clone()),
             Err(_) => SessionState::EndInDoubt(outcome),
         };
         match response {
@@ -320,11 +324,11 @@ impl TransactionalProducer {
             error = actual_reason;
         }
         match &error {
-            Error::TransactionTimedOut { .. } | Error::TransactionAborted => {
+            Error::Transaction(TransactionError::TransactionTimedOut { .. } | TransactionError::TransactionAborted) => {
                 self.state = SessionState::NeedsReinit;
                 error
             }
-            Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. } => {
+            Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }) => {
                 self.state = SessionState::Fenced(error.clone());
                 error
             }
@@ -383,7 +387,7 @@ impl TransactionalProducer {
             return Err(Error::InvalidConfig { setting: "auto_commit", reason: reason.to_owned() });
         }
         if let Some(partition) = revoked_before_commit {
-            return Err(Error::RevokedBeforeCommit { group, partition });
+            return Err(Error::Group(GroupError::RevokedBeforeCommit { group, partition }));
         }
         if offsets.is_empty() {
             return Ok(());
@@ -402,7 +406,7 @@ impl TransactionalProducer {
                 (offsets.clone(), &topic_ids),
             );
             // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
-            if matches!(result, Err(Error::StaleMemberEpoch { .. }))
+            if matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. })))
                 && let Some(owner) = &txn_offsets.owner
                 && let Some(stale) = &member
                 && let Some(current) = owner.next_identity(stale, deadline)
@@ -413,8 +417,8 @@ impl TransactionalProducer {
             }
         };
         // The coordinator does not say why it removed the member, so prefer the consumer's own error.
-        if matches!(result, Err(Error::UnknownMemberId { .. }))
-            && let Some(error @ Error::UnknownMemberId { .. }) = txn_offsets.membership_error
+        if matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. })))
+            && let Some(error @ Error::Group(GroupError::UnknownMemberId { .. })) = txn_offsets.membership_error
         {
             return Err(error);
         }
@@ -443,9 +447,9 @@ impl TransactionalProducer {
             return Ok(false);
         }
         if let SessionState::EndInDoubt(TransactionResult::Committed) = self.state {
-            return Err(Error::InvalidTransactionState(
-                "the result of the commit is unknown; call `begin` to resolve it",
-            ));
+            return Err(Error::Transaction(TransactionError::InvalidTransactionState {
+                reason: "the result of the commit is unknown; call `begin` to resolve it",
+            }));
         }
         Ok(true)
     }
@@ -476,7 +480,9 @@ impl TransactionalProducer {
         let identity = match result {
             Ok(identity) => identity,
             // The new owner of the transactional id has already aborted the transaction.
-            Err(Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. }) => return Ok(()),
+            Err(
+                Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }),
+            ) => return Ok(()),
             Err(error) => return Err(error),
         };
         self.state = SessionState::Ready;
@@ -578,11 +584,11 @@ impl Transaction<'_> {
     ///
     /// After any error, the transaction can only be aborted, and the consumer has to resume from its committed offsets.
     ///
-    /// - [`Error::UnknownMemberId`], [`Error::FencedMemberEpoch`] or [`Error::FencedInstanceId`] if the consumer was
-    ///   removed from the group or replaced.
-    /// - [`Error::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
+    /// - [`GroupError::UnknownMemberId`], [`GroupError::FencedMemberEpoch`] or [`GroupError::FencedInstanceId`] if the
+    ///   consumer was removed from the group or replaced.
+    /// - [`GroupError::StaleMemberEpoch`] if the consumer has released a partition since the offsets were taken. Other
     ///   rebalances do not affect the transaction.
-    /// - [`Error::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
+    /// - [`GroupError::RevokedBeforeCommit`] if a later poll revoked a partition that the consumer had read from.
     /// - [`Error::UnknownTopic`] if one of the topics was deleted or belongs to another log.
     /// - [`Error::InvalidConfig`] if the consumer uses
     ///   [`ConsumerBuilder::auto_commit`](crate::consumer::ConsumerBuilder::auto_commit).
@@ -624,9 +630,9 @@ impl Transaction<'_> {
     /// After these errors, the transaction is aborted and none of its records are visible:
     ///
     /// - [`Error::TransactionAbortable`] if a send failed.
-    /// - [`Error::TransactionTimedOut`] if the transaction exceeded its timeout.
+    /// - [`TransactionError::TransactionTimedOut`] if the transaction exceeded its timeout.
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
-    /// - [`Error::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
+    /// - [`TransactionError::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
     ///
     /// The result is unknown after [`Error::CommitOutcomeUnknown`], which reports a storage failure or an unavailable
     /// coordinator. The next [`begin`](TransactionalProducer::begin) retries the commit.
@@ -642,7 +648,7 @@ impl Transaction<'_> {
     }
 
     /// Aborts the transaction. Read-committed consumers never see its records, and deliveries of unwritten records fail
-    /// with [`Error::TransactionAborted`].
+    /// with [`TransactionError::TransactionAborted`].
     ///
     /// # Errors
     ///
@@ -676,12 +682,19 @@ impl fmt::Debug for Transaction<'_> {
 
 /// Returns `true` if the transaction has definitely ended, but not as requested.
 const fn has_ended_differently(error: &Error) -> bool {
-    matches!(error, Error::TransactionTimedOut { .. } | Error::TransactionAborted | Error::InvalidTransactionState(_))
+    matches!(
+        error,
+        Error::Transaction(
+            TransactionError::TransactionTimedOut { .. }
+                | TransactionError::TransactionAborted
+                | TransactionError::InvalidTransactionState { .. }
+        )
+    )
 }
 
 /// Returns `true` if a partition reports that the transaction has ended. Only the coordinator knows why.
 const fn is_fenced_or_aborted(error: &Error) -> bool {
-    matches!(error, Error::ProducerFenced { .. } | Error::TransactionAborted)
+    matches!(error, Error::ProducerFenced { .. } | Error::Transaction(TransactionError::TransactionAborted))
 }
 
 /// Returns `true` if a standalone log's coordinator has neither accepted nor rejected a commit.

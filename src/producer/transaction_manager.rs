@@ -17,7 +17,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
@@ -166,7 +166,7 @@ impl TransactionManager {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
             // A failed request may still have added the partitions. The only exception is `ConcurrentTransactions` in a
             // standalone log. In a cluster, even that error can follow an earlier attempt that succeeded.
-            Err(Error::ConcurrentTransactions) if node.env().cluster().is_none() => {}
+            Err(Error::Transaction(TransactionError::ConcurrentTransactions)) if node.env().cluster().is_none() => {}
             Err(_) => state.has_unconfirmed_partitions = true,
         }
         result
@@ -188,7 +188,7 @@ impl State {
     /// Returns the producer id and epoch if a transaction is open and has not failed.
     fn check_open(&self) -> Result<ProducerIdentity> {
         if self.phase == Phase::Idle {
-            return Err(Error::TransactionAborted);
+            return Err(Error::Transaction(TransactionError::TransactionAborted));
         }
         if let Some(failure) = &self.failure {
             return Err(abortable_error(failure));

@@ -66,22 +66,35 @@ pub(super) fn put_variant(code: i64, fields: &[&dyn Detail], out: &mut Vec<u8>) 
     }
 }
 
+/// Expands to a pattern or an expression for a variant of `$type`, or for a reason that one of its variants wraps.
+macro_rules! variant {
+    ($type:ident::$name:ident $({ $($field:tt)* })?) => {
+        $type::$name $({ $($field)* })?
+    };
+    ($type:ident::$name:ident $({ $($field:tt)* })? in $wrapper:ident($reason:ident)) => {
+        $type::$wrapper($reason::$name $({ $($field)* })?)
+    };
+}
+pub(super) use variant;
+
 /// Implements [`Detail`] for an enum. For variants that match the pattern after `except`, no bytes are written.
 macro_rules! variants {
     (
-        $type:ty { $($variant:ident $({ $($field:ident),* })? $(($value:ident))? = $code:literal,)* }
+        $type:ident {
+            $($name:ident $({ $($field:ident),* })? $(in $wrapper:ident($reason:ident))? = $code:literal,)*
+        }
         $(except $other:pat)?
     ) => {
         #[cfg(test)]
         impl $type {
-            pub(super) const VARIANT_CODES: &[(i64, &str)] = &[$(($code, stringify!($variant))),*];
+            pub(super) const VARIANT_CODES: &[(i64, &str)] = &[$(($code, stringify!($name))),*];
         }
 
         impl Detail for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 match self {
-                    $(Self::$variant $({ $($field),* })? $(($value))? => {
-                        put_variant($code, &[$($($field),*)? $($value)?], out);
+                    $(variant!($type::$name $({ $($field),* })? $(in $wrapper($reason))?) => {
+                        put_variant($code, &[$($($field),*)?], out);
                     })*
                     $($other => {})?
                 }
@@ -91,8 +104,7 @@ macro_rules! variants {
                 match i64::take(input)? {
                     $($code => {
                         $($(let $field = Detail::take(input)?;)*)?
-                        $(let $value = Detail::take(input)?;)?
-                        Some(Self::$variant $({ $($field),* })? $(($value))?)
+                        Some(variant!($type::$name $({ $($field),* })? $(in $wrapper($reason))?))
                     })*
                     _ => None,
                 }
@@ -116,15 +128,15 @@ variants! {
     Corruption {
         Missing = 100,
         Truncated { needed, available } = 101,
-        Length(length) = 102,
-        Magic(magic) = 103,
+        Length { length } = 102,
+        Magic { magic } = 103,
         Checksum { stored, computed } = 104,
         Header { field, value } = 105,
         Record { index, reason } = 106,
         Compression { codec, reason } = 107,
         UnexpectedBaseOffset { found, expected } = 108,
         Epoch { found, expected } = 109,
-        Malformed(reason) = 110,
+        Malformed { reason } = 110,
     }
 }
 
@@ -132,7 +144,7 @@ variants! {
     LogDirProblem {
         PathExists = 100,
         IsPartition = 101,
-        NotAPartition(reason) = 102,
+        NotAPartition { reason } = 102,
         UnfinishedExport = 103,
         NotFormatted = 104,
         AlreadyFormatted = 105,
@@ -178,9 +190,9 @@ variants! {
     MembershipProblem {
         NotJoined = 100,
         NotSubscribed = 101,
-        MaxPollInterval(interval) = 102,
-        SessionTimeout(timeout) = 103,
-        RebalanceTimeout(timeout) = 104,
+        MaxPollInterval { interval } = 102,
+        SessionTimeout { timeout } = 103,
+        RebalanceTimeout { timeout } = 104,
         PartitionReassigned = 105,
         Removed = 106,
     }

@@ -12,11 +12,13 @@ use std::sync::Arc;
 
 use super::decoder::{DecodeError, Decoder};
 use super::encoder::Encoder;
-use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variants};
+use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variant, variants};
 use super::field::Field;
 #[cfg(feature = "testkit")]
 use super::sampler::Sampler;
-use crate::error::{Error, ErrorKind};
+use crate::error::{
+    ClusterError, DataError, Error, ErrorKind, GroupError, ProtocolError, RequestError, TransactionError,
+};
 use crate::types::NodeId;
 
 /// The maximum nesting depth of decoded errors. Deeper causes keep only their error code.
@@ -49,7 +51,7 @@ pub(crate) fn decode_error(from: NodeId, bytes: &[u8]) -> Result<Error, DecodeEr
 
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Self {
-        Self::InvalidRequest { reason: error.to_string() }
+        Self::invalid_request(error.to_string())
     }
 }
 
@@ -132,7 +134,7 @@ fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
 /// Returns the error for a code that the node `from` sent without usable details.
 fn from_code(from: NodeId, code: i16) -> Error {
     if code == BROKER_NOT_AVAILABLE {
-        return Error::NodeUnavailable { node: from };
+        return Error::Protocol(ProtocolError::NodeUnavailable { node: from });
     }
     let kind = if code == NOT_ENOUGH_REPLICAS_AFTER_APPEND {
         ErrorKind::OutcomeUnknown
@@ -144,20 +146,20 @@ fn from_code(from: NodeId, code: i16) -> Error {
     Error::Remote { code, kind, message: "no details".to_owned() }
 }
 
-/// Declares Kafka's error codes, each with its variants. A variant lists its fields in wire order, and then its variant
-/// code.
+/// Declares Kafka's error codes, each with its variants. A variant lists its fields in wire order, the variant of
+/// [`Error`] that wraps it if there is one, and then its variant code.
 macro_rules! error_codes {
     ($(
         $name:ident = $code:literal:
-        $($variant:ident $({ $($field:ident),* })? $(($value:ident))? = $variant_code:literal),+;
+        $($variant:ident $({ $($field:ident),* })? $(in $wrapper:ident($reason:ident))? = $variant_code:literal),+;
     )*) => {
         $(const $name: i16 = $code;)*
 
         /// Returns Kafka's error code, which is never 0.
-        #[allow(clippy::match_same_arms, reason = "the special cases share codes with the table")]
+        #[allow(clippy::match_same_arms, reason = "several variants share a code")]
         pub(crate) fn error_code(error: &Error) -> i16 {
             match error {
-                $($(Error::$variant { .. })|+ => $name,)*
+                $($(variant!(Error::$variant { .. } $(in $wrapper($reason))?) => $name,)+)*
                 // These errors are sent without details, and arrive as `NodeUnavailable`. If they arrived unchanged,
                 // the receiver would wrongly conclude that its own log is closed, forked or locked.
                 Error::Closed { .. } | Error::Forked | Error::Locked { .. } => BROKER_NOT_AVAILABLE,
@@ -169,7 +171,7 @@ macro_rules! error_codes {
         variants! {
             Error {
                 Remote { code, kind, message } = 100,
-                $($($variant $({ $($field),* })? $(($value))? = $variant_code,)+)*
+                $($($variant $({ $($field),* })? $(in $wrapper($reason))? = $variant_code,)+)*
             }
             except Error::Closed { .. } | Error::Forked | Error::Locked { .. }
         }
@@ -179,16 +181,16 @@ macro_rules! error_codes {
 error_codes! {
     UNKNOWN_SERVER_ERROR = -1:
         LogEndOffsetMismatch { expected, actual } = 101,
-        NoCommittedOffset { group, partition } = 102,
-        CorruptCoordinatorState { path, offset, reason } = 103,
-        NotAssigned { topic, partition } = 104,
+        NoCommittedOffset { group, partition } in Group(GroupError) = 102,
+        CorruptCoordinatorState { path, offset, reason } in Data(DataError) = 103,
+        NotAssigned { topic, partition } in Request(RequestError) = 104,
         BufferExhausted { limit } = 105,
-        ProducerIdsExhausted = 106,
-        Internal(reason) = 107;
+        ProducerIdsExhausted in Transaction(TransactionError) = 106,
+        Internal { reason } = 107;
     OFFSET_OUT_OF_RANGE = 1:
         OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } = 108,
-        BelowHighWatermark { requested, high_watermark } = 109,
-        AboveHighWatermark { partition, requested, high_watermark } = 110,
+        BelowHighWatermark { requested, high_watermark } in Request(RequestError) = 109,
+        AboveHighWatermark { partition, requested, high_watermark } in Request(RequestError) = 110,
         LogTruncation { partition, epoch, position, divergent_offset } = 111;
     CORRUPT_MESSAGE = 2:
         Corrupt { path, position, offsets, reason } = 112,
@@ -196,108 +198,111 @@ error_codes! {
     UNKNOWN_TOPIC_OR_PARTITION = 3:
         UnknownTopic { name } = 114,
         UnknownPartition { topic, partition, partitions } = 115;
-    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } = 116;
+    LEADER_NOT_AVAILABLE = 5: LeaderNotAvailable { partition } in Cluster(ClusterError) = 116;
     NOT_LEADER_OR_FOLLOWER = 6:
         LogChanged { offset } = 117,
-        NotLeader { partition } = 118,
-        LeadershipLost { partition } = 119;
+        NotLeader { partition } in Cluster(ClusterError) = 118,
+        LeadershipLost { partition } in Cluster(ClusterError) = 119;
     REQUEST_TIMED_OUT = 7:
         TimedOut = 120,
-        RequestTimedOut { node } = 121,
+        RequestTimedOut { node } in Cluster(ClusterError) = 121,
         CommitOutcomeUnknown { cause } = 122,
         DeliveryTimedOut { partition, is_outcome_unknown, cause } = 123,
         DeliveryUnknown { partition, cause } = 124,
-        WaitTimedOut { condition } = 125;
-    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } = 126;
-    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } = 127;
+        WaitTimedOut { condition } in Cluster(ClusterError) = 125;
+    BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Protocol(ProtocolError) = 126;
+    REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } in Cluster(ClusterError) = 127;
     MESSAGE_TOO_LARGE = 10:
-        DecompressedSizeExceeded { codec, limit } = 128,
+        DecompressedSizeExceeded { codec, limit } in Data(DataError) = 128,
         BatchTooLarge { size, limit } = 129,
-        RequestTooLarge { size, limit } = 130,
+        RequestTooLarge { size, limit } in Protocol(ProtocolError) = 130,
         RecordTooLarge { size, limit, container } = 131;
-    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } = 132;
-    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } = 133;
-    NOT_COORDINATOR = 16: NotCoordinator { partition } = 134;
+    OFFSET_METADATA_TOO_LARGE = 12: OffsetMetadataTooLarge { partition, size, limit } in Group(GroupError) = 132;
+    COORDINATOR_LOAD_IN_PROGRESS = 14: CoordinatorLoading { group } in Group(GroupError) = 133;
+    NOT_COORDINATOR = 16: NotCoordinator { partition } in Protocol(ProtocolError) = 134;
     INVALID_TOPIC_EXCEPTION = 17:
         InvalidName { name, reason } = 135,
-        TopicNameCollision { name, existing } = 136;
-    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } = 137;
-    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20: NotEnoughReplicasAfterAppend { partition, in_sync, required } = 138;
+        TopicNameCollision { name, existing } in Request(RequestError) = 136;
+    NOT_ENOUGH_REPLICAS = 19: NotEnoughReplicas { partition, in_sync, required } in Cluster(ClusterError) = 137;
+    NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20:
+        NotEnoughReplicasAfterAppend { partition, in_sync, required } in Cluster(ClusterError) = 138;
     ILLEGAL_GENERATION = 22:
-        RevokedBeforeCommit { group, partition } = 139,
-        IllegalGeneration { group, generation } = 140;
-    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } = 141;
+        RevokedBeforeCommit { group, partition } in Group(GroupError) = 139,
+        IllegalGeneration { group, generation } in Protocol(ProtocolError) = 140;
+    INCONSISTENT_GROUP_PROTOCOL = 23: InconsistentGroupProtocol { group, reason } in Group(GroupError) = 141;
     UNKNOWN_MEMBER_ID = 25:
-        UnknownMemberId { group, member, reason } = 142,
-        UnknownInstanceId { group, instance } = 143;
-    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } = 144;
-    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } = 145;
-    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } = 146;
-    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } = 147;
+        UnknownMemberId { group, member, reason } in Group(GroupError) = 142,
+        UnknownInstanceId { group, instance } in Group(GroupError) = 143;
+    INVALID_SESSION_TIMEOUT = 26: InvalidSessionTimeout { timeout } in Protocol(ProtocolError) = 144;
+    REBALANCE_IN_PROGRESS = 27: RebalanceInProgress { group } in Protocol(ProtocolError) = 145;
+    INVALID_TIMESTAMP = 32: InvalidTimestamp { timestamp, reason } in Request(RequestError) = 146;
+    UNSUPPORTED_VERSION = 35: UnsupportedProtocol { node, feature } in Cluster(ClusterError) = 147;
     TOPIC_ALREADY_EXISTS = 36:
         TopicExists { name } = 148,
-        DuplicateTopicId { name, id, existing } = 149;
-    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } = 150;
-    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } = 151;
-    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } = 152;
+        DuplicateTopicId { name, id, existing } in Data(DataError) = 149;
+    INVALID_PARTITIONS = 37: InvalidPartitions { topic, partitions, requested } in Request(RequestError) = 150;
+    INVALID_REPLICATION_FACTOR = 38: InvalidReplicationFactor { requested, nodes } in Cluster(ClusterError) = 151;
+    INVALID_REPLICA_ASSIGNMENT = 39: InvalidReassignment { reason } in Cluster(ClusterError) = 152;
     INVALID_CONFIG = 40:
         InvalidConfig { setting, reason } = 153,
-        UnknownSetting { kind, name, closest } = 154;
+        UnknownSetting { kind, name, closest } in Request(RequestError) = 154;
     NOT_CONTROLLER = 41:
-        NotController { node } = 155,
-        QuorumUnavailable = 156,
-        QuorumStopped { reason } = 157;
+        NotController { node } in Protocol(ProtocolError) = 155,
+        QuorumUnavailable in Cluster(ClusterError) = 156,
+        QuorumStopped { reason } in Cluster(ClusterError) = 157;
     INVALID_REQUEST = 42:
-        InvalidRequest { reason } = 158,
-        InvalidVoterChange { node, reason } = 159;
-    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } = 160;
+        InvalidRequest { reason } in Cluster(ClusterError) = 158,
+        InvalidVoterChange { node, reason } in Cluster(ClusterError) = 159;
+    UNSUPPORTED_FOR_MESSAGE_FORMAT = 43: LegacyFormat { path, position, magic } in Data(DataError) = 160;
     POLICY_VIOLATION = 44:
-        OffsetPinned { pinned, requested } = 161,
-        CleanupPolicyMismatch { reason } = 162,
-        ManagedPartition { reason } = 163,
-        InvalidLeaderEpoch { reason } = 164,
-        ReplicationViolation { reason } = 165;
-    OUT_OF_ORDER_SEQUENCE_NUMBER = 45: OutOfOrderSequence { producer_id, expected, found } = 166;
-    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } = 167;
+        OffsetPinned { pinned, requested } in Request(RequestError) = 161,
+        CleanupPolicyMismatch { reason } in Request(RequestError) = 162,
+        ManagedPartition { reason } in Request(RequestError) = 163,
+        InvalidLeaderEpoch { reason } in Request(RequestError) = 164,
+        ReplicationViolation { reason } in Cluster(ClusterError) = 165;
+    OUT_OF_ORDER_SEQUENCE_NUMBER = 45:
+        OutOfOrderSequence { producer_id, expected, found } in Request(RequestError) = 166;
+    INVALID_PRODUCER_EPOCH = 47: TransactionTimedOut { id, timeout } in Transaction(TransactionError) = 167;
     INVALID_TXN_STATE = 48:
-        TransactionAborted = 168,
-        InvalidTransactionState(reason) = 169;
-    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } = 170;
-    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions = 171;
-    TRANSACTION_COORDINATOR_FENCED = 52: CoordinatorFenced { producer_id, epoch, current } = 172;
+        TransactionAborted in Transaction(TransactionError) = 168,
+        InvalidTransactionState { reason } in Transaction(TransactionError) = 169;
+    INVALID_PRODUCER_ID_MAPPING = 49: InvalidProducerIdMapping { id } in Transaction(TransactionError) = 170;
+    CONCURRENT_TRANSACTIONS = 51: ConcurrentTransactions in Transaction(TransactionError) = 171;
+    TRANSACTION_COORDINATOR_FENCED = 52:
+        CoordinatorFenced { producer_id, epoch, current } in Transaction(TransactionError) = 172;
     KAFKA_STORAGE_ERROR = 56:
         Io { operation, path, source } = 173,
         CorruptFile { path, reason } = 174,
         PartitionOffline { partition, cause } = 175,
-        UnacknowledgedLoss { partition, reason } = 176,
-        UnsupportedVersion { path, found, supported } = 177,
+        UnacknowledgedLoss { partition, reason } in Data(DataError) = 176,
+        UnsupportedVersion { path, found, supported } in Data(DataError) = 177,
         InvalidLogDir { path, reason } = 178,
-        CorruptMetadataLog { path, offset, reason } = 179,
+        CorruptMetadataLog { path, offset, reason } in Data(DataError) = 179,
         Poisoned { path, cause } = 180;
-    NON_EMPTY_GROUP = 68: GroupNotEmpty { group } = 181;
+    NON_EMPTY_GROUP = 68: GroupNotEmpty { group } in Group(GroupError) = 181;
     GROUP_ID_NOT_FOUND = 69: UnknownGroup { group } = 182;
-    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession = 183;
-    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } = 184;
-    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } = 185;
-    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } = 186;
-    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } = 187;
-    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } = 188;
-    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } = 189;
-    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } = 190;
-    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } = 191;
+    FETCH_SESSION_ID_NOT_FOUND = 70: InvalidFetchSession in Protocol(ProtocolError) = 183;
+    FENCED_LEADER_EPOCH = 74: FencedLeaderEpoch { partition, epoch, current } in Protocol(ProtocolError) = 184;
+    UNKNOWN_LEADER_EPOCH = 75: UnknownLeaderEpoch { partition, epoch, current } in Protocol(ProtocolError) = 185;
+    UNSUPPORTED_COMPRESSION_TYPE = 76: CodecDisabled { codec } in Data(DataError) = 186;
+    STALE_BROKER_EPOCH = 77: StaleNodeEpoch { node } in Protocol(ProtocolError) = 187;
+    OFFSET_NOT_AVAILABLE = 78: OffsetNotAvailable { partition } in Cluster(ClusterError) = 188;
+    GROUP_MAX_SIZE_REACHED = 81: GroupMaxSizeReached { group, limit } in Group(GroupError) = 189;
+    FENCED_INSTANCE_ID = 82: FencedInstanceId { group, instance } in Group(GroupError) = 190;
+    GROUP_SUBSCRIBED_TO_TOPIC = 86: GroupSubscribedToTopic { group, topic } in Group(GroupError) = 191;
     INVALID_RECORD = 87:
-        NullKey { index } = 192,
-        InvalidRecord(reason) = 193;
-    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } = 194;
+        NullKey { index } in Request(RequestError) = 192,
+        InvalidRecord { reason } = 193;
+    UNSTABLE_OFFSET_COMMIT = 88: UnstableOffsetCommit { group, partition } in Group(GroupError) = 194;
     PRODUCER_FENCED = 90: ProducerFenced { producer_id, epoch, current } = 195;
-    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } = 196;
-    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } = 197;
-    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } = 198;
-    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } = 199;
-    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } = 200;
-    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } = 201;
-    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } = 202;
-    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } = 203;
+    INVALID_UPDATE_VERSION = 95: StalePartitionEpoch { partition } in Protocol(ProtocolError) = 196;
+    UNKNOWN_TOPIC_ID = 100: UnknownTopicId { id } in Protocol(ProtocolError) = 197;
+    DUPLICATE_BROKER_REGISTRATION = 101: DuplicateNodeId { node } in Cluster(ClusterError) = 198;
+    INCONSISTENT_TOPIC_ID = 103: InconsistentTopicId { path, found, expected } in Data(DataError) = 199;
+    INCONSISTENT_CLUSTER_ID = 104: InconsistentClusterId { path, found, expected } in Data(DataError) = 200;
+    INELIGIBLE_REPLICA = 107: IneligibleReplica { partition, node } in Protocol(ProtocolError) = 201;
+    FENCED_MEMBER_EPOCH = 110: FencedMemberEpoch { group, member, epoch } in Group(GroupError) = 202;
+    STALE_MEMBER_EPOCH = 113: StaleMemberEpoch { group, member, epoch } in Group(GroupError) = 203;
     TRANSACTION_ABORTABLE = 120: TransactionAbortable { cause } = 204;
-    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } = 205;
+    INVALID_REGULAR_EXPRESSION = 128: InvalidPattern { pattern, reason } in Request(RequestError) = 205;
 }

@@ -10,7 +10,9 @@
 use std::sync::Arc;
 
 use crate::clock::{Clock, SystemClock};
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::DataError;
+use crate::error::{Error, RequestError, Result};
 use crate::record::decode::Header;
 pub(crate) use crate::record::encode::CompressionBuffer;
 use crate::record::encode::{BatchEncoder, RecordParts, nullable_len, record_size};
@@ -243,8 +245,8 @@ impl BatchBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or [`Error::InvalidTimestamp`] if
-    /// the timestamp is negative. The builder is unchanged on error.
+    /// Returns [`Error::RecordTooLarge`] if the batch would exceed 2^31 − 1 bytes, or
+    /// [`RequestError::InvalidTimestamp`] if the timestamp is negative. The builder is unchanged on error.
     #[inline]
     pub fn push(&mut self, record: &Record<'_>) -> Result<()> {
         let timestamp = match record.timestamp.or(self.batch.default_timestamp) {
@@ -327,7 +329,7 @@ impl BatchBuilder {
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty, is transactional without a producer, or has a negative
     ///   producer id, epoch or sequence number, or if compression fails.
-    /// - [`Error::CodecDisabled`] if the codec's Cargo feature is disabled.
+    /// - [`DataError::CodecDisabled`] if the codec's Cargo feature is disabled.
     /// - [`Error::RecordTooLarge`] if the compressed batch exceeds 2^31 − 1 bytes.
     #[inline]
     pub fn encode(&mut self) -> Result<&[u8]> {
@@ -346,7 +348,7 @@ impl BatchBuilder {
             self.append_time = append_time;
             return self.encoder.seal(header);
         }
-        self.encoder.sealed_header().ok_or(Error::InvalidRecord("the batch is empty"))
+        self.encoder.sealed_header().ok_or(Error::invalid_record("the batch is empty"))
     }
 
     /// Returns the encoded batch, or an empty slice if it is not sealed. Callers may only modify fields that the
@@ -424,13 +426,13 @@ impl BatchState {
     #[inline]
     fn validate(&self) -> Result<()> {
         if self.count == 0 {
-            return Err(Error::InvalidRecord("the batch is empty"));
+            return Err(Error::invalid_record("the batch is empty"));
         }
         match self.producer {
             Some(ProducerFields { id, epoch, base_sequence }) if id.0 < 0 || epoch.0 < 0 || base_sequence.0 < 0 => {
-                Err(Error::InvalidRecord("producer id, epoch and sequence number must not be negative"))
+                Err(Error::invalid_record("producer id, epoch and sequence number must not be negative"))
             }
-            None if self.transactional => Err(Error::InvalidRecord("a transactional batch requires a producer id")),
+            None if self.transactional => Err(Error::invalid_record("a transactional batch requires a producer id")),
             _ => Ok(()),
         }
     }
@@ -438,7 +440,7 @@ impl BatchState {
 
 #[cold]
 fn negative_timestamp_error(timestamp: Timestamp) -> Error {
-    Error::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" }
+    Error::Request(RequestError::InvalidTimestamp { timestamp, reason: "timestamps must not be negative" })
 }
 
 #[cfg(test)]
@@ -515,18 +517,18 @@ mod tests {
         let mut builder = two_records();
         let before = builder.encode().unwrap().to_vec();
         let negative = Record::new("3").timestamp(Timestamp(-1));
-        assert!(matches!(builder.push(&negative), Err(Error::InvalidTimestamp { .. })));
+        assert!(matches!(builder.push(&negative), Err(Error::Request(RequestError::InvalidTimestamp { .. }))));
         assert_eq!(builder.encode().unwrap(), before);
     }
 
     #[test]
     fn encode_rejects_invalid_batches() {
-        assert!(matches!(BatchBuilder::new().encode(), Err(Error::InvalidRecord(_))));
+        assert!(matches!(BatchBuilder::new().encode(), Err(Error::InvalidRecord { .. })));
         let mut builder = two_records();
         builder.transactional(true);
-        assert!(matches!(builder.encode(), Err(Error::InvalidRecord(_))));
+        assert!(matches!(builder.encode(), Err(Error::InvalidRecord { .. })));
         builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(-1));
-        assert!(matches!(builder.encode(), Err(Error::InvalidRecord(_))));
+        assert!(matches!(builder.encode(), Err(Error::InvalidRecord { .. })));
         builder.producer(ProducerId(7), ProducerEpoch(0), Sequence(0));
         assert!(builder.encode().is_ok());
     }

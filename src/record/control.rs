@@ -20,11 +20,13 @@ const COMMIT: i16 = 1;
 #[non_exhaustive]
 pub enum ControlRecord {
     /// The producer's open transaction was aborted.
+    #[non_exhaustive]
     Abort {
         /// The epoch of the transaction coordinator that wrote the marker.
         coordinator_epoch: i32,
     },
     /// The producer's open transaction was committed.
+    #[non_exhaustive]
     Commit {
         /// The epoch of the transaction coordinator that wrote the marker.
         coordinator_epoch: i32,
@@ -40,7 +42,11 @@ pub enum ControlRecord {
     /// The voters of the metadata quorum.
     KraftVoters,
     /// An unrecognized control record, with its type id.
-    Unknown(i16),
+    #[non_exhaustive]
+    Unknown {
+        /// The type in the record's key.
+        type_id: i16,
+    },
 }
 
 impl ControlRecord {
@@ -68,7 +74,7 @@ impl ControlRecord {
             4 => Self::SnapshotFooter,
             5 => Self::KraftVersion,
             6 => Self::KraftVoters,
-            other => Self::Unknown(other),
+            other => Self::Unknown { type_id: other },
         })
     }
 }
@@ -185,7 +191,7 @@ mod tests {
         let parse = |key: &[u8], value: &[u8]| ControlRecord::parse(Some(key), Some(value));
         assert_eq!(parse(&[0, 0, 0, 1], &[0, 0, 0, 0, 0, 9]), Ok(ControlRecord::Commit { coordinator_epoch: 9 }));
         assert_eq!(parse(&[0, 7, 0, 0, 1], &[0, 1, 0, 0, 0, 9, 4]), Ok(ControlRecord::Abort { coordinator_epoch: 9 }));
-        assert_eq!(parse(&[0, 0, 0, 77], &[]), Ok(ControlRecord::Unknown(77)));
+        assert_eq!(parse(&[0, 0, 0, 77], &[]), Ok(ControlRecord::Unknown { type_id: 77 }));
         assert!(parse(&[0, 0, 0], &[]).is_err());
         assert!(parse(&[0xff, 0, 0, 1], &[0; 6]).is_err());
         assert!(parse(&[0, 0, 0, 1], &[0; 5]).is_err());

@@ -250,7 +250,7 @@ impl BatchEncoder {
             HEADER_BYTES,
         );
         let end = result
-            .map_err(|rejection: BatchError| rejection.into_error(|_| Error::InvalidRecord("compression failed")))?;
+            .map_err(|rejection: BatchError| rejection.into_error(|_| Error::invalid_record("compression failed")))?;
         self.compressed_output = Some(CompressedOutput { codec, end });
         Ok(end)
     }

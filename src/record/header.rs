@@ -420,12 +420,12 @@ fn check_framing(bytes: &[u8]) -> Result<(), Corruption> {
     let length = i32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
     let magic = prefix[16].cast_signed();
     if length < MIN_LEGACY_LENGTH {
-        return Err(Corruption::Length(length));
+        return Err(Corruption::Length { length });
     }
     if magic != 2 {
-        return Err(Corruption::Magic(magic));
+        return Err(Corruption::Magic { magic });
     }
-    if length < MIN_LENGTH { Err(Corruption::Length(length)) } else { Ok(()) }
+    if length < MIN_LENGTH { Err(Corruption::Length { length }) } else { Ok(()) }
 }
 
 #[inline]

@@ -34,12 +34,12 @@ pub(crate) fn validate(bytes: &[u8]) -> Result<u64, Corruption> {
     let min_size = match prefix[MAGIC_POSITION].cast_signed() {
         0 => MIN_SIZE_V0,
         1 => MIN_SIZE_V1,
-        other => return Err(Corruption::Magic(other)),
+        other => return Err(Corruption::Magic { magic: other }),
     };
     if size < min_size {
-        return Err(Corruption::Length(size));
+        return Err(Corruption::Length { length: size });
     }
-    let payload_size = usize::try_from(size).map_err(|_| Corruption::Length(size))?;
+    let payload_size = usize::try_from(size).map_err(|_| Corruption::Length { length: size })?;
     let total = PREFIX_BYTES as u64 + payload_size as u64;
     let Some(message) = bytes[PREFIX_BYTES..].get(..payload_size) else { return Err(truncated(total)) };
     let computed = crc32fast::hash(&message[4..]);
@@ -121,7 +121,7 @@ mod tests {
         for len in 0..bytes.len() {
             assert!(matches!(validate(&bytes[..len]), Err(Corruption::Truncated { .. })), "{len}");
         }
-        assert_eq!(validate(&[0; 64]), Err(Corruption::Length(0)));
+        assert_eq!(validate(&[0; 64]), Err(Corruption::Length { length: 0 }));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub use decode::{Header, Headers, RecordView, Records};
 pub use header::{BatchHeader, HEADER_BYTES, set_base_offset, set_leader_epoch, verify_checksum};
 pub use owned::{OwnedRecord, OwnedRecords};
 
-use crate::error::{Corruption, Error};
+use crate::error::{Corruption, DataError, Error};
 
 /// The reason a batch was rejected. The caller adds the batch's location when converting it to an [`Error`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,8 +57,10 @@ impl BatchError {
     pub(crate) fn into_error(self, with_location: impl FnOnce(Corruption) -> Error) -> Error {
         match self {
             Self::Corrupt(reason) => with_location(reason),
-            Self::CodecDisabled { codec } => Error::CodecDisabled { codec },
-            Self::DecompressedSizeExceeded { codec, limit } => Error::DecompressedSizeExceeded { codec, limit },
+            Self::CodecDisabled { codec } => Error::Data(DataError::CodecDisabled { codec }),
+            Self::DecompressedSizeExceeded { codec, limit } => {
+                Error::Data(DataError::DecompressedSizeExceeded { codec, limit })
+            }
         }
     }
 }

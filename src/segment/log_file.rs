@@ -11,7 +11,7 @@ use super::config::SegmentConfig;
 use super::files::{FileKind, SegmentFiles};
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
 use crate::storage::{Storage, StorageFile};
@@ -259,7 +259,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// Returns [`Error::LegacyFormat`] if there is a valid v0 or v1 message at `position`, and [`Error::Corrupt`]
+    /// Returns [`DataError::LegacyFormat`] if there is a valid v0 or v1 message at `position`, and [`Error::Corrupt`]
     /// otherwise.
     pub(super) fn corrupt_or_legacy_error(
         &self,
@@ -269,7 +269,7 @@ impl LogFile {
         reason: Corruption,
     ) -> Error {
         match cursor.legacy_magic(position) {
-            Ok(Some(magic)) => Error::LegacyFormat { path: self.path(), position, magic },
+            Ok(Some(magic)) => Error::Data(DataError::LegacyFormat { path: self.path(), position, magic }),
             _ => self.corrupt_error(position, offsets, reason),
         }
     }

@@ -19,7 +19,7 @@ use super::read_batches::read_batches_strict;
 use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
 use super::timestamp_search::TimestampSearch;
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::storage::{Storage, StorageFile};
@@ -83,8 +83,9 @@ impl SegmentReader {
     /// # Errors
     ///
     /// - [`Error::Corrupt`] if `from` is in a corrupt range. Continue from the end of that range to skip it.
-    /// - [`Error::LegacyFormat`] if the data at `from` is a valid message in Kafka's v0 or v1 format.
-    /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first batch cannot be decompressed.
+    /// - [`DataError::LegacyFormat`] if the data at `from` is a valid message in Kafka's v0 or v1 format.
+    /// - [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the first batch cannot be
+    ///   decompressed.
     /// - [`Error::Io`] if the `.log` file cannot be read.
     pub fn read(&self, from: Offset, max_bytes: usize, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
         self.read_with(from, max_bytes, bounds, Decoding::Records)
@@ -165,7 +166,7 @@ impl SegmentReader {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Corrupt`], [`Error::LegacyFormat`] or [`Error::Io`] under the same conditions as
+    /// Returns [`Error::Corrupt`], [`DataError::LegacyFormat`] or [`Error::Io`] under the same conditions as
     /// [`SegmentReader::read`].
     pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
         let location = self.search().locate(offset.max(self.log.base_offset), bounds)?;
@@ -330,9 +331,8 @@ impl SegmentReader {
     /// Skips invalid headers, but does not verify the checksum of that batch.
     pub(crate) fn end_offset_before(&self, offset: Offset) -> Result<Offset> {
         let position = match self.position_of(offset, &ReadBounds::default()) {
-            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
-                position
-            }
+            Ok(Some(position))
+            | Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => position,
             Ok(None) => self.size(),
             Err(error) => return Err(error),
         };
@@ -348,7 +348,7 @@ impl SegmentReader {
         match self.search().locate(offset, bounds) {
             Ok(Some(batch)) => self.truncation_point_at(batch.position, batch.header.base_offset().min(offset)),
             Ok(None) => self.truncation_point_at(self.size(), offset),
-            Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+            Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
                 self.truncation_point_at(position, offset)
             }
             Err(error) => Err(error),

@@ -35,7 +35,7 @@ use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -173,7 +173,10 @@ impl Segment {
             LastAppend::Poisoned(error) => Err(Error::clone(error)),
             LastAppend::None => self.clean_end_offset()?.ok_or_else(|| {
                 let reason = "it does not end with a complete batch; open the directory as a partition to recover it";
-                Error::CorruptFile { path: self.reader.path(), reason: Corruption::Malformed(reason.to_owned()) }
+                Error::CorruptFile {
+                    path: self.reader.path(),
+                    reason: Corruption::Malformed { reason: reason.to_owned() },
+                }
             }),
         }
     }
@@ -217,7 +220,7 @@ impl Segment {
     pub fn append_encoded(&mut self, bytes: &[u8]) -> Result<Range<Offset>> {
         let headers = self.validate_batches(bytes)?;
         let (Some(first), Some(last)) = (headers.first(), headers.last()) else {
-            return Err(Error::InvalidRecord("there is no batch to append"));
+            return Err(Error::invalid_record("there is no batch to append"));
         };
         if let Err(error) = self.append_unchecked(bytes, &headers) {
             if matches!(error, Error::Poisoned { .. }) {
@@ -539,7 +542,8 @@ impl Segment {
     pub(crate) fn truncate(&mut self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<()> {
         match self.reader.position_of(offset, bounds) {
             Ok(None) => Ok(()),
-            Ok(Some(position)) | Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+            Ok(Some(position))
+            | Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
                 self.shrink(position, /* file_len */ position, offset)
             }
             Err(error) => Err(error),

@@ -1,5 +1,7 @@
 //! Unrestricted access to the partitions of a log.
 
+#[cfg(doc)]
+use crate::error::RequestError;
 use crate::error::Result;
 use crate::log::handle::Log;
 use crate::partition::Partition;
@@ -10,7 +12,7 @@ pub trait LogTestExt {
     ///
     /// Appending to it or truncating it bypasses the log's coordinators, and can break the log's guarantees.
     /// [`Partition::close`] and [`Partition::set_config`] return
-    /// [`Error::ManagedPartition`](crate::Error::ManagedPartition).
+    /// [`RequestError::ManagedPartition`].
     ///
     /// # Errors
     ///

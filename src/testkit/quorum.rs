@@ -164,7 +164,7 @@ impl<'a> Harness<'a> {
         while let Some(output) = self.engine.poll() {
             match output {
                 Output::Persist(persist) => self.on_persist(persist),
-                Output::Committed(range) => self.on_committed(range),
+                Output::Committed { range } => self.on_committed(range),
                 Output::Leadership { epoch, leader } => self.on_leadership(epoch, leader),
                 other => panic!("seed {}: unexpected output from a single voter: {other:?}", self.seed),
             }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, METADATA_TOPIC_ID, RECEIVED_SNAPSHOT_FILE, SEGMENT_BYTES, SNAPSHOT_FILE, SNAPSHOT_VERSION,
@@ -23,7 +23,7 @@ use crate::util::sync;
 /// Replays a metadata log that another process may be writing, including any entries that are not committed yet.
 pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataImage>> {
     let path = source.directory();
-    let corrupt = |offset, reason| Error::CorruptMetadataLog { path: path.clone(), offset, reason };
+    let corrupt = |offset, reason| Error::Data(DataError::CorruptMetadataLog { path: path.clone(), offset, reason });
     let raft_log = source.with_files(|files| {
         let mut replay = RaftLogLoader::default();
         let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {

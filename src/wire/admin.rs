@@ -6,7 +6,7 @@ use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::runtime::executor::join_all;
 use crate::log::state_machine::StateMachine as _;
@@ -49,7 +49,9 @@ pub(super) async fn execute(context: &RequestContext, topic: &str, command: Comm
 /// Like [`execute`], but returns the controller's reply.
 pub(super) async fn call(context: &RequestContext, topic: &str, command: Command) -> Result<Reply> {
     match context.node().admin().execute_async(topic, command, context.deadline()).await {
-        Err(error @ Error::NodeUnavailable { .. }) => Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error)),
+        Err(error @ Error::Protocol(ProtocolError::NodeUnavailable { .. })) => {
+            Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
+        }
         result => result,
     }
 }

@@ -3,7 +3,7 @@
 //! A *bare* error has a code and no strings. Use one for each partition of a request, so that a long name in the
 //! request is not copied many times.
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ClusterError, Error, ErrorKind, Result};
 pub(super) use crate::protocol::error_code as of;
 
 /// The longest error message in bytes. Messages can quote the request, but must fit a two-byte length.
@@ -81,7 +81,7 @@ pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Er
 pub(super) fn message(error: &Error) -> Option<String> {
     let mut text = match error {
         Error::Remote { message, .. } => message.clone(),
-        Error::InvalidRequest { reason } => reason.clone(),
+        Error::Cluster(ClusterError::InvalidRequest { reason }) => reason.clone(),
         _ => error.to_string(),
     };
     text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
@@ -100,7 +100,7 @@ pub(super) fn fields<T>(result: &Result<T>) -> (Option<Error>, Option<String>) {
 pub(super) fn for_partition(error: &Error) -> Error {
     match error {
         // The partition was deleted or moved, or the node is shutting down.
-        Error::Closed { .. } | Error::ReplicaUnderRepair { .. } => NOT_LEADER_OR_FOLLOWER,
+        Error::Closed { .. } | Error::Cluster(ClusterError::ReplicaUnderRepair { .. }) => NOT_LEADER_OR_FOLLOWER,
         _ => bare(error),
     }
 }

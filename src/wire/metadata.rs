@@ -7,7 +7,7 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{codes, topics};
 use crate::cluster::membership::ClusterMember;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::log::manager::local_topics::{Route, Topic};
 use crate::log::metadata::state_machine::{check_allowed_topic_name, is_internal};
 use crate::protocol::{
@@ -142,8 +142,8 @@ async fn find_or_create(context: &RequestContext, name: &str, creations: Option<
     }
     match topics::create(context, name, context.config().topic_defaults.clone()).await {
         Err(
-            error @ (Error::TopicNameCollision { .. }
-            | Error::InvalidReplicationFactor { .. }
+            error @ (Error::Request(RequestError::TopicNameCollision { .. })
+            | Error::Cluster(ClusterError::InvalidReplicationFactor { .. })
             | Error::InvalidConfig { .. }),
         ) => Err(codes::bare(&error)),
         // Another client may have created the topic. After any other failure, the client should retry.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
-use crate::error::Result;
+use crate::error::{ClusterError, Result};
 use crate::log::fetch::read_service::PartitionQuery;
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
@@ -70,7 +70,7 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
             }
             Ok(None) => {}
             // Clients know `OFFSET_NOT_AVAILABLE` since version 5.
-            Err(crate::error::Error::OffsetNotAvailable { .. }) if context.version < 5 => {
+            Err(crate::error::Error::Cluster(ClusterError::OffsetNotAvailable { .. })) if context.version < 5 => {
                 partition.error = Some(codes::LEADER_NOT_AVAILABLE);
             }
             Err(error) => partition.error = Some(codes::for_partition(&error)),

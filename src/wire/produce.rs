@@ -14,7 +14,7 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, GroupError, ProtocolError, RequestError, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::{AppendOptions, Attempt};
@@ -168,7 +168,9 @@ fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) 
 fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], error: Error) -> Error {
     let Ok(header) = BatchHeader::parse(batch) else { return error };
     let mut rejected = context.session.rejected_batches.lock();
-    if matches!(error, Error::OutOfOrderSequence { .. }) && rejected.may_await_retry(key, &header, context.started_at) {
+    if matches!(error, Error::Request(RequestError::OutOfOrderSequence { .. }))
+        && rejected.may_await_retry(key, &header, context.started_at)
+    {
         return codes::NOT_ENOUGH_REPLICAS;
     }
     let is_retriable = codes::is_retriable_for_produce(&to_code(&error));
@@ -205,7 +207,7 @@ fn list_invalid_records(
 ) {
     let mut budget = MAX_RECORD_ERRORS;
     for ((partition, attempt), batch) in partitions_without_error(response).zip(attempts).zip(submitted) {
-        if matches!(attempt, Err(Error::NullKey { .. })) {
+        if matches!(attempt, Err(Error::Request(RequestError::NullKey { .. }))) {
             partition.record_errors = records_without_key(batch.records, budget);
             budget -= partition.record_errors.len();
         }
@@ -274,10 +276,9 @@ fn to_code(error: &Error) -> Error {
     match error {
         Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
         // The transaction could not be verified. Kafka uses this code because every client retries after it.
-        Error::ConcurrentTransactions
-        | Error::NotCoordinator { .. }
-        | Error::CoordinatorLoading { .. }
-        | Error::NodeUnavailable { .. } => codes::NOT_ENOUGH_REPLICAS,
+        Error::Transaction(TransactionError::ConcurrentTransactions)
+        | Error::Protocol(ProtocolError::NotCoordinator { .. } | ProtocolError::NodeUnavailable { .. })
+        | Error::Group(GroupError::CoordinatorLoading { .. }) => codes::NOT_ENOUGH_REPLICAS,
         _ => codes::for_partition(error),
     }
 }
@@ -287,11 +288,9 @@ fn describe(error: &Error) -> Option<String> {
     let is_invalid = matches!(
         error,
         Error::InvalidBatch { .. }
-            | Error::InvalidRecord(_)
-            | Error::NullKey { .. }
-            | Error::InvalidTimestamp { .. }
-            | Error::DecompressedSizeExceeded { .. }
-            | Error::CodecDisabled { .. }
+            | Error::InvalidRecord { .. }
+            | Error::Request(RequestError::NullKey { .. } | RequestError::InvalidTimestamp { .. })
+            | Error::Data(DataError::DecompressedSizeExceeded { .. } | DataError::CodecDisabled { .. })
     );
     if is_invalid { codes::message(error) } else { None }
 }

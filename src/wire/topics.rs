@@ -6,7 +6,7 @@ use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
@@ -159,7 +159,7 @@ fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32
         return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, "a topic needs at least one replica"));
     }
     if requested > 1 && context.node().env().cluster().is_none() {
-        return Err(Error::InvalidReplicationFactor { requested, nodes: 1 });
+        return Err(Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes: 1 }));
     }
     Ok(requested)
 }
@@ -191,7 +191,7 @@ fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], fact
 }
 
 fn invalid_assignment(reason: &str) -> Error {
-    Error::InvalidReassignment { reason: reason.to_owned() }
+    Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() })
 }
 
 /// Moves the new, empty partitions from index `first` on to the replicas that the client chose.

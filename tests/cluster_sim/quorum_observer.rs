@@ -6,6 +6,7 @@ use taffrail::cluster::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext, QuorumStatus,
     ReplicaKey, VoterChange, VoterChangeError,
 };
+use taffrail::error::ClusterError;
 use taffrail::types::{LeaderEpoch, NodeId};
 use taffrail::{Error, Offset};
 
@@ -54,7 +55,7 @@ impl Observer {
                 metadata.on_write(self.key, &write.entries, trace);
                 self.unsynced.push(write.clone());
             }
-            Output::Committed(range) => {
+            Output::Committed { range, .. } => {
                 assert_eq!(range.start, self.committed_end, "the metadata commits of node {node} are not contiguous");
                 self.committed_end = range.end;
                 metadata.on_commit(node, &self.log, range.clone(), trace);
@@ -68,7 +69,7 @@ impl Observer {
                 self.is_restoring = true;
                 metadata.on_restore(self.key, &self.log, /* is synced */ false);
             }
-            &Output::Leadership { epoch, leader: Some(leader) } => {
+            &Output::Leadership { epoch, leader: Some(leader), .. } => {
                 metadata.on_leader_known(epoch, leader);
                 if leader == node {
                     metadata.on_elected(node, &self.log, epoch, trace);
@@ -147,7 +148,10 @@ impl MetadataQuorum for Observer {
         let status = self.inner.status();
         // Fail here, because the node would recover from a stopped quorum by reloading its log, which would hide the
         // bug.
-        assert!(!matches!(status.error, Some(Error::QuorumStopped { .. })), "the quorum has failed: {status:?}");
+        assert!(
+            !matches!(status.error, Some(Error::Cluster(ClusterError::QuorumStopped { .. }))),
+            "the quorum has failed: {status:?}"
+        );
         status
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use taffrail::cluster::replication::IsrChange;
 use taffrail::config::Durability;
-use taffrail::error::CloseReason;
+use taffrail::error::{CloseReason, ClusterError};
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
 use taffrail::{Error, Offset, Partition, ReadOptions};
@@ -292,7 +292,7 @@ impl PartitionModel {
         let entries = match Entry::read(&replica.partition, offsets.clone()) {
             Ok(entries) => entries,
             Err(_) if !replica.is_healthy() => return false,
-            Err(Error::ReplicaUnderRepair { .. }) if may_be_damaged => return false,
+            Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) if may_be_damaged => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
         let is_compacted = self.plan.is_compacted(id.0);

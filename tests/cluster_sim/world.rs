@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
+use taffrail::error::{ClusterError, DataError, RequestError};
 use taffrail::producer::Delivery;
 use taffrail::{Error, Record, Result};
 
@@ -112,20 +113,24 @@ fn is_unexpected(error: &Error) -> bool {
     match error {
         Error::TransactionAbortable { cause, .. } => is_unexpected(cause),
         Error::Corrupt { .. }
-        | Error::CorruptCoordinatorState { .. }
+        | Error::Data(DataError::CorruptCoordinatorState { .. })
         | Error::CorruptFile { .. }
-        | Error::Internal(_)
+        | Error::Internal { .. }
         | Error::InvalidBatch { .. }
         | Error::InvalidConfig { .. }
-        | Error::InvalidRequest { .. }
+        | Error::Cluster(
+            ClusterError::InvalidRequest { .. }
+            | ClusterError::ReplicationViolation { .. }
+            | ClusterError::UnsupportedProtocol { .. },
+        )
         | Error::LogTruncation { .. }
         | Error::OffsetOutOfRange { .. }
-        | Error::OutOfOrderSequence { .. }
-        | Error::CleanupPolicyMismatch { .. }
-        | Error::ManagedPartition { .. }
-        | Error::InvalidLeaderEpoch { .. }
-        | Error::ReplicationViolation { .. }
-        | Error::UnsupportedProtocol { .. } => true,
+        | Error::Request(
+            RequestError::OutOfOrderSequence { .. }
+            | RequestError::CleanupPolicyMismatch { .. }
+            | RequestError::ManagedPartition { .. }
+            | RequestError::InvalidLeaderEpoch { .. },
+        ) => true,
         _ => false,
     }
 }

@@ -95,20 +95,20 @@ impl FaultyQuorum {
 
     fn tamper_with_commit(&mut self, range: Range<Offset>) -> Output {
         match self.defect {
-            Defect::RepeatsCommits => self.queued.push_back(Output::Committed(range.clone())),
-            Defect::EmitsEmptyCommit => self.queued.push_back(Output::Committed(range.end..range.end)),
+            Defect::RepeatsCommits => self.queued.push_back(Output::committed(range.clone())),
+            Defect::EmitsEmptyCommit => self.queued.push_back(Output::committed(range.end..range.end)),
             Defect::SkipsCommits if range.end.0 - range.start.0 > 1 => {
-                return Output::Committed(range.start.plus(1)..range.end);
+                return Output::committed(range.start.plus(1)..range.end);
             }
             Defect::LeadsBeforeCommits => {
                 if let Some(leadership @ Output::Leadership { .. }) = self.inner.poll() {
-                    self.queued.push_back(Output::Committed(range));
+                    self.queued.push_back(Output::committed(range));
                     return leadership;
                 }
             }
             _ => {}
         }
-        Output::Committed(range)
+        Output::committed(range)
     }
 }
 
@@ -164,10 +164,10 @@ impl MetadataQuorum for FaultyQuorum {
         }
         match self.inner.poll()? {
             Output::Persist(persist) => Some(Output::Persist(self.tamper_with_persist(persist))),
-            Output::Committed(range) => Some(self.tamper_with_commit(range)),
+            Output::Committed { range, .. } => Some(self.tamper_with_commit(range)),
             Output::Leadership { .. } if self.defect == Defect::NeverLeads => None,
             Output::Leadership { leader, .. } if self.defect == Defect::ReusesEpoch => {
-                Some(Output::Leadership { epoch: REUSED_EPOCH, leader })
+                Some(Output::leadership(REUSED_EPOCH, leader))
             }
             leadership @ Output::Leadership { .. } if self.defect == Defect::AnnouncesTwice => {
                 self.queued.push_back(leadership.clone());

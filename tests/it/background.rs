@@ -70,9 +70,9 @@ fn assert_panic_fails_the_log(thread_name: &'static str) {
         let (waiter, has_failed) = failed.recv_timeout(WATCHDOG).unwrap();
         assert!(has_failed, "{waiter} should fail");
     }
-    assert!(matches!(busy.send("busy", Record::new("more")), Err(Error::Internal(_))));
-    assert!(matches!(log.stats(), Err(Error::Internal(_))));
-    assert!(log.background_errors().iter().any(|error| matches!(error, Error::Internal(_))));
+    assert!(matches!(busy.send("busy", Record::new("more")), Err(Error::Internal { .. })));
+    assert!(matches!(log.stats(), Err(Error::Internal { .. })));
+    assert!(log.background_errors().iter().any(|error| matches!(error, Error::Internal { .. })));
     assert!(log.close().is_err());
 
     let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
@@ -118,8 +118,8 @@ fn callback_receives_an_error_if_the_sync_on_its_thread_panics() {
     let (sender, results) = channel();
     let producer = log.producer().open().unwrap();
     producer.send_with_callback("t", Record::new("a"), move |result| sender.send(result).unwrap()).unwrap();
-    assert!(matches!(results.recv_timeout(WATCHDOG), Ok(Err(Error::Internal(_)))));
-    assert!(matches!(log.stats(), Err(Error::Internal(_))));
+    assert!(matches!(results.recv_timeout(WATCHDOG), Ok(Err(Error::Internal { .. }))));
+    assert!(matches!(log.stats(), Err(Error::Internal { .. })));
 }
 
 /// A log without threads. Its topic `t` has two sealed segments.

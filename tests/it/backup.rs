@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, Retention};
-use taffrail::error::LogDirProblem;
+use taffrail::error::{DataError, LogDirProblem};
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
@@ -234,7 +234,7 @@ fn backup_never_overwrites_other_data() {
     let log = source(builder(&storage, "data"));
     let other = source(builder(&storage, "other"));
     log.backup("backup").unwrap();
-    assert!(matches!(other.backup("backup"), Err(Error::InconsistentClusterId { .. })));
+    assert!(matches!(other.backup("backup"), Err(Error::Data(DataError::InconsistentClusterId { .. }))));
     builder(&storage, "backup").open().unwrap().close().unwrap();
     // `backup` has just been opened for writing, so it is now a log like `other`.
     for target in ["other", "backup"] {

@@ -102,7 +102,7 @@ fn error_converts_to_io_error_and_back() {
         (io(io::ErrorKind::StorageFull), io::ErrorKind::StorageFull),
         (io(io::ErrorKind::Interrupted), io::ErrorKind::Other),
         (fixture.log.describe_topic("t").unwrap_err(), io::ErrorKind::NotFound),
-        (Error::InvalidRecord("empty"), io::ErrorKind::InvalidInput),
+        (Error::invalid_record("empty"), io::ErrorKind::InvalidInput),
         (Error::TimedOut, io::ErrorKind::TimedOut),
         (Error::Forked, io::ErrorKind::Other),
     ];

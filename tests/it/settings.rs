@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode, Retention, TimestampType};
 use taffrail::consumer::{Assignor, OffsetResetPolicy, StartOffset};
+use taffrail::error::RequestError;
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{Compression, IsolationLevel, ParseError};
@@ -203,7 +204,10 @@ fn unknown_key_names_the_closest_valid_key() {
     let assert_closest = |cases: &str, set: &dyn Fn(&str) -> Option<Error>| {
         for (key, expected) in pairs(cases) {
             let error = set(key).unwrap();
-            assert!(matches!(error, Error::UnknownSetting { closest, .. } if closest == expected), "{error}");
+            assert!(
+                matches!(error, Error::Request(RequestError::UnknownSetting { closest, .. }) if closest == expected),
+                "{error}"
+            );
         }
     };
     let topic_cases = "retension.ms=retention.ms RETENTION_BYTES=retention.bytes durability=taffrail.durability

@@ -7,6 +7,7 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanupPolicy, TimestampType};
+use taffrail::error::RequestError;
 use taffrail::partition::CleanupStall;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
@@ -205,9 +206,9 @@ fn topics_reject_timestamps_more_than_an_hour_ahead() {
     fixture.append(Timestamp(limit)).unwrap();
     let producer = fixture.log.producer().open().unwrap();
     for timestamp in [Timestamp(limit + 1), START_IN_MICROS] {
-        assert!(matches!(fixture.append(timestamp), Err(Error::InvalidTimestamp { .. })));
+        assert!(matches!(fixture.append(timestamp), Err(Error::Request(RequestError::InvalidTimestamp { .. }))));
         let sent = producer.send("t", Record::new("v").timestamp(timestamp));
-        assert!(matches!(sent, Err(Error::InvalidTimestamp { .. })));
+        assert!(matches!(sent, Err(Error::Request(RequestError::InvalidTimestamp { .. }))));
     }
     Fixture::new(TopicConfig::new().timestamp_type(TimestampType::LogAppendTime)).append(START_IN_MICROS).unwrap();
 }

@@ -1,5 +1,6 @@
 //! Simulated admin operations: creating, altering and deleting topics.
 
+use taffrail::error::RequestError;
 use taffrail::{Error, TopicConfig};
 
 use super::plan::random_topic_config;
@@ -65,7 +66,7 @@ impl World {
                 self.resolve_topic(name);
             }
             Ok(_) => self.resolve_topic(name),
-            Err(Error::InvalidPartitions { .. }) => {
+            Err(Error::Request(RequestError::InvalidPartitions { .. })) => {
                 assert!(!topic.is_certainly_absent(), "{name} is reported to exist, but should not");
             }
             Err(error) => self.on_create_error(name, config, &error),
@@ -117,7 +118,11 @@ impl World {
                 assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
             }
-            Err(Error::InvalidPartitions { .. }) if total == current.partitions || self.errors_allowed => return,
+            Err(Error::Request(RequestError::InvalidPartitions { .. }))
+                if total == current.partitions || self.errors_allowed =>
+            {
+                return;
+            }
             // This error is also possible for an existing topic, if a fault has kept its partitions from opening.
             Err(Error::UnknownTopic { .. })
                 if !self.model.topic(name).is_certainly_present() || self.errors_allowed =>
@@ -138,7 +143,7 @@ impl World {
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {
             Ok(()) => self.on_config_change(name, config, /* is certain */ true),
-            Err(Error::InvalidPartitions { .. }) => {
+            Err(Error::Request(RequestError::InvalidPartitions { .. })) => {
                 assert!(self.errors_allowed, "partition count mismatch (no fault was injected)");
             }
             Err(Error::UnknownTopic { .. }) => {

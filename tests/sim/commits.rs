@@ -1,6 +1,7 @@
 //! Simulated offset commits by group members, and checks on their results.
 
 use taffrail::clock::Clock;
+use taffrail::error::GroupError;
 use taffrail::{Error, Offset, TopicPartition};
 
 use super::group_model::{CommitOutcome, CommitRequest, OffsetValue};
@@ -352,7 +353,7 @@ impl World {
                 !revoked.definitely,
                 "{member} lost a partition with uncommitted records, but the transaction accepted its offsets"
             ),
-            Err(Error::RevokedBeforeCommit { partition, .. }) => {
+            Err(Error::Group(GroupError::RevokedBeforeCommit { partition, .. })) => {
                 assert!(
                     revoked.possibly,
                     "{member} got RevokedBeforeCommit for {partition} without having consumed from it"
@@ -368,11 +369,12 @@ impl World {
 fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
-        Error::UnknownMemberId { .. }
-            | Error::FencedMemberEpoch { .. }
-            | Error::StaleMemberEpoch { .. }
-            | Error::FencedInstanceId { .. }
-            | Error::UnknownTopic { .. }
+        Error::Group(
+            GroupError::UnknownMemberId { .. }
+                | GroupError::FencedMemberEpoch { .. }
+                | GroupError::StaleMemberEpoch { .. }
+                | GroupError::FencedInstanceId { .. }
+        ) | Error::UnknownTopic { .. }
     )
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
 use taffrail::config::CleanerConfig;
+use taffrail::error::RequestError;
 use taffrail::partition::CompactionStopReason;
 use taffrail::{Error, Partition};
 
@@ -45,7 +46,7 @@ impl World {
                     assert!(self.errors_allowed, "compaction ran out of disk space (no fault was injected)");
                 }
             }
-            Err(Error::CleanupPolicyMismatch { .. }) => {}
+            Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {}
             Err(Error::Corrupt { .. }) if self.model.partition(partition_id).may_be_corrupt() => {}
             Err(error) => self.assert_error_allowed(&error, "failed to compact"),
         }

@@ -6,6 +6,7 @@ use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
 use taffrail::config::GroupConfig;
 use taffrail::consumer::{OffsetResetPolicy, PartitionSelector, StartOffset};
+use taffrail::error::GroupError;
 use taffrail::types::IsolationLevel;
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 
@@ -327,7 +328,7 @@ impl World {
         self.trace.log(format_args!("resets {group} to {target:?} in {topic}: {result:?}"));
         let new_offsets = match &result {
             Ok(new_offsets) => new_offsets.clone(),
-            Err(Error::GroupNotEmpty { .. } | Error::NoCommittedOffset { .. }) => return,
+            Err(Error::Group(GroupError::GroupNotEmpty { .. } | GroupError::NoCommittedOffset { .. })) => return,
             Err(error) => {
                 self.assert_error_allowed(error, "failed to reset group offsets");
                 expected
@@ -350,7 +351,10 @@ impl World {
         self.trace.log(format_args!("deletes group {group}: {result:?}"));
         match &result {
             Ok(()) => {}
-            Err(Error::GroupNotEmpty { .. } | Error::UnknownGroup { .. } | Error::UnstableOffsetCommit { .. }) => {
+            Err(
+                Error::Group(GroupError::GroupNotEmpty { .. } | GroupError::UnstableOffsetCommit { .. })
+                | Error::UnknownGroup { .. },
+            ) => {
                 return;
             }
             Err(error) => self.assert_error_allowed(error, "failed to delete group"),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use taffrail::consumer::{RebalanceContext, RebalanceListener};
+use taffrail::error::RequestError;
 use taffrail::{Error, Result, TopicPartition};
 
 /// A callback that a member received.
@@ -100,7 +101,9 @@ fn fetch_positions<'a>(
     let mut position_of =
         |topic_partition: &TopicPartition| match context.position(&topic_partition.topic, topic_partition.partition) {
             Ok(position) => Some(position.offset.0),
-            Err(Error::NotAssigned { .. }) => panic!("{topic_partition} should be assigned during the callback"),
+            Err(Error::Request(RequestError::NotAssigned { .. })) => {
+                panic!("{topic_partition} should be assigned during the callback")
+            }
             Err(_) => None,
         };
     partitions.map(|topic_partition| (topic_partition.clone(), position_of(topic_partition))).collect()

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use taffrail::clock::Clock;
+use taffrail::error::{RequestError, TransactionError};
 use taffrail::producer::{BufferFullPolicy, Delivery, RecordMetadata};
 use taffrail::types::{Compression, TopicId};
 use taffrail::{Acks, Error, Producer, Timestamp};
@@ -215,7 +216,9 @@ impl World {
             Error::UnknownPartition { .. } => {
                 assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}");
             }
-            Error::NullKey { .. } => assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}"),
+            Error::Request(RequestError::NullKey { .. }) => {
+                assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}")
+            }
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
             error => panic!("unexpected send error: {error}"),
         }
@@ -305,13 +308,16 @@ impl World {
 
     fn check_delivery_error(&self, id: TopicId, error: &Error, is_in_transaction: bool) {
         match error {
-            Error::TransactionAborted
+            Error::Transaction(
+                TransactionError::TransactionAborted
+                | TransactionError::TransactionTimedOut { .. }
+                | TransactionError::InvalidProducerIdMapping { .. },
+            )
             | Error::TransactionAbortable { .. }
-            | Error::TransactionTimedOut { .. }
             | Error::ProducerFenced { .. }
-            | Error::InvalidProducerIdMapping { .. }
                 if is_in_transaction => {}
-            Error::NullKey { .. } if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
+            Error::Request(RequestError::NullKey { .. })
+                if self.model.is_compacted(id) || self.model.topic_by_id(id).is_none() => {}
             Error::UnknownTopic { .. } => {
                 let exists =
                     self.model.topic_by_id(id).is_some_and(super::topic_model::TopicModel::is_certainly_present);

@@ -10,6 +10,8 @@ use super::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
 use crate::cluster::membership::ClusterMember;
 #[cfg(doc)]
 use crate::config::ClusterConfig;
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::Membership;
 use crate::log::metadata::state_machine::{self, Command, MetadataImage, Reply, Targets};
@@ -76,10 +78,10 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist.
-    /// - [`Error::LeaderNotAvailable`] if none of its replicas is available.
+    /// - [`ClusterError::LeaderNotAvailable`] if none of its replicas is available.
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
     pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
         let id = self.node.find_topic(topic, Some(partition))?.id;
         let was_elected = self.member.elect_unclean_leader((id, partition))?;
@@ -99,8 +101,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
         self.node.check_open()?;
         self.member.acknowledge_loss((loss.topic_id, loss.partition.partition), loss.leader_epoch)
@@ -114,8 +116,8 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Closed`] if the log is closed.
-    /// - [`Error::RequestTimedOut`], [`Error::TimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
-    ///   respond within [`ClusterConfig::api_timeout()`].
+    /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller does not respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
         self.node.check_open()?;
@@ -132,9 +134,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidVoterChange`] if the node is not active, or the quorum cannot change its voters.
-    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
-    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
+    /// - [`ClusterError::InvalidVoterChange`] if the node is not active, or the quorum cannot change its voters.
+    /// - [`Error::TimedOut`], [`ClusterError::RequestTimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller does not respond, or [`ClusterError::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later. [`remove_voter`](Self::remove_voter) cancels
     ///   it.
     /// - [`Error::Closed`] if the log is closed.
@@ -151,10 +153,10 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is reachable,
-    ///   or no node has ever had this id.
-    /// - [`Error::TimedOut`], [`Error::RequestTimedOut`] or [`Error::QuorumUnavailable`] if the controller does not
-    ///   respond, or [`Error::WaitTimedOut`] if the change is not complete
+    /// - [`ClusterError::InvalidVoterChange`] if the node is the last voter, no majority of the remaining voters is
+    ///   reachable, or no node has ever had this id.
+    /// - [`Error::TimedOut`], [`ClusterError::RequestTimedOut`] or [`ClusterError::QuorumUnavailable`] if the
+    ///   controller does not respond, or [`ClusterError::WaitTimedOut`] if the change is not complete
     ///   within [`ClusterConfig::api_timeout()`]. It may complete later.
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
@@ -170,9 +172,10 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::WaitTimedOut`] if `timeout` passes first.
-    /// - [`Error::DuplicateNodeId`] if another node stays registered with this node's id for two session timeouts.
-    /// - [`Error::InconsistentClusterId`] if the controller belongs to another cluster.
+    /// - [`ClusterError::WaitTimedOut`] if `timeout` passes first.
+    /// - [`ClusterError::DuplicateNodeId`] if another node stays registered with this node's id for two session
+    ///   timeouts.
+    /// - [`DataError::InconsistentClusterId`] if the controller belongs to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
     pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
@@ -184,8 +187,8 @@ impl Cluster {
 /// Moving replicas between the nodes of a cluster. See [Growing and shrinking](crate::guide::scaling).
 ///
 /// These methods work on any node, and are safe to repeat. Besides the errors that they list, they return
-/// [`Error::Closed`] if the log is closed, and [`Error::RequestTimedOut`], [`Error::TimedOut`] or
-/// [`Error::QuorumUnavailable`] if they need the controller and it does not respond within
+/// [`Error::Closed`] if the log is closed, and [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or
+/// [`ClusterError::QuorumUnavailable`] if they need the controller and it does not respond within
 /// [`ClusterConfig::api_timeout()`].
 impl Cluster {
     /// Starts to move the partitions in `plan` to their new replicas (KIP-455), without waiting for the moves.
@@ -198,8 +201,8 @@ impl Cluster {
     ///
     /// If one target is rejected, no partition is changed.
     ///
-    /// - [`Error::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node twice,
-    ///   or adds a node that is unknown, client-only or cordoned.
+    /// - [`ClusterError::InvalidReassignment`] if a target has fewer replicas than `min_insync_replicas`, lists a node
+    ///   twice, or adds a node that is unknown, client-only or cordoned.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     /// - [`Error::InvalidConfig`] if the throttle is zero.
     #[doc(alias = "alterPartitionReassignments")]
@@ -244,8 +247,8 @@ impl Cluster {
     ///
     /// If one partition is rejected, none is changed.
     ///
-    /// - [`Error::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all of
-    ///   them, and fewer than `min_insync_replicas` of the original replicas are in sync.
+    /// - [`ClusterError::InvalidReassignment`] if cancelling would put committed records at risk: a new replica has all
+    ///   of them, and fewer than `min_insync_replicas` of the original replicas are in sync.
     /// - [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if a partition does not exist.
     pub fn cancel_reassignments(&self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Result<()> {
         let targets = partitions.into_iter().map(|partition| (partition.into(), None)).collect();
@@ -283,7 +286,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidReplicationFactor`] if too few nodes can receive replicas.
+    /// - [`ClusterError::InvalidReplicationFactor`] if too few nodes can receive replicas.
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
         let image = self.latest_image()?;
@@ -310,8 +313,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidReassignment`] if the node is not registered, or if too few nodes would be left for the
-    /// replication factor of a topic.
+    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered, or if too few nodes would be left
+    /// for the replication factor of a topic.
     pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
         let image = self.latest_image()?;
         Ok(ReassignmentPlan::computed(state_machine::plan_drain(&image, node)?, Some(node)))
@@ -334,7 +337,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered.
     pub fn cordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: true })
     }
@@ -343,7 +346,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidReassignment`] if the node is not registered.
+    /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered.
     pub fn uncordon_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::CordonNode { node, is_cordoned: false })
     }
@@ -352,7 +355,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidReassignment`] if the node is active, holds replicas, is a voter, or never registered.
+    /// Returns [`ClusterError::InvalidReassignment`] if the node is active, holds replicas, is a voter, or never
+    /// registered.
     #[doc(alias = "unregisterBroker")]
     pub fn unregister_node(&self, node: NodeId) -> Result<()> {
         self.execute(Command::UnregisterNode { node })

@@ -104,7 +104,7 @@ async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: Mono
         Command::DeleteGroup { group } => {
             router.call(to, &DeleteGroupsRequest { groups_names: vec![group], coordinator_epoch }, deadline).await?;
         }
-        _ => return Err(Error::Internal("the command is not a client request")),
+        _ => return Err(Error::Internal { reason: "the command is not a client request" }),
     }
     Ok(Reply::Done)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, BatchSender, Destination, LeaderAppender};
 use crate::log::runtime::executor::{Executor, Task};
 use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
@@ -155,7 +155,9 @@ impl PendingRequest {
                 Ok(response) => response,
                 Err(error) => return Err(error.clone()),
             };
-            let missing = || Error::InvalidRequest { reason: "a produce response omits a batch".to_owned() };
+            let missing = || {
+                Error::Cluster(ClusterError::InvalidRequest { reason: "a produce response omits a batch".to_owned() })
+            };
             let topic = response.responses.get(position.topic).ok_or_else(missing)?;
             let result = topic.partition_responses.get(position.batch).ok_or_else(missing)?;
             if let Some(error) = &result.error {

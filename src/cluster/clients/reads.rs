@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::fetch::partition_client::RemoteReads;
 use crate::log::fetch::read_service::{
     FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, has_progress_or_error,
@@ -221,5 +221,7 @@ fn by_topic<T, M>(
 }
 
 fn mismatch() -> Error {
-    Error::InvalidRequest { reason: "the leader's response does not match the request".to_owned() }
+    Error::Cluster(ClusterError::InvalidRequest {
+        reason: "the leader's response does not match the request".to_owned(),
+    })
 }

@@ -7,7 +7,7 @@ use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ClusterError, Error, ErrorKind, ProtocolError, Result};
 use crate::log::runtime::executor::{Executor, race};
 use crate::protocol::Request;
 use crate::types::NodeId;
@@ -66,8 +66,8 @@ impl ControllerConnection {
         self.call_controller(self.locator.controller(), request, deadline).await
     }
 
-    /// Sends the request to `node`, and fails with `Error::NotController` as soon as another node is known to be the
-    /// controller.
+    /// Sends the request to `node`, and fails with `ProtocolError::NotController` as soon as another node is known to
+    /// be the controller.
     pub(super) async fn call_controller<R: Request>(
         &self,
         node: NodeId,
@@ -76,11 +76,11 @@ impl ControllerConnection {
     ) -> Result<R::Response> {
         let replaced = async {
             self.locator.until_replaced(node).await;
-            Err(Error::NotController { node })
+            Err(Error::Protocol(ProtocolError::NotController { node }))
         };
         let deadline = deadline.min(self.request_deadline());
         let result = race(self.router.call(node, request, deadline), replaced).await;
-        if matches!(result, Err(Error::NotController { .. })) {
+        if matches!(result, Err(Error::Protocol(ProtocolError::NotController { .. }))) {
             self.locator.mark_unavailable(node);
         }
         result
@@ -104,17 +104,22 @@ impl ControllerConnection {
         }
     }
 
-    /// Replaces `error` with `Error::QuorumUnavailable` if the cluster has several voters but no active controller.
+    /// Replaces `error` with `ClusterError::QuorumUnavailable` if the cluster has several voters but no active
+    /// controller.
     pub(super) fn explain_timeout(&self, error: Error) -> Error {
         let quorum = self.locator.quorum();
-        if quorum.voters.len() > 1 && !quorum.is_active { Error::QuorumUnavailable } else { error }
+        if quorum.voters.len() > 1 && !quorum.is_active {
+            Error::Cluster(ClusterError::QuorumUnavailable)
+        } else {
+            error
+        }
     }
 }
 
 /// Returns `true` if `error` is a failure of the controller or the network, rather than the rejection of a command.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
     match error {
-        Error::StaleNodeEpoch { .. } => false,
+        Error::Protocol(ProtocolError::StaleNodeEpoch { .. }) => false,
         Error::Io { .. } | Error::Closed { .. } => true,
         _ => error.is_transient() || error.kind() == ErrorKind::Poisoned,
     }
@@ -135,5 +140,5 @@ pub(super) fn check_error_field(error: Option<Error>) -> Result<()> {
 }
 
 pub(super) fn invalid_response(reason: impl std::fmt::Display) -> Error {
-    Error::InvalidRequest { reason: format!("invalid response from the controller: {reason}") }
+    Error::Cluster(ClusterError::InvalidRequest { reason: format!("invalid response from the controller: {reason}") })
 }

@@ -13,7 +13,7 @@ use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
 use crate::log::runtime::executor::{join_all, race};
@@ -56,8 +56,8 @@ impl Elections {
         loop {
             self.publisher.sync(deadline, deadline).await?;
             let image = self.publisher.image();
-            let topic = image.topic_by_id(id).ok_or(Error::UnknownTopicId { id })?;
-            let partition = image.partition(id, index).ok_or(Error::UnknownTopicId { id })?;
+            let topic = image.topic_by_id(id).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))?;
+            let partition = image.partition(id, index).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))?;
             initial_epoch.get_or_insert(partition.state.leader_epoch);
             if partition.state.leader.is_some() {
                 return Ok(partition.unclean_leader_epoch > initial_epoch);
@@ -66,7 +66,9 @@ impl Elections {
             let collection = self.collect_logs(&image, &partitions);
             let logs = self.connection.executor().timeout_at(deadline, collection).await.ok_or(Error::TimedOut)?;
             if logs.is_empty() {
-                return Err(Error::LeaderNotAvailable { partition: (topic.name.as_str(), index).into() });
+                return Err(Error::Cluster(ClusterError::LeaderNotAvailable {
+                    partition: (topic.name.as_str(), index).into(),
+                }));
             }
             self.connection.call(&ElectByLogsRequest { logs, accepts_loss: true }, deadline).await?;
         }
@@ -182,7 +184,7 @@ impl Elections {
         let is_current = |image: &MetadataImage| image.version() >= request.metadata_version;
         self.publisher.wait_for(self.connection.request_deadline(), is_current).await?;
         let Some(node_epoch) = self.publisher.node_epoch(&self.publisher.image()) else {
-            return Err(Error::NodeUnavailable { node: self.node_id });
+            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id }));
         };
         let logs = request.partitions.iter().filter_map(|partition| self.describe_log(partition, node_epoch));
         Ok(ReplicaLogInfoResponse { logs: logs.collect() })

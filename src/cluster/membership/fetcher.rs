@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::connection::{ControllerConnection, check_error_field, invalid_response, is_unavailable, single_result};
 use super::directory::check_log_id;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{Error, LogDirProblem, ProtocolError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::quorum::{Entry, EntryId};
@@ -98,13 +98,13 @@ impl MetadataFetcher {
         // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
         if locator.is_unrelated(&quorum) {
             locator.mark_unavailable(controller);
-            return Err(Error::NotController { node: controller });
+            return Err(Error::Protocol(ProtocolError::NotController { node: controller }));
         }
         if is_rolled_back {
             let has_restarted_search = locator.search_other_voters(&quorum);
             if has_restarted_search {
                 // The controller is an old copy from when it was the only voter.
-                return Err(Error::NotController { node: controller });
+                return Err(Error::Protocol(ProtocolError::NotController { node: controller }));
             }
         } else {
             locator.confirm(&quorum);

@@ -7,7 +7,7 @@ use super::connection::{ControllerConnection, check_error_field, invalid_respons
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
@@ -111,7 +111,7 @@ impl Lifecycle {
                 Ok(None) => return Err(invalid_response("the node epoch is missing")),
                 // If the directory is new or an old copy, the id may still be held by its previous run. Retry for two
                 // session timeouts, so that the old session can expire.
-                Err(error @ Error::DuplicateNodeId { .. }) => {
+                Err(error @ Error::Cluster(ClusterError::DuplicateNodeId { .. })) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
                     // A pause can delay the response, which then says nothing about the present.
                     if sent_at.since(since) > session_timeout.saturating_mul(2) {
@@ -148,7 +148,10 @@ impl Lifecycle {
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
-                Err(Error::StaleNodeEpoch { .. } | Error::InconsistentClusterId { .. }) => return,
+                Err(
+                    Error::Protocol(ProtocolError::StaleNodeEpoch { .. })
+                    | Error::Data(DataError::InconsistentClusterId { .. }),
+                ) => return,
                 Err(error) if was_reachable => {
                     trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
                 }

@@ -50,7 +50,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, Error, Result};
+use crate::error::{CloseReason, ClusterError, Error, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -301,7 +301,10 @@ impl ClusterMember {
         if is_known() {
             return Ok(());
         }
-        Err(Error::InvalidVoterChange { node, reason: "no node with this id has joined the cluster".to_owned() })
+        Err(Error::Cluster(ClusterError::InvalidVoterChange {
+            node,
+            reason: "no node with this id has joined the cluster".to_owned(),
+        }))
     }
 
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
@@ -316,7 +319,7 @@ impl ClusterMember {
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
         let deadline = self.env.clock().monotonic().after(timeout);
         let result = self.scheduler.block_on(self.wait_for_active_nodes(count, deadline))?;
-        result.map_err(|_| Error::WaitTimedOut { condition: self.describe_missing_nodes(count) })
+        result.map_err(|_| Error::Cluster(ClusterError::WaitTimedOut { condition: self.describe_missing_nodes(count) }))
     }
 
     fn describe_missing_nodes(&self, count: usize) -> String {

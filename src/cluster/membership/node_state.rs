@@ -60,7 +60,7 @@ impl NodeState {
         let Some(bytes) = read_correcting(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
         match Self::decode(&bytes) {
             Ok(state) => Ok(Some(state)),
-            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
         }
     }
 

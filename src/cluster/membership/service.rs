@@ -1,4 +1,4 @@
-//! Serves the requests for the active controller. On any other node, they fail with `Error::NotController`.
+//! Serves the requests for the active controller. On any other node, they fail with `ProtocolError::NotController`.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
 use super::voter_changes;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::state_machine::{Command, MetadataImage, MetadataPosition, Reply};
 use crate::log::runtime::executor::race;
@@ -67,7 +67,7 @@ impl ControllerService {
             && voter_changes::identities(&self.host.leadership()?, node).count() > 0
         {
             let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
-            return self.confirmed(Err(Error::InvalidReassignment { reason })).await;
+            return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
         }
         // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
         let is_heartbeat = matches!(command, Command::Heartbeat(_));
@@ -163,7 +163,11 @@ impl ControllerService {
         let snapshot = self.snapshot.lock().clone();
         let bytes = match snapshot {
             Some((last, bytes)) if last.index.plus(1) == id.end_offset && position < bytes.len() => bytes,
-            _ => return Err(Error::InvalidRequest { reason: "the snapshot or position does not exist".to_owned() }),
+            _ => {
+                return Err(Error::Cluster(ClusterError::InvalidRequest {
+                    reason: "the snapshot or position does not exist".to_owned(),
+                }));
+            }
         };
         let end = bytes.len().min(position + max_bytes.min(MAX_RESPONSE_BYTES));
         Ok((bytes.len(), bytes.slice(position..end)))

@@ -9,7 +9,7 @@ use super::connection::{ControllerConnection, check_error_field, is_unavailable,
 use super::publisher::MetadataPublisher;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::state_machine::StateMachine;
 use crate::protocol::{
@@ -83,7 +83,7 @@ impl TopicAdmin<'_> {
                     .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
                 self.elect_preferred_leaders(Some(topics.collect())).await
             }
-            _ => Err(Error::Internal("not an administrative command")),
+            _ => Err(Error::Internal { reason: "not an administrative command" }),
         }
     }
 
@@ -146,7 +146,8 @@ impl TopicAdmin<'_> {
         let response = self.connection.call(&request, self.deadline).await?;
         match single_result(response.results)?.error {
             // An earlier attempt may have added the partitions before its response was lost.
-            Some(Error::InvalidPartitions { partitions, .. }) if previous_count < total && partitions == total => {}
+            Some(Error::Request(RequestError::InvalidPartitions { partitions, .. }))
+                if previous_count < total && partitions == total => {}
             error => check_error_field(error)?,
         }
         Ok(Reply::PartitionsAdded { previous_count })

@@ -87,7 +87,7 @@ impl VoterIdentity {
         let Some(bytes) = read_framed(&*log_dir.storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
         match Self::decode(&bytes) {
             Ok(identity) => Ok(Some(identity)),
-            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) }),
+            Err(reason) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } }),
         }
     }
 
@@ -151,7 +151,7 @@ impl VoterStorage {
         if has_other_identity(voter.controller.raft_log(), founder) {
             let path = log_dir.path(METADATA_DIR).join(VOTER_FILE);
             let reason = "the file is missing, although this node joined the quorum with it".to_owned();
-            return Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason) });
+            return Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason } });
         }
         Ok(Some(voter))
     }

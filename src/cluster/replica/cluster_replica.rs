@@ -24,7 +24,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, current_waker};
@@ -455,7 +455,10 @@ impl ClusterReplica {
     pub(crate) fn copy_log_again(&self) {
         let mut state = self.state.lock();
         state.should_discard = true;
-        self.fail(&mut state, &Error::ReplicaUnderRepair { partition: self.partition.name().clone() });
+        self.fail(
+            &mut state,
+            &Error::Cluster(ClusterError::ReplicaUnderRepair { partition: self.partition.name().clone() }),
+        );
     }
 
     /// After a repair, rebuilds the partition state that was derived from the corrupt data. Blocks while it reads the
@@ -492,7 +495,7 @@ impl ClusterReplica {
         state.check_epoch(expected)?;
         match &mut state.role {
             Role::Leader(leader) if self.partition.is_writable() => operation(leader, &mut state.log),
-            _ => Err(Error::NotLeader { partition: self.partition.name().clone() }),
+            _ => Err(Error::Cluster(ClusterError::NotLeader { partition: self.partition.name().clone() })),
         }
     }
 
@@ -649,9 +652,9 @@ impl State {
         }
         let partition = self.log.partition.name().clone();
         Err(if epoch < current {
-            Error::FencedLeaderEpoch { partition, epoch, current }
+            Error::Protocol(ProtocolError::FencedLeaderEpoch { partition, epoch, current })
         } else {
-            Error::UnknownLeaderEpoch { partition, epoch, current }
+            Error::Protocol(ProtocolError::UnknownLeaderEpoch { partition, epoch, current })
         })
     }
 }
@@ -671,7 +674,7 @@ impl ReplicaRole for ClusterReplica {
         {
             return Ok(());
         }
-        Err(Error::NotLeader { partition: self.partition.name().clone() })
+        Err(Error::Cluster(ClusterError::NotLeader { partition: self.partition.name().clone() }))
     }
 
     fn check_min_isr(&self) -> Result<()> {

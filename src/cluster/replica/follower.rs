@@ -12,7 +12,7 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::{mutants, trace};
@@ -191,9 +191,9 @@ impl Follower {
             position = log.replication.fetch_position(&view(&offsets));
         }
         if position.offset != offsets.log_end || position.durable_offset > offsets.durable {
-            return Err(Error::ReplicationViolation {
+            return Err(Error::Cluster(ClusterError::ReplicationViolation {
                 reason: "the `Replication` implementation returned a fetch position that does not match the log",
-            });
+            }));
         }
         log.partition.request_flush();
         self.reported = Some(view(&offsets).fetch_position());
@@ -337,13 +337,13 @@ impl Follower {
                 self.target_log_start = log_start_offset;
                 stored?;
             }
-            FollowerAction::Truncate(offset) => {
+            FollowerAction::Truncate { offset } => {
                 if !self.truncate(log, offset)? {
                     return Ok(false);
                 }
                 log.record_truncation(&before, self.epoch);
             }
-            FollowerAction::Restart(offset) if offset <= summary.log_end_offset => {
+            FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 if !self.restart(log, offset)? {
                     return Ok(false);
                 }
@@ -351,11 +351,11 @@ impl Follower {
                 log.record_truncation(&before, self.epoch);
             }
             FollowerAction::Retry => return Ok(false),
-            FollowerAction::Append { .. } | FollowerAction::Restart(_) => {
-                return Err(Error::ReplicationViolation {
+            FollowerAction::Append { .. } | FollowerAction::Restart { .. } => {
+                return Err(Error::Cluster(ClusterError::ReplicationViolation {
                     reason: "the `Replication` implementation returned an action that contradicts the leader's \
                              response",
-                });
+                }));
             }
         }
         if !response.changes_position() {

@@ -10,7 +10,7 @@ use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, vi
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
@@ -145,24 +145,30 @@ impl Leader {
         let in_sync = self.isr_size();
         let required = self.min_isr;
         if in_sync < required {
-            return Err(Error::NotEnoughReplicas { partition: partition.name().clone(), in_sync, required });
+            return Err(Error::Cluster(ClusterError::NotEnoughReplicas {
+                partition: partition.name().clone(),
+                in_sync,
+                required,
+            }));
         }
         Ok(())
     }
 
     pub(super) fn check_offsets_available(&self, partition: &Partition) -> Result<()> {
         if partition.high_watermark() < self.epoch_start_offset {
-            return Err(Error::OffsetNotAvailable { partition: partition.name().clone() });
+            return Err(Error::Cluster(ClusterError::OffsetNotAvailable { partition: partition.name().clone() }));
         }
         Ok(())
     }
 
     /// If the high watermark cannot advance, returns the error for the appends that are waiting to be committed.
     pub(super) fn commit_error(&self, partition: &Partition) -> Option<Error> {
-        if let Err(Error::NotEnoughReplicas { partition, in_sync, required }) = self.check_min_isr(partition) {
-            return Some(Error::NotEnoughReplicasAfterAppend { partition, in_sync, required });
+        if let Err(Error::Cluster(ClusterError::NotEnoughReplicas { partition, in_sync, required })) =
+            self.check_min_isr(partition)
+        {
+            return Some(Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { partition, in_sync, required }));
         }
-        self.violation.map(|reason| Error::ReplicationViolation { reason })
+        self.violation.map(|reason| Error::Cluster(ClusterError::ReplicationViolation { reason }))
     }
 
     pub(super) const fn has_violation(&self) -> bool {
@@ -268,8 +274,10 @@ impl Leader {
         if fetch.caught_up_epoch < self.required_catch_up().map(|point| point.epoch) {
             position.durable_offset = Offset::ZERO;
         }
-        let follower = self.followers.get_mut(&node).ok_or_else(|| Error::InvalidRequest {
-            reason: format!("node {node} is not a follower of {}", log.partition.name()),
+        let follower = self.followers.get_mut(&node).ok_or_else(|| {
+            Error::Cluster(ClusterError::InvalidRequest {
+                reason: format!("node {node} is not a follower of {}", log.partition.name()),
+            })
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
         let decision = if fetch.stays_out_of_isr {

@@ -10,7 +10,7 @@ use super::throttle::Throttle;
 use super::time_slice::TimeSlice;
 use crate::clock::MonotonicTime;
 use crate::cluster::replica::{ClusterReplica, PartitionFetch, PartitionId, PartitionResponse, SessionLink, WorkQueue};
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result};
 use crate::log::runtime::executor::{Executor, race, yield_now};
 use crate::protocol::{FetchRequest, FetchResponse, FetchableTopicResponse, group_by_topic};
 use crate::types::NodeId;
@@ -103,12 +103,12 @@ impl FetchSessions {
         let current = state.sessions.get(&from);
         let has_current_epoch = state.node_epochs.get(&from).is_some_and(|registered| node_epoch >= *registered);
         if !has_current_epoch {
-            return Err(Error::StaleNodeEpoch { node: from });
+            return Err(Error::Protocol(ProtocolError::StaleNodeEpoch { node: from }));
         }
         if request.session_epoch != 0 {
-            let Some(session) = current else { return Err(Error::InvalidFetchSession) };
+            let Some(session) = current else { return Err(Error::Protocol(ProtocolError::InvalidFetchSession)) };
             if session.id != request.session_id || session.link.node_epoch != node_epoch {
-                return Err(Error::InvalidFetchSession);
+                return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
             }
             return Ok(Arc::clone(session));
         }
@@ -228,7 +228,7 @@ impl FetchSessions {
     }
 
     fn replica(&self, id: PartitionId) -> Result<Arc<ClusterReplica>> {
-        self.registry.get(id).ok_or(Error::UnknownTopicId { id: id.0 })
+        self.registry.get(id).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: id.0 }))
     }
 }
 
@@ -260,7 +260,7 @@ impl Session {
     fn begin_fetch(&self, epoch: i32) -> Result<Option<MonotonicTime>> {
         let mut progress = self.progress.lock();
         if progress.next_epoch != Some(epoch) {
-            return Err(Error::InvalidFetchSession);
+            return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
         }
         progress.next_epoch = None;
         Ok(progress.responded_at)
@@ -310,6 +310,6 @@ impl Session {
     }
 
     fn check_open(&self) -> Result<()> {
-        if self.progress.lock().is_closed { Err(Error::InvalidFetchSession) } else { Ok(()) }
+        if self.progress.lock().is_closed { Err(Error::Protocol(ProtocolError::InvalidFetchSession)) } else { Ok(()) }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::cluster::replica::{PartitionFetch, PartitionResponse};
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::types::Offset;
@@ -99,5 +99,7 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
 }
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {
-    field.ok_or_else(|| Error::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
+    field.ok_or_else(|| {
+        Error::Cluster(ClusterError::InvalidRequest { reason: format!("a follower fetch has no valid {name}") })
+    })
 }

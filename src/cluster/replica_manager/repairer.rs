@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::registry::Registry;
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::runtime::executor::Executor;
 use crate::partition::{Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
@@ -210,7 +210,11 @@ impl Repairer {
                 Err(error) => {
                     is_lost = false;
                     awaits_electable |= replica.is_electable(node);
-                    if matches!(error, Error::RequestTimedOut { .. } | Error::NodeUnavailable { .. }) {
+                    if matches!(
+                        error,
+                        Error::Cluster(ClusterError::RequestTimedOut { .. })
+                            | Error::Protocol(ProtocolError::NodeUnavailable { .. })
+                    ) {
                         self.unreachable.insert(node);
                     }
                 }
@@ -244,7 +248,7 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
         let executor = Arc::clone(&executor);
         let replica = registry.get((request.topic_id, request.partition));
         async move {
-            let replica = replica.ok_or(Error::UnknownTopicId { id: request.topic_id })?;
+            let replica = replica.ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: request.topic_id }))?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let is_intact = !replica.partition().needs_repair();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::registry::Registry;
 use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
 use crate::cluster::replication::{IsrChange, IsrOutcome};
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{self, ReplicaCondition};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::util::collections::SortedSet;
@@ -197,8 +197,10 @@ fn to_command((topic_id, partition): PartitionId, change: &IsrChange) -> state_m
 const fn to_outcome(result: &Result<()>) -> IsrOutcome {
     match result {
         Ok(()) => IsrOutcome::Accepted,
-        Err(Error::FencedLeaderEpoch { .. } | Error::StalePartitionEpoch { .. }) => IsrOutcome::Stale,
-        Err(Error::IneligibleReplica { .. }) => IsrOutcome::Rejected,
+        Err(Error::Protocol(ProtocolError::FencedLeaderEpoch { .. } | ProtocolError::StalePartitionEpoch { .. })) => {
+            IsrOutcome::Stale
+        }
+        Err(Error::Protocol(ProtocolError::IneligibleReplica { .. })) => IsrOutcome::Rejected,
         Err(_) => IsrOutcome::Unknown,
     }
 }

@@ -42,6 +42,7 @@ pub enum FetchDecision {
     /// Send the records from the fetch offset onwards, as soon as there are any.
     Serve,
     /// Send no records, because the follower's log is not a prefix of the leader's.
+    #[non_exhaustive]
     Diverging {
         /// The leader's latest epoch that is not above the follower's last fetched epoch.
         epoch: LeaderEpoch,
@@ -50,6 +51,14 @@ pub enum FetchDecision {
     },
     /// Send no records, because the position is outside the leader's log (Kafka: `OFFSET_OUT_OF_RANGE`).
     OutOfRange,
+}
+
+impl FetchDecision {
+    /// Creates a [`FetchDecision::Diverging`].
+    #[must_use]
+    pub fn diverging(epoch: LeaderEpoch, end_offset: Offset) -> Self {
+        Self::Diverging { epoch, end_offset }
+    }
 }
 
 /// The leader's response for one partition, without the records.
@@ -83,6 +92,7 @@ impl FetchResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowerAction {
     /// Append the response's records, if any, and then advance the high watermark and the log start offset.
+    #[non_exhaustive]
     Append {
         /// The new high watermark. The node limits it to the local log.
         high_watermark: Offset,
@@ -90,9 +100,37 @@ pub enum FollowerAction {
         log_start_offset: Offset,
     },
     /// Remove the records and leader epochs at and after this offset.
-    Truncate(Offset),
+    #[non_exhaustive]
+    Truncate {
+        /// The first offset to remove.
+        offset: Offset,
+    },
     /// Remove all records and leader epochs, and continue with an empty log that starts at this offset.
-    Restart(Offset),
+    #[non_exhaustive]
+    Restart {
+        /// The new log start offset.
+        offset: Offset,
+    },
     /// Discard the response and back off.
     Retry,
+}
+
+impl FollowerAction {
+    /// Creates a [`FollowerAction::Append`].
+    #[must_use]
+    pub fn append(high_watermark: Offset, log_start_offset: Offset) -> Self {
+        Self::Append { high_watermark, log_start_offset }
+    }
+
+    /// Creates a [`FollowerAction::Truncate`].
+    #[must_use]
+    pub fn truncate(offset: Offset) -> Self {
+        Self::Truncate { offset }
+    }
+
+    /// Creates a [`FollowerAction::Restart`].
+    #[must_use]
+    pub fn restart(offset: Offset) -> Self {
+        Self::Restart { offset }
+    }
 }

@@ -62,7 +62,7 @@ impl LogView<'_> {
             },
             FetchDecision::OutOfRange if log_end_offset < self.log_end_offset => self.truncate_to(log_end_offset),
             FetchDecision::OutOfRange if log_start_offset >= self.log_end_offset => {
-                FollowerAction::Restart(log_start_offset)
+                FollowerAction::Restart { offset: log_start_offset }
             }
             FetchDecision::OutOfRange => FollowerAction::Retry,
         }
@@ -83,6 +83,10 @@ impl LogView<'_> {
     }
 
     fn truncate_to(&self, offset: Offset) -> FollowerAction {
-        if offset < self.log_start_offset { FollowerAction::Restart(offset) } else { FollowerAction::Truncate(offset) }
+        if offset < self.log_start_offset {
+            FollowerAction::Restart { offset }
+        } else {
+            FollowerAction::Truncate { offset }
+        }
     }
 }

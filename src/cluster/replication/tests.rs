@@ -256,7 +256,7 @@ fn diverging_follower_truncates_by_epoch_and_does_not_advance_high_watermark() {
     assert_eq!(decision, FetchDecision::Diverging { epoch: LeaderEpoch(1), end_offset: Offset(10) });
     assert_eq!(leader.high_watermark(), 0);
     let action = follower.on_fetch_response(&response(decision, &leader.log), &diverged);
-    assert_eq!(action, FollowerAction::Truncate(Offset(10)));
+    assert_eq!(action, FollowerAction::Truncate { offset: Offset(10) });
 
     let truncated = log(0, 10, &[(1, 0)]);
     let second = follower.fetch_position(&truncated);
@@ -269,29 +269,32 @@ fn diverging_follower_truncates_by_epoch_and_does_not_advance_high_watermark() {
 #[test]
 fn interleaved_epochs_need_several_truncations() {
     let leader = log(0, 30, &[(1, 0), (3, 5), (5, 20)]);
-    assert_eq!(reconcile(leader, log(0, 15, &[(1, 0), (2, 7), (4, 10)])), FollowerAction::Truncate(Offset(10)));
-    assert_eq!(reconcile(leader, log(0, 10, &[(1, 0), (2, 7)])), FollowerAction::Truncate(Offset(5)));
+    assert_eq!(
+        reconcile(leader, log(0, 15, &[(1, 0), (2, 7), (4, 10)])),
+        FollowerAction::Truncate { offset: Offset(10) }
+    );
+    assert_eq!(reconcile(leader, log(0, 10, &[(1, 0), (2, 7)])), FollowerAction::Truncate { offset: Offset(5) });
 }
 
 #[test]
 fn epoch_without_records_is_truncated() {
     let action = reconcile(log(0, 12, &[(1, 0), (3, 12)]), log(0, 10, &[(1, 0), (2, 10)]));
-    assert_eq!(action, FollowerAction::Truncate(Offset(10)));
+    assert_eq!(action, FollowerAction::Truncate { offset: Offset(10) });
 }
 
 #[test]
 fn out_of_range_follower_resets_or_truncates_its_log() {
     let leader = log(10, 20, &[(3, 10)]);
-    assert_eq!(reconcile(leader, log(0, 9, &[(3, 0)])), FollowerAction::Restart(Offset(10)));
-    assert_eq!(reconcile(leader, log(0, 25, &[])), FollowerAction::Truncate(Offset(20)));
-    assert_eq!(reconcile(leader, log(25, 25, &[])), FollowerAction::Restart(Offset(20)));
+    assert_eq!(reconcile(leader, log(0, 9, &[(3, 0)])), FollowerAction::Restart { offset: Offset(10) });
+    assert_eq!(reconcile(leader, log(0, 25, &[])), FollowerAction::Truncate { offset: Offset(20) });
+    assert_eq!(reconcile(leader, log(25, 25, &[])), FollowerAction::Restart { offset: Offset(20) });
     assert_eq!(reconcile(leader, log(0, 15, &[(4, 0)])), FollowerAction::Retry);
 }
 
 #[test]
 fn records_that_the_leader_cannot_verify_are_discarded() {
     let leader = log(10, 20, &[(3, 10)]);
-    assert_eq!(reconcile(leader, log(0, 10, &[(2, 0)])), FollowerAction::Restart(Offset(10)));
+    assert_eq!(reconcile(leader, log(0, 10, &[(2, 0)])), FollowerAction::Restart { offset: Offset(10) });
     for follower in [log(0, 10, &[(3, 0)]), log(10, 10, &[(2, 10)]), log(10, 10, &[])] {
         assert_eq!(leader.check_fetch(&follower.fetch_position()), FetchDecision::Serve);
     }

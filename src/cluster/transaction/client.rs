@@ -8,7 +8,7 @@ use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result, TransactionError};
 use crate::log::coordinator::runtime::{CoordinatorRuntime, shard_index};
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::Leader;
@@ -113,7 +113,9 @@ impl CoordinatorClient {
             let result = runtime.call_coordinator(&topic, index, deadline, &mut attempt).await;
             let retry_at = executor.now().after(backoff.next_delay());
             match result {
-                Err(Error::ConcurrentTransactions) if retry_at < deadline => executor.sleep_until(retry_at).await,
+                Err(Error::Transaction(TransactionError::ConcurrentTransactions)) if retry_at < deadline => {
+                    executor.sleep_until(retry_at).await
+                }
                 result => return result?,
             }
         }
@@ -162,7 +164,7 @@ impl CoordinatorClient {
                 }
             }
             TxnRequest::EndTxnInEpoch { .. } => {
-                Err(Error::Internal("Kafka clients send this request to the coordinator"))
+                Err(Error::Internal { reason: "Kafka clients send this request to the coordinator" })
             }
             TxnRequest::EndTxn { producer, outcome } => {
                 let committed = outcome == TransactionResult::Committed;
@@ -230,7 +232,9 @@ fn to_identity(error: Option<Error>, id: Option<ProducerId>, epoch: Option<Produ
         return Err(error);
     }
     let (Some(id), Some(epoch)) = (id, epoch) else {
-        return Err(Error::InvalidRequest { reason: "the response has no producer id or epoch".to_owned() });
+        return Err(Error::Cluster(ClusterError::InvalidRequest {
+            reason: "the response has no producer id or epoch".to_owned(),
+        }));
     };
     Ok(Reply::Identity(ProducerIdentity { id, epoch }))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind, CoordinatorRuntime};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::manager::local_topics::LocalTopics;
@@ -102,11 +102,14 @@ impl ClusterCoordinator {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
-                Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {
+                Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {
                     let completed = context.lock().completed.clone();
                     let is_prepared = || context.lock().is_prepared(id);
                     let completion = completed.until(|| if is_prepared() { None } else { Some(()) });
-                    self.executor.timeout_at(wait_until, completion).await.ok_or(Error::ConcurrentTransactions)?;
+                    self.executor
+                        .timeout_at(wait_until, completion)
+                        .await
+                        .ok_or(Error::Transaction(TransactionError::ConcurrentTransactions))?;
                 }
                 Err(error) if may_be_outdated(&error) => {
                     self.runtime.confirm_leadership(context, received_at).await?;
@@ -258,7 +261,9 @@ impl CoordinatorKind for ClusterContext {
 fn may_be_outdated(error: &Error) -> bool {
     match error {
         Error::ProducerFenced { epoch, current, .. } => epoch > current,
-        Error::InvalidProducerIdMapping { .. } | Error::InvalidTransactionState(_) => true,
+        Error::Transaction(
+            TransactionError::InvalidProducerIdMapping { .. } | TransactionError::InvalidTransactionState { .. },
+        ) => true,
         _ => false,
     }
 }

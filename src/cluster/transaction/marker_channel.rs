@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result, TransactionError};
 use crate::log::coordinator::shard_driver::check_can_commit;
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::log::group::coordinator::GroupCoordinator;
@@ -50,7 +50,7 @@ impl MarkerChannel {
     }
 
     /// Retries until the marker is committed in every partition that still exists. Fails only with
-    /// [`Error::CoordinatorFenced`].
+    /// [`TransactionError::CoordinatorFenced`].
     pub(super) async fn send(self: &Arc<Self>, marker: TxnMarkerEntry, partitions: Vec<TopicPartition>) -> Result<()> {
         let mut remaining: SortedSet<_> = partitions.into_iter().collect();
         let mut backoff = self.router.backoff();
@@ -61,7 +61,7 @@ impl MarkerChannel {
                     Ok(()) => {
                         remaining.remove(&name);
                     }
-                    Err(error @ Error::CoordinatorFenced { .. }) => return Err(error),
+                    Err(error @ Error::Transaction(TransactionError::CoordinatorFenced { .. })) => return Err(error),
                     Err(error) if has_warned || is_routing_error(&error) => {}
                     Err(error) => {
                         has_warned = true;
@@ -182,14 +182,14 @@ impl MarkerChannel {
         let topic = self.topics.get(&name.topic)?;
         let now = self.env.now();
         if topic.id != topic_id {
-            return Err(Error::UnknownTopicId { id: topic_id });
+            return Err(Error::Protocol(ProtocolError::UnknownTopicId { id: topic_id }));
         }
         let replica = Arc::clone(topic.replica(name.partition)?);
         let epoch = topic.route(name.partition)?.state.leader_epoch;
         check_can_commit(&replica, epoch)?;
         let delegated = if name.topic == OFFSETS_TOPIC {
             let responder = self.groups.submit_marker(name, marker, now);
-            Some(responder.ok_or_else(|| Error::NotCoordinator { partition: name.clone() })?)
+            Some(responder.ok_or_else(|| Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }))?)
         } else {
             marker.write(replica.partition(), Some(epoch), now, |_, _| {})?;
             replica.partition().request_flush();

@@ -14,7 +14,7 @@ use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 
 #[cfg(feature = "serde")]
 pub use serialization::Settings;
@@ -174,7 +174,11 @@ impl<'a> Lookup<'a> {
         if let Some(outcome) = self.outcome {
             return outcome;
         }
-        Err(Error::UnknownSetting { kind: self.kind, name: self.key.to_owned(), closest: self.closest_valid_key() })
+        Err(Error::Request(RequestError::UnknownSetting {
+            kind: self.kind,
+            name: self.key.to_owned(),
+            closest: self.closest_valid_key(),
+        }))
     }
 
     /// Returns the valid key that is most similar to the requested one. The first one wins a tie.

@@ -19,6 +19,8 @@ use super::{
 };
 use crate::config::retention::{format_group_list, parse_group_list};
 use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType, TopicConfig};
+#[cfg(doc)]
+use crate::error::RequestError;
 use crate::error::Result;
 use crate::types::{Compression, Named, ParseError};
 use crate::util::sort::sort_by;
@@ -322,7 +324,7 @@ impl TopicConfig {
     ///
     /// # Errors
     ///
-    /// - [`Error::UnknownSetting`](crate::Error::UnknownSetting) if the key is unknown. It names the closest valid key.
+    /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Conflicts
     ///   between settings are detected when the configuration is used.
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {

@@ -7,7 +7,7 @@ use super::append;
 use crate::clock::ManualClock;
 use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result};
 use crate::log::group::state_machine::{
     Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OFFSETS_PARTITIONS,
     OFFSETS_TOPIC, OffsetAndMetadata, Reply,
@@ -127,7 +127,13 @@ fn waits_for_unstable_offset() {
         assert_eq!(first_offsets(&mut consumer), [(1, 0)]);
         assert_eq!(consumer.assignment().len(), 2);
         let error = consumer.position("t", 0).unwrap_err();
-        assert!(matches!(&error, Error::UnstableOffsetCommit { partition, .. } if partition.partition == 0), "{error}");
+        assert!(
+            matches!(
+                &error,
+                Error::Group(GroupError::UnstableOffsetCommit { partition, .. }) if partition.partition == 0
+            ),
+            "{error}"
+        );
         // An uninitialized position is never committed.
         let partitions: Vec<_> =
             consumer.transaction_offsets().offsets.into_iter().map(|(partition, _)| partition.partition).collect();
@@ -166,7 +172,7 @@ fn transaction_offsets_carry_member_and_positions() {
     };
     // A consumer that has not joined is rejected, even if the group is empty.
     let before_join = commit_error(consumer.transaction_offsets());
-    assert!(matches!(before_join, Some(Error::UnknownMemberId { .. })), "{before_join:?}");
+    assert!(matches!(before_join, Some(Error::Group(GroupError::UnknownMemberId { .. }))), "{before_join:?}");
     assert_eq!(first_offsets(&mut consumer).len(), 2);
     let offsets = consumer.transaction_offsets();
     assert_eq!(offsets.member.as_ref().map(|identity| identity.member_id.clone()), consumer.member_id());
@@ -179,7 +185,7 @@ fn transaction_offsets_carry_member_and_positions() {
     assert!(commit_error(offsets).is_none());
     let before_close = consumer.transaction_offsets();
     consumer.close().unwrap();
-    assert!(matches!(commit_error(before_close), Some(Error::UnknownMemberId { .. })));
+    assert!(matches!(commit_error(before_close), Some(Error::Group(GroupError::UnknownMemberId { .. }))));
 }
 
 /// The number of lost partitions and the resulting error, for each commit attempt.
@@ -213,14 +219,17 @@ fn rejoined_member_cannot_commit_lost_partitions() {
     let Reply::Description(description) = fixture.describe_group() else { panic!("expected a group description") };
     assert_eq!(description.members.len(), 1, "the member should have rejoined in the background");
     let error = consumer.commit().unwrap_err();
-    assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
+    assert!(matches!(error, Error::Group(GroupError::UnknownMemberId { .. })), "{error}");
     let offsets = consumer.transaction_offsets();
     let result = fixture.node.groups().commit_offsets("g", offsets.member, (offsets.offsets, &offsets.topic_ids), None);
-    assert!(matches!(result, Err(Error::UnknownMemberId { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. }))), "{result:?}");
     let first = consumer.try_poll().unwrap();
     let attempts = std::mem::take(&mut *listener.0.lock());
     assert_eq!(attempts.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [2, 2]);
-    assert!(attempts.iter().all(|(_, error)| matches!(error, Some(Error::UnknownMemberId { .. }))), "{attempts:?}");
+    assert!(
+        attempts.iter().all(|(_, error)| matches!(error, Some(Error::Group(GroupError::UnknownMemberId { .. })))),
+        "{attempts:?}"
+    );
     assert_eq!(first.records().next().map(|record| record.offset()), Some(Offset(0)), "nothing was committed");
     consumer.commit().unwrap();
     // `close` returns only after the member has left.

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::{Fixture, append_at, append_transactional, end_transaction, is_out_of_range};
 use crate::consumer::{PartitionSelector, Reader, ReaderBuilder};
-use crate::error::Error;
+use crate::error::{Error, RequestError};
 use crate::partition::Partition;
 use crate::record::control::TransactionResult;
 use crate::types::{IsolationLevel, Offset, Timestamp};
@@ -286,7 +286,10 @@ impl Model {
             }
             Ok(_) => {}
             Err(error) => {
-                assert!(matches!(error, Error::NotAssigned { .. }) && model.position == ExpectedPosition::Earliest);
+                assert!(
+                    matches!(error, Error::Request(RequestError::NotAssigned { .. }))
+                        && model.position == ExpectedPosition::Earliest
+                );
             }
         }
     }

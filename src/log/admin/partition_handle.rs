@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::config::PartitionConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{
     CleanupStall, CorruptRange, FetchData, MaintenanceReport, OffsetAndTimestamp, Partition, PartitionStats,
@@ -266,12 +266,14 @@ impl PartitionHandle {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::ManagedPartition`] for an internal topic, such as `__consumer_offsets`. See
+    /// Returns [`RequestError::ManagedPartition`] for an internal topic, such as `__consumer_offsets`. See
     /// [`Partition::delete_records`] for the details and other errors.
     #[doc(alias = "DeleteRecords")]
     pub fn delete_records(&self, offset: Option<Offset>) -> Result<Offset> {
         if is_internal(&self.name().topic) {
-            return Err(Error::ManagedPartition { reason: "the records of an internal topic cannot be deleted" });
+            return Err(Error::Request(RequestError::ManagedPartition {
+                reason: "the records of an internal topic cannot be deleted",
+            }));
         }
         self.partition.delete_records(offset)
     }

@@ -22,7 +22,7 @@ use super::shard_driver::{Input, PendingWrite, Responder, ShardDriver, check_can
 use super::shard_loader::load_shard;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::ClusterConfig;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::{LocalTopics, Target, Topic};
 use crate::log::metadata::controller_client::ControllerClient;
@@ -157,10 +157,14 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         loop {
             let call = LeaderCall { executor, topics: &self.topics, topic: topic.id, partition: index, deadline };
             match call.run(self.env.backoff(), &mut attempt).await {
-                Err(error @ (Error::NotEnoughReplicas { .. } | Error::NotEnoughReplicasAfterAppend { .. })) => {
+                Err(
+                    error @ Error::Cluster(
+                        ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. },
+                    ),
+                ) => {
                     // If an earlier attempt appended its records, keep that error, because they may still be committed.
                     let error = match isr_error {
-                        Some(earlier @ Error::NotEnoughReplicasAfterAppend { .. }) => earlier,
+                        Some(earlier @ Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })) => earlier,
                         _ => error,
                     };
                     let retry_at = executor.now().after(backoff.next_delay());
@@ -201,7 +205,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     /// Returns the context that owns `key`, creating the state topic if necessary.
     pub(crate) fn ensure_context_for(&self, key: &str) -> Result<&Mutex<K>> {
         self.ensure_contexts()?;
-        self.context_for(key).ok_or(Error::Internal("the coordinator has not started"))
+        self.context_for(key).ok_or(Error::Internal { reason: "the coordinator has not started" })
     }
 
     /// Waits for the reply to a request that was submitted to `context`. A standalone log syncs on the calling thread.
@@ -307,7 +311,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             Ok(result) => context.lock().inner_mut().step(self.env.now(), Input::WriteDone(token, result)),
             Err(panic) => {
                 // No other thread can complete this write, so the other callers would wait for it forever.
-                context.lock().inner_mut().driver.fail(&Error::Internal("a thread panicked while syncing"));
+                context.lock().inner_mut().driver.fail(&Error::Internal { reason: "a thread panicked while syncing" });
                 resume_unwind(panic);
             }
         }
@@ -519,7 +523,7 @@ pub(crate) fn shard_index(key: &str, partition_count: usize) -> u32 {
 }
 
 fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {
-    Error::NotCoordinator { partition: (K::TOPIC, index).into() }
+    Error::Protocol(ProtocolError::NotCoordinator { partition: (K::TOPIC, index).into() })
 }
 
 /// Wakes another waiting thread to take over the remaining writes.

@@ -25,7 +25,7 @@ use super::shard_loader::{LoadedShard, load_shard};
 use super::state_machine_runner::{EventBatch, StateMachineRunner};
 use super::txn_marker::{MarkerResponder, TxnMarkerEntry};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
 use crate::log::replica::Replica;
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
@@ -129,7 +129,10 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     ) -> Self {
         let source = match standalone {
             Some(replica) => ShardSource::Standalone(replica),
-            None => ShardSource::Cluster { unavailable: Error::NotCoordinator { partition: name.clone() }, name },
+            None => ShardSource::Cluster {
+                unavailable: Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }),
+                name,
+            },
         };
         Self { source, clock, errors, active: None, load_count: 0, unloaded: Notify::default() }
     }
@@ -166,7 +169,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         match &self.source {
             ShardSource::Standalone(replica) => Error::LogChanged { offset: replica.partition().log_end_offset() },
             ShardSource::Cluster { name, .. } if self.active.is_some() => {
-                Error::NotCoordinator { partition: name.clone() }
+                Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() })
             }
             ShardSource::Cluster { unavailable, .. } => unavailable.clone(),
         }
@@ -397,8 +400,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         self.unloaded.notify();
         // The records of the pending requests may already be in the log, so the error must not claim that nothing was
         // written.
-        if let Error::NotEnoughReplicas { partition, in_sync, required } = error {
-            error = Error::NotEnoughReplicasAfterAppend { partition, in_sync, required };
+        if let Error::Cluster(ClusterError::NotEnoughReplicas { partition, in_sync, required }) = error {
+            error = Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { partition, in_sync, required });
         }
         for responder in active.runner.drain_responders() {
             responder.complete(Err(error.clone()));
@@ -479,7 +482,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     /// Appends `batch`, and returns its end offset and the ticket for awaiting its commit.
     fn append(&mut self, batch: &EventBatch<M::Event>) -> Result<(Offset, AppendTicket)> {
         let Some(ActiveShard { replica, builder, epoch, .. }) = &mut self.active else {
-            return Err(Error::Internal("the coordinator shard is not loaded"));
+            return Err(Error::Internal { reason: "the coordinator shard is not loaded" });
         };
         builder.clear();
         builder.default_timestamp(self.clock.wall());
@@ -524,14 +527,14 @@ pub(crate) fn check_can_commit(replica: &Replica, epoch: LeaderEpoch) -> Result<
     replica.check_min_isr()
 }
 
-/// Converts the errors that an election or a reload can resolve to [`Error::NotCoordinator`], so that clients retry.
+/// Converts the errors that an election or a reload can resolve to [`ProtocolError::NotCoordinator`], so that clients
+/// retry.
 fn to_client_error(name: &TopicPartition, error: Error) -> Error {
     match error {
-        Error::NotEnoughReplicas { .. }
-        | Error::NotEnoughReplicasAfterAppend { .. }
+        Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. })
         | Error::RecordTooLarge { .. }
         | Error::Corrupt { .. }
-        | Error::CorruptCoordinatorState { .. } => error,
-        _ => Error::NotCoordinator { partition: name.clone() },
+        | Error::Data(DataError::CorruptCoordinatorState { .. }) => error,
+        _ => Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }),
     }
 }

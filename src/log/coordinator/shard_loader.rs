@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::log::state_machine::{CoordinatorShard, EventContext, ProducerIdentity};
 use crate::partition::{Partition, ReadLimit, ReadOptions};
 use crate::record::batches::Batch;
@@ -102,8 +102,11 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
                 Ok(Some(event)) => self.shard.apply(context, &event),
                 Ok(None) => {}
                 Err(reason) => {
-                    let error =
-                        Error::CorruptCoordinatorState { path: directory.to_owned(), offset: record.offset(), reason };
+                    let error = Error::Data(DataError::CorruptCoordinatorState {
+                        path: directory.to_owned(),
+                        offset: record.offset(),
+                        reason,
+                    });
                     if !M::SKIPS_CORRUPT_RECORDS {
                         return Err(error);
                     }

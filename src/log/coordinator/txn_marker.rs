@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::runtime::completion::Completion;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, Partition};
@@ -59,7 +59,9 @@ impl TxnMarkerEntry {
                 Ok(Some(appended.ticket()))
             }
             Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
-            Err(Error::CoordinatorFenced { .. }) if !partition.is_replicated() => Ok(None),
+            Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }
@@ -83,7 +85,7 @@ impl TxnMarkerEntry {
             timestamp: now.wall,
         };
         match partition.append_marker_in_epoch(&marker, self.version, leader_epoch) {
-            Err(Error::CoordinatorFenced { current, .. })
+            Err(Error::Transaction(TransactionError::CoordinatorFenced { current, .. }))
                 if !partition.is_replicated() && partition.open_transaction_epoch(producer_id).is_some() =>
             {
                 marker.coordinator_epoch = current;

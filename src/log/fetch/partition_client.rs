@@ -8,7 +8,7 @@ use super::read_service::{
     ReadService,
 };
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::leader::{Leader, is_routing_error};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
@@ -73,7 +73,7 @@ impl PartitionClient {
     ) -> Vec<Result<RawFetch>> {
         match &self.remote {
             Some(remote) => remote.fetch(node, queries, limits).await,
-            None => vec![Err(Error::NodeUnavailable { node }); queries.len()],
+            None => vec![Err(Error::Protocol(ProtocolError::NodeUnavailable { node })); queries.len()],
         }
     }
 
@@ -172,7 +172,9 @@ impl PartitionClient {
                         by_leader.entry(node).or_default().push(PendingQuery { index, query });
                     }
                     Err(error) => {
-                        if matches!(error, Error::LeaderNotAvailable { .. }) && policy != RetryPolicy::BestEffort {
+                        if matches!(error, Error::Cluster(ClusterError::LeaderNotAvailable { .. }))
+                            && policy != RetryPolicy::BestEffort
+                        {
                             pending.push(PendingQuery { index, query });
                         }
                         results.insert(index, Err(error));
@@ -183,7 +185,7 @@ impl PartitionClient {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {
                     self.executor.timeout_at(deadline, self.leader_change(&queries)).await;
-                    vec![Err(Error::RequestTimedOut { node }); queries.len()]
+                    vec![Err(Error::Cluster(ClusterError::RequestTimedOut { node })); queries.len()]
                 };
                 let attempted = race(attempt(node, queries.clone()), abandoned).await;
                 for (entry, result) in entries.into_iter().zip(attempted) {

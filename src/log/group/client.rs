@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result};
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
@@ -339,7 +339,10 @@ impl GroupClient {
             member.details.as_ref().is_some_and(|details| details.instance_id.as_deref() == Some(instance_id))
         });
         if members.is_empty() {
-            return Err(Error::UnknownInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
+            return Err(Error::Group(GroupError::UnknownInstanceId {
+                group: group.to_owned(),
+                instance: instance_id.to_owned(),
+            }));
         }
         // Replaced members go first, so that none of them becomes the owner of the instance id again.
         sort_by_key(&mut members, |member| !member.is_replaced);
@@ -374,7 +377,7 @@ impl GroupClient {
 /// Routing.
 impl GroupClient {
     fn remote(&self) -> Result<&dyn RemoteGroups> {
-        self.remote.as_deref().ok_or(Error::Internal("a standalone log has no remote coordinator"))
+        self.remote.as_deref().ok_or(Error::Internal { reason: "a standalone log has no remote coordinator" })
     }
 
     fn call(&self, request: GroupRequest) -> Result<Reply> {
@@ -391,7 +394,7 @@ impl GroupClient {
         convert: fn(Reply) -> Result<T>,
         on_reply: impl FnOnce(&Self) + Send + 'static,
     ) -> Result<PendingReply<T>> {
-        let client = self.this.upgrade().ok_or(Error::Internal("the group client was dropped"))?;
+        let client = self.this.upgrade().ok_or(Error::Internal { reason: "the group client was dropped" })?;
         let group = request.group().to_owned();
         if self.is_standalone() {
             let responder = self.coordinator.submit(request)?;

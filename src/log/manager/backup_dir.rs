@@ -15,7 +15,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::partition::is_own_file;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{
@@ -119,7 +119,7 @@ impl FileList {
         let Some(bytes) = read_framed(storage, &path, VERSION, MAX_LIST_BYTES)? else { return Ok(None) };
         match Self::decode(&bytes) {
             Ok(file_list) => Ok(Some(file_list)),
-            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: text } }),
         }
     }
 
@@ -176,7 +176,7 @@ impl BackupDir {
         {
             let found = format!("cluster {}", previous.cluster_id);
             let expected = format!("cluster {cluster_id}");
-            return Err(Error::InconsistentClusterId { path: root.to_owned(), found, expected });
+            return Err(Error::Data(DataError::InconsistentClusterId { path: root.to_owned(), found, expected }));
         }
         sync_ancestors(&**storage, root)?;
         dir.modify(&root.join(UNFINISHED_FILE), &|file| file.sync())?;

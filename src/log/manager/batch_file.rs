@@ -39,7 +39,7 @@ pub(crate) fn for_each_batch(
                 return Ok(false);
             }
             Region::Corrupt { reason, .. } => reason,
-            Region::Legacy => Corruption::Malformed("unsupported legacy message format".to_owned()),
+            Region::Legacy => Corruption::Malformed { reason: "unsupported legacy message format".to_owned() },
         };
         return Err(Error::CorruptFile { path: path.to_owned(), reason });
     }

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Error, LogDirProblem, Result};
+use crate::error::{DataError, Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
 use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
 use crate::segment::SegmentFileName;
@@ -512,11 +512,11 @@ pub(crate) fn check_meta_properties(
 ) -> Result<()> {
     let found = meta.and_then(|meta| meta.cluster_id.as_deref());
     match (found, cluster_id) {
-        (Some(found), Some(expected)) if found != expected => Err(Error::InconsistentClusterId {
+        (Some(found), Some(expected)) if found != expected => Err(Error::Data(DataError::InconsistentClusterId {
             path: directory.to_owned(),
             found: format!("cluster {found}"),
             expected: format!("cluster {expected}"),
-        }),
+        })),
         _ => Ok(()),
     }
 }
@@ -569,7 +569,8 @@ fn check_is_partition(storage: &dyn Storage, path: &Path) -> Result<()> {
     if entries.iter().any(|entry| !entry.is_directory && is_partition_file(&entry.name)) {
         return Ok(());
     }
-    let reason = LogDirProblem::NotAPartition("it is named like a partition but contains no partition files");
+    let reason =
+        LogDirProblem::NotAPartition { reason: "it is named like a partition but contains no partition files" };
     Err(Error::InvalidLogDir { path: path.to_owned(), reason })
 }
 
@@ -583,7 +584,7 @@ fn check_subdirectory_names(directory: &Path, entries: &[DirEntry]) -> Result<()
     for entry in entries.iter().filter(|entry| !entry.name.starts_with('.')) {
         parse_partition_dir(entry).map_err(|rule| Error::InvalidLogDir {
             path: directory.join(&entry.name),
-            reason: LogDirProblem::NotAPartition(rule),
+            reason: LogDirProblem::NotAPartition { reason: rule },
         })?;
     }
     Ok(())

@@ -534,7 +534,7 @@ impl LogManager {
     /// panicked.
     fn mark_clean_shutdown(&self) -> Result<()> {
         // A panic may have interrupted a write.
-        let has_panicked = matches!(self.env.failure(), Some(Error::Internal(_)));
+        let has_panicked = matches!(self.env.failure(), Some(Error::Internal { .. }));
         if self.checkpoints.needs_recovery() || has_panicked || self.needs_recovery.load(Ordering::Relaxed) {
             Ok(())
         } else {

@@ -3,7 +3,7 @@
 use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
 use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
@@ -33,7 +33,7 @@ pub(crate) struct TopicImport {
 ///
 /// # Errors
 ///
-/// Returns [`Error::InconsistentTopicId`] if the directories of a topic have different topic ids.
+/// Returns [`DataError::InconsistentTopicId`] if the directories of a topic have different topic ids.
 pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Vec<TopicImport>> {
     let mut by_topic: SortedMap<String, Vec<TopicPartition>> = SortedMap::new();
     let is_in_metadata = |name: &TopicPartition| {
@@ -62,7 +62,11 @@ fn plan_import(
             && found != id
             && (found.is_some() || existing.is_some())
         {
-            return Err(Error::InconsistentTopicId { path: log_dir.path(&name.to_string()), found, expected });
+            return Err(Error::Data(DataError::InconsistentTopicId {
+                path: log_dir.path(&name.to_string()),
+                found,
+                expected,
+            }));
         }
         id = id.or(found);
     }

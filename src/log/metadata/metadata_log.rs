@@ -24,7 +24,7 @@ use bytes::Bytes;
 use super::feed::Snapshot;
 use crate::clock::Clock;
 use crate::config::{Durability, PartitionConfig};
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
@@ -246,7 +246,7 @@ impl MetadataLog {
     }
 
     pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
-        Error::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() }
+        Error::Data(DataError::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() })
     }
 }
 

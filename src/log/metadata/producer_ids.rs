@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::controller_client::{ControllerClient, ControllerMode};
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
@@ -85,7 +85,7 @@ impl ProducerIdManager {
                 available.block = first.0.saturating_add(1)..first.0.saturating_add(PRODUCER_ID_BLOCK_SIZE);
                 Ok(first)
             }
-            _ => Err(Error::ProducerIdsExhausted),
+            _ => Err(Error::Transaction(TransactionError::ProducerIdsExhausted)),
         }
     }
 
@@ -100,7 +100,7 @@ impl ProducerIdManager {
         let block = member.allocate_producer_ids(deadline).await?;
         let mut available = self.available.lock();
         available.block = block;
-        available.take().ok_or(Error::ProducerIdsExhausted)
+        available.take().ok_or(Error::Transaction(TransactionError::ProducerIdsExhausted))
     }
 
     /// Returns an id from the current block, without contacting the controller.

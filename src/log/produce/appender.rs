@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result, TransactionError};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
@@ -99,7 +99,7 @@ impl LeaderAppender {
             && let (Some(producer_id), Some(found)) = (header.producer_id(), header.base_sequence())
             && !partition.has_producer(producer_id)
         {
-            return Err(Error::OutOfOrderSequence { producer_id, expected: Sequence(0), found });
+            return Err(Error::Request(RequestError::OutOfOrderSequence { producer_id, expected: Sequence(0), found }));
         }
         if let Some(start) = TransactionStart::of(partition, &header) {
             return Ok(self.start_transaction(replica, batch, start, options));
@@ -132,7 +132,7 @@ impl LeaderAppender {
         let batch = UnverifiedBatch { replica: Arc::clone(replica), batch, start, options };
         let task = self.executor.spawn(async move {
             let Some(result) = appender.verify_and_append(vec![batch], TransactionVersion::V2).await.pop() else {
-                return Err(Error::Internal("a verified batch has no result"));
+                return Err(Error::Internal { reason: "a verified batch has no result" });
             };
             let attempt = result?;
             attempt.await
@@ -181,7 +181,7 @@ impl LeaderAppender {
             return Ok(Some(attempt));
         };
         if unverified.first().is_some_and(|first| first.start.producer != start.producer) {
-            return Err(Error::InvalidRecord("the batches of a request must have the same producer"));
+            return Err(Error::invalid_record("the batches of a request must have the same producer"));
         }
         unverified.push(UnverifiedBatch { replica, batch, start, options });
         Ok(None)
@@ -233,17 +233,19 @@ impl UnverifiedBatch {
         check_replicas(replica, options.acks)?;
         if version != TransactionVersion::V1 && *sequence != Sequence(0) {
             // Each transaction has a new epoch, whose first batch has sequence 0, so the earlier batches were lost.
-            return Err(Error::OutOfOrderSequence {
+            return Err(Error::Request(RequestError::OutOfOrderSequence {
                 producer_id: producer.id,
                 expected: Sequence(0),
                 found: *sequence,
-            });
+            }));
         }
         match appender.append_untrusted(replica, batch, options) {
             // The verification guard was cleared, either by a transaction marker or when an abandoned attempt dropped
             // its own guard for the same producer. Return a retriable error, so that the next attempt asks the
             // coordinator whether the transaction has ended.
-            Err(Error::TransactionAborted) => Err(Error::ConcurrentTransactions),
+            Err(Error::Transaction(TransactionError::TransactionAborted)) => {
+                Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+            }
             result => result,
         }
     }
@@ -255,7 +257,7 @@ fn check_encoded(replica: &Replica, batch: &[u8], options: &AppendOptions) -> Re
     check_replicas(replica, options.acks)?;
     let header = BatchHeader::parse(batch).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
     if header.is_transactional() != options.transactional_id.is_some() {
-        return Err(Error::InvalidRecord("a batch must be transactional if and only if its request is"));
+        return Err(Error::invalid_record("a batch must be transactional if and only if its request is"));
     }
     Ok(header)
 }

@@ -193,12 +193,12 @@ impl Scheduler {
     /// Runs background work on a client's thread. A panic fails the node, and is returned as an error. The caller must
     /// hold no locks.
     pub(crate) fn fail_on_panic<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.executor.catch_panic(work).unwrap_or(Err(Error::Internal(PANICKED)))
+        self.executor.catch_panic(work).unwrap_or(Err(Error::Internal { reason: PANICKED }))
     }
 
     /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
     fn fail_after_panic(&self) {
-        let error = Error::Internal(PANICKED);
+        let error = Error::Internal { reason: PANICKED };
         trace::warn(self.env.directory(), || PANICKED);
         self.env.fail(error.clone());
         self.notify_listeners();
@@ -709,7 +709,7 @@ mod tests {
     fn timer_thread_of_a_failed_node_is_idle() {
         let node = crate::log::node::Node::new(Arc::new(SystemClock));
         node.groups().members().notify_response();
-        node.env().fail(Error::Internal(PANICKED));
+        node.env().fail(Error::Internal { reason: PANICKED });
         assert!(!node.scheduler().run_expired_timers(node.env().now()));
         assert_eq!(node.scheduler().next_timer_deadline(), None);
     }

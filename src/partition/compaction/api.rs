@@ -2,9 +2,9 @@
 
 use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;
-#[cfg(doc)]
-use crate::error::ErrorKind;
 use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::{ErrorKind, RequestError};
 use crate::partition::Partition;
 
 impl Partition {
@@ -61,9 +61,9 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise fails like
-    /// [`Partition::compact`]. A full disk is reported as [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather
-    /// than as an error.
+    /// Returns [`RequestError::CleanupPolicyMismatch`] if the cleanup policy does not include compaction. Otherwise
+    /// fails like [`Partition::compact`]. A full disk is reported as
+    /// [`DiskFull`](crate::partition::CompactionStopReason::DiskFull) rather than as an error.
     pub fn compact_all(&self) -> Result<CompactionReport> {
         self.compact_all_at(self.inner.clock.now())
     }

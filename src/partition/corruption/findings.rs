@@ -62,7 +62,7 @@ impl Findings {
         let Some(bytes) = framed::read_correcting(storage, &path, VERSION, MAX_FILE_BYTES)? else { return Ok(None) };
         match Self::decode(&bytes, directory) {
             Ok(findings) => Ok(Some(findings)),
-            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed(text) }),
+            Err(text) => Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: text } }),
         }
     }
 
@@ -71,7 +71,7 @@ impl Findings {
     pub(crate) fn stand_in(path: PathBuf, cause: &Corruption) -> CorruptRange {
         let text =
             format!("the record of earlier data loss is unreadable, so records may be missing anywhere: {cause}");
-        let reason = Corruption::Malformed(text);
+        let reason = Corruption::Malformed { reason: text };
         CorruptRange { path, position: 0, offsets: Offset::ZERO..Offset::ZERO, reason, was_durable: true }
     }
 
@@ -240,7 +240,7 @@ fn decode_location(
     let position = reader.u64("the position")?;
     let reason = match reader.string("the reason")? {
         "" => Corruption::Missing,
-        text => Corruption::Malformed(text.to_owned()),
+        text => Corruption::Malformed { reason: text.to_owned() },
     };
     Ok((path, position, reason))
 }

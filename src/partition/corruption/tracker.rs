@@ -145,7 +145,7 @@ impl CorruptionTracker {
             }
             Error::CorruptFile { path, reason } => range_at_segment_start(path, reason.clone()),
             Error::Io { path, source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                range_at_segment_start(path, Corruption::Malformed(source.to_string()))
+                range_at_segment_start(path, Corruption::Malformed { reason: source.to_string() })
             }
             _ => None,
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use super::format::{Entry, FILE_NAMES, Marker, VERSION};
-use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
@@ -49,7 +49,7 @@ impl JournalContents {
             let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
             let header = framed::unframe(&header_bytes, VERSION).map_err(|error| error.with_path(&path));
             // The entries have their own checksums, so a torn or corrupt header does not matter.
-            if let Err(error @ Error::UnsupportedVersion { .. }) = header {
+            if let Err(error @ Error::Data(DataError::UnsupportedVersion { .. })) = header {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {
@@ -199,7 +199,10 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers:
     }
     let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
                   writing and acknowledge the loss";
-    Err(Error::CorruptFile { path: log_directory.join(missing), reason: Corruption::Malformed(reason.to_owned()) })
+    Err(Error::CorruptFile {
+        path: log_directory.join(missing),
+        reason: Corruption::Malformed { reason: reason.to_owned() },
+    })
 }
 
 /// Durably removes the journal's files. The entries of all markers must have been replayed.

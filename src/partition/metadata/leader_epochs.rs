@@ -45,7 +45,7 @@ impl LeaderEpochCache {
     /// increasing.
     pub fn from_entries(entries: Vec<(LeaderEpoch, Offset)>) -> Result<Self, Corruption> {
         if let Some((epoch, _)) = entries.iter().find(|(epoch, _)| epoch.0 < 0) {
-            return Err(Corruption::Malformed(format!("leader epoch {epoch} is negative")));
+            return Err(Corruption::Malformed { reason: format!("leader epoch {epoch} is negative") });
         }
         for pair in entries.windows(2) {
             let [(epoch, start), (next, next_start)] = pair else { continue };
@@ -54,7 +54,7 @@ impl LeaderEpochCache {
                     "leader epochs are out of order: epoch {next} at offset {next_start} follows epoch {epoch} \
                      at offset {start}"
                 );
-                return Err(Corruption::Malformed(reason));
+                return Err(Corruption::Malformed { reason });
             }
         }
         Ok(Self { entries })

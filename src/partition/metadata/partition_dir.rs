@@ -69,7 +69,7 @@ use std::sync::Arc;
 use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
-use crate::error::{Corruption, Error, LogDirProblem, Result};
+use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
 use crate::partition::replica::history::ReplicaHistory;
@@ -224,7 +224,7 @@ pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<F
 }
 
 fn missing_findings_error(directory: &Path) -> Error {
-    let reason = Corruption::Malformed("the file is missing".to_owned());
+    let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
     Error::CorruptFile { path: directory.join(FINDINGS_FILE), reason }
 }
 
@@ -406,7 +406,7 @@ impl PartitionDir {
     fn offline_error(&self) -> Option<Error> {
         let partition = self.name.clone();
         if self.corruption.handling() == CorruptionHandling::Repair {
-            return Some(Error::ReplicaUnderRepair { partition });
+            return Some(Error::Cluster(ClusterError::ReplicaUnderRepair { partition }));
         }
         let cause = self.corruption.findings().ranges.iter().find(|range| range.was_durable)?.to_error();
         Some(Error::PartitionOffline { partition, cause: Arc::new(cause) })
@@ -808,7 +808,7 @@ impl PartitionDir {
     /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
     pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
         match self.read_topic_id() {
-            Err(error @ (Error::CorruptFile { .. } | Error::UnsupportedVersion { .. })) => {
+            Err(error @ (Error::CorruptFile { .. } | Error::Data(DataError::UnsupportedVersion { .. }))) => {
                 trace::warn(&self.path, || format!("exporting without a topic id: {error}"));
                 Ok(None)
             }
@@ -834,9 +834,11 @@ impl PartitionDir {
                 trace::warn(&self.path, || "restoring the corrupt topic id from the metadata");
                 self.write_topic_id(id.0)
             }
-            Some(found) => {
-                Err(Error::InconsistentTopicId { path: self.path.clone(), found: Some(TopicId(found)), expected: id })
-            }
+            Some(found) => Err(Error::Data(DataError::InconsistentTopicId {
+                path: self.path.clone(),
+                found: Some(TopicId(found)),
+                expected: id,
+            })),
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::offset_checkpoints::CheckpointKind;
 use super::partition_dir::{PartitionDir, PartitionFlags};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, Error, RequestError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
@@ -110,9 +110,9 @@ impl MetadataStore {
     /// Durably starts a leader epoch at the log end offset.
     pub(crate) fn begin_epoch(&mut self, epoch: LeaderEpoch) -> Result<()> {
         if epoch <= self.current.epoch {
-            return Err(Error::InvalidLeaderEpoch {
+            return Err(Error::Request(RequestError::InvalidLeaderEpoch {
                 reason: "a new leader epoch must be greater than the current one",
-            });
+            }));
         }
         self.begin_or_resume_epoch(epoch)?;
         Ok(())
@@ -121,9 +121,9 @@ impl MetadataStore {
     /// Like [`Self::begin_epoch`], but also accepts the current epoch. Returns the epoch's start offset.
     pub(crate) fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         if epoch < self.current.epoch {
-            return Err(Error::InvalidLeaderEpoch {
+            return Err(Error::Request(RequestError::InvalidLeaderEpoch {
                 reason: "cannot lead in an epoch that is older than the current one",
-            });
+            }));
         }
         let mut epochs = self.current.epochs.clone();
         let end = self.published.log_end();

@@ -9,7 +9,9 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::partition_dir::{PartitionDir, PartitionFlags, USER_METADATA_FILE};
-use crate::error::{Corruption, Error, Result};
+#[cfg(doc)]
+use crate::error::DataError;
+use crate::error::{Corruption, Error, RequestError, Result};
 use crate::partition::Partition;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{framed, skip_if_disk_full};
@@ -33,7 +35,7 @@ pub(crate) fn read(storage: &dyn Storage, directory: &Path, flags: PartitionFlag
     let value = framed::read_framed(storage, &path, VERSION, MAX_BYTES as u64)?;
     if value.is_none() && flags.has_user_metadata {
         let reason = "the file is missing; restore it, or replace the value with `Partition::set_user_metadata`";
-        return Err(Error::CorruptFile { path, reason: Corruption::Malformed(reason.to_owned()) });
+        return Err(Error::CorruptFile { path, reason: Corruption::Malformed { reason: reason.to_owned() } });
     }
     // Copy the value, so that it does not keep a memory map alive.
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -54,7 +56,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::CorruptFile`] if the stored value is corrupt or its file is missing. Setting a new value replaces it.
-    /// - [`Error::UnsupportedVersion`] if a newer version of this crate wrote it in another format.
+    /// - [`DataError::UnsupportedVersion`] if a newer version of this crate wrote it in another format.
     /// - [`Error::Io`] if a file operation fails.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn user_metadata(&self) -> Result<Option<Bytes>> {
@@ -100,16 +102,16 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::RecordTooLarge`] if `value` exceeds [`Partition::MAX_USER_METADATA_BYTES`]. The old value is kept.
-    /// - [`Error::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log), which would neither replicate
-    ///   the value nor back it up.
+    /// - [`RequestError::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log), which would neither
+    ///   replicate the value nor back it up.
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
         if !self.inner.dir.is_standalone() {
-            return Err(Error::ManagedPartition {
+            return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "cannot set user metadata on a partition that belongs to a log; store the value in a \
                          compacted topic",
-            });
+            }));
         }
         if value.len() > MAX_BYTES {
             let size = value.len() as u64;

@@ -2,6 +2,8 @@
 
 use super::state::AppendOrigin;
 use super::state_manager::ProducerCheck;
+#[cfg(doc)]
+use crate::error::{ClusterError, TransactionError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::write::append::{AppendInfo, AppendPreconditions};
@@ -26,10 +28,10 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::ProducerFenced`] if the producer epoch is stale or, under V2, equals that of the open transaction.
-    /// - [`Error::CoordinatorFenced`] if a newer coordinator has written a marker.
-    /// - [`Error::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
+    /// - [`TransactionError::CoordinatorFenced`] if a newer coordinator has written a marker.
+    /// - [`TransactionError::InvalidTransactionState`] if a commit belongs to a later transaction than the open one.
     /// - [`Error::InvalidRecord`] if the producer id or epoch is negative.
-    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`ClusterError::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     #[doc(alias = "WriteTxnMarkers")]
     pub fn append_marker(&self, marker: &EndTxnMarker, version: TransactionVersion) -> Result<AppendInfo<'_>> {
@@ -54,8 +56,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::TransactionAborted`], without writing, if the batch would open a transaction that has no
-    /// verification guard. Otherwise fails like [`Partition::append`].
+    /// Returns [`TransactionError::TransactionAborted`], without writing, if the batch would open a transaction that
+    /// has no verification guard. Otherwise fails like [`Partition::append`].
     #[inline]
     pub(crate) fn append_verified(&self, batch: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         self.append_builder(AppendOrigin::VerifiedClient, None, batch)
@@ -82,4 +84,4 @@ impl Partition {
 }
 
 const INVALID_MARKER_PRODUCER: Error =
-    Error::InvalidRecord("the producer id and epoch of a transaction marker must not be negative");
+    Error::invalid_record("the producer id and epoch of a transaction marker must not be negative");

@@ -66,7 +66,9 @@ pub(crate) fn parse(bytes: &[u8], end: Offset) -> ParseResult<ProducerState> {
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or_else(|| malformed("is shorter than its header"))?;
     let version = i16::from_be_bytes(field(header, 0));
     if version != VERSION {
-        return Err(Corruption::Malformed(format!("producer snapshot has unsupported version {version}, expected 1")));
+        return Err(Corruption::Malformed {
+            reason: format!("producer snapshot has unsupported version {version}, expected 1"),
+        });
     }
     let stored = u32::from_be_bytes(field(header, 2));
     let computed = header::crc32c(bytes.get(CHECKSUM_DATA_START..).unwrap_or_default());
@@ -140,7 +142,7 @@ fn field<const N: usize>(bytes: &[u8], position: usize) -> [u8; N] {
 }
 
 fn malformed(problem: &str) -> Corruption {
-    Corruption::Malformed(format!("producer snapshot {problem}"))
+    Corruption::Malformed { reason: format!("producer snapshot {problem}") }
 }
 
 /// Fuzzes the parser with `bytes`, both unmodified and with a corrected checksum. Accepted input must survive a round

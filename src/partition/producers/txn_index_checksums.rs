@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use bytes::Buf as _;
 
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::segment_list::SegmentList;
 use crate::segment::{AbortedTransaction, Segment, SegmentReader};
@@ -85,7 +85,9 @@ impl TxnIndexChecksums {
         match checkpoint::read_framed(storage, &directory.join(FILE_NAME), VERSION, MAX_FILE_BYTES) {
             Ok(bytes) => Ok(Self::parse(&bytes.unwrap_or_default())),
             // Version 1 has entry counts but no checksums.
-            Err(Error::UnsupportedVersion { found, .. }) if found < VERSION.into() => Ok(Self::default()),
+            Err(Error::Data(DataError::UnsupportedVersion { found, .. })) if found < VERSION.into() => {
+                Ok(Self::default())
+            }
             Err(error) => Err(error),
         }
     }

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::raw_fetch::{AbortedRange, RawFetch};
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::health::Status;
@@ -139,8 +141,8 @@ impl FetchData {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the first
-    /// batch is unreadable. An unreadable batch after it ends the result.
+    /// Returns [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the
+    /// first batch is unreadable. An unreadable batch after it ends the result.
     pub(crate) fn from_raw(
         raw: RawFetch,
         fetch_offset: Offset,
@@ -413,10 +415,10 @@ impl Partition {
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
     /// - [`Error::Corrupt`] if the batch at `offset` is corrupt. Reading can resume at the end of the reported range.
-    /// - [`Error::CodecDisabled`], [`Error::DecompressedSizeExceeded`] or [`Error::LegacyFormat`] if the batch cannot
-    ///   be decoded.
+    /// - [`DataError::CodecDisabled`], [`DataError::DecompressedSizeExceeded`] or [`DataError::LegacyFormat`] if the
+    ///   batch cannot be decoded.
     /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
-    ///   [`Error::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
+    ///   [`ClusterError::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
     /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.

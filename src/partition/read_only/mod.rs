@@ -20,6 +20,8 @@ use super::read::fetch::{FetchData, ReadOptions};
 use super::read::offset_location::OffsetLocation;
 use super::read::raw_fetch::RawFetch;
 use super::retention::rules::SegmentSummary;
+#[cfg(doc)]
+use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
@@ -184,8 +186,8 @@ impl ReadOnlyPartition {
     /// - [`Error::OffsetOutOfRange`] if retention has deleted the position, or it is beyond the log end offset.
     /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
     /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
-    /// - [`Error::InvalidBatch`], [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the next batch
-    ///   cannot be decoded.
+    /// - [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the next
+    ///   batch cannot be decoded.
     /// - Any error from [`status`](Self::status).
     pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {
         let mut remaining = options.max_wait;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::partition::journal::{self, Marker, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -197,8 +197,9 @@ impl PartitionSource {
             let still_unrecorded = Manifest::read(storage, &directory)?.unrecorded_segments(&sizes, &findings);
             unrecorded_segments.retain(|base| still_unrecorded.contains(base));
         }
-        let loss =
-            findings.describe_loss().map(|reason| Error::UnacknowledgedLoss { partition: self.name.clone(), reason });
+        let loss = findings
+            .describe_loss()
+            .map(|reason| Error::Data(DataError::UnacknowledgedLoss { partition: self.name.clone(), reason }));
         missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
         let first_missing = missing.iter().map(|range| range.start).min();
         let first_present = sizes.first().map(|(base, _)| *base);

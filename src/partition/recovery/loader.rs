@@ -27,7 +27,7 @@ use super::report::{RecoveryReport, TruncatedTail};
 use super::segment_split;
 use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::journal::{JournalContents, Marker};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
@@ -554,7 +554,7 @@ impl LogLoader<'_> {
         let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
         let path = segment.reader().path();
         if let Some(magic) = tail.legacy_magic {
-            return Err(Error::LegacyFormat { path, position: tail.position, magic });
+            return Err(Error::Data(DataError::LegacyFormat { path, position: tail.position, magic }));
         }
         let precedes_valid_batch = tail.next_valid_position.is_some();
         let is_fatal_corruption = self.dir.fails_on_corruption() && !tail.all_zeros && precedes_valid_batch;
@@ -597,8 +597,9 @@ impl LogLoader<'_> {
     }
 
     fn data_loss_error(&self, state: &RecoveryState) -> Error {
-        let reason =
-            Corruption::Malformed(format!("the log ends here but was synced up to offset {}", state.recovery_point));
+        let reason = Corruption::Malformed {
+            reason: format!("the log ends here but was synced up to offset {}", state.recovery_point),
+        };
         let (path, position) = match state.segments.last() {
             Some(segment) => (segment.reader().path(), segment.size()),
             None => (self.dir.path.clone(), 0),
@@ -782,7 +783,7 @@ impl LogLoader<'_> {
         let unsynced = if synced_offset < log_end { readers.range(sealed).cloned().collect() } else { Vec::new() };
         // A clean shutdown syncs the directory, and so does `sync_recovered` except under `Durability::Os`.
         let directory_dirty = !report.clean_shutdown && self.config.durability == Durability::Os;
-        let active = segments.pop().ok_or(Error::Internal("recovery left no active segment"))?;
+        let active = segments.pop().ok_or(Error::Internal { reason: "recovery left no active segment" })?;
         let high_watermark = high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
         let view = LogSegments { segments: readers, log_start, epochs: epochs.entries().to_vec(), contiguous };

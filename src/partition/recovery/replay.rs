@@ -351,7 +351,7 @@ fn report_invalid_segment(dir: &PartitionDir, reader: &SegmentReader) {
             path: reader.path(),
             position: 0,
             offsets: base..base,
-            reason: Corruption::Malformed("the segment has an invalid batch".to_owned()),
+            reason: Corruption::Malformed { reason: "the segment has an invalid batch".to_owned() },
             was_durable: true,
         });
     }

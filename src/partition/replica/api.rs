@@ -7,7 +7,7 @@ use std::io;
 
 use super::history::CatchUpPoint;
 use super::role::CommitStatus;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::partition::Partition;
 use crate::partition::health::FailedWrite;
 use crate::partition::internal_api::AppendTicket;
@@ -49,9 +49,9 @@ impl Partition {
     /// Rejects a public call that would interfere with replication.
     pub(crate) fn check_not_replicated(&self) -> Result<()> {
         if self.is_replicated() {
-            return Err(Error::ManagedPartition {
+            return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "the cluster manages the replication, truncation and recovery of this partition",
-            });
+            }));
         }
         Ok(())
     }
@@ -62,8 +62,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing the
-    /// epoch checkpoint. The role is then unchanged.
+    /// Returns [`RequestError::InvalidLeaderEpoch`] if the partition has seen a later epoch, or an error from writing
+    /// the epoch checkpoint. The role is then unchanged.
     pub(crate) fn become_leader(&self, epoch: LeaderEpoch) -> Result<Offset> {
         let start = self.inner.lock_writer()?.become_leader(epoch)?;
         self.inner.published.notify();
@@ -90,8 +90,8 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if it was
-    /// closed. Another leader may still commit the records.
+    /// Returns [`ClusterError::LeadershipLost`] if the leader resigned or was poisoned first, or [`Error::Closed`] if
+    /// it was closed. Another leader may still commit the records.
     pub(crate) fn poll_committed(&self, ticket: AppendTicket) -> Option<Result<()>> {
         let Some(role) = &self.inner.role else { return self.poll_durable(ticket) };
         // Check the health first, so that records committed by a concurrent close are reported as committed.
@@ -104,7 +104,7 @@ impl Partition {
             (CommitStatus::Committed, _) => Some(Ok(())),
             (CommitStatus::Pending, Ok(())) => None,
             (CommitStatus::LeadershipLost, _) | (CommitStatus::Pending, Err(Error::Poisoned { .. })) => {
-                Some(Err(Error::LeadershipLost { partition: self.name().clone() }))
+                Some(Err(Error::Cluster(ClusterError::LeadershipLost { partition: self.name().clone() })))
             }
             (CommitStatus::Pending, Err(error)) => Some(Err(error)),
         }

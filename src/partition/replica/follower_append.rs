@@ -4,6 +4,8 @@
 //! `PartitionFlags` and leader epochs are persisted before the roll and the write. A chunk is a single write, so
 //! readers see all of it or none. If a write fails, earlier chunks remain in the log.
 
+#[cfg(doc)]
+use crate::error::RequestError;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::Partition;
 use crate::partition::write::append::AppendInfo;
@@ -26,7 +28,7 @@ impl Partition {
     /// - [`Error::InvalidBatch`] if a batch is corrupt, or its offset or epoch goes backwards.
     /// - [`Error::InvalidRecord`] if the offsets would overflow.
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
-    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
+    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
     /// Invalid input appends nothing. After an I/O error, some leading batches may have been appended.
@@ -84,7 +86,7 @@ pub(crate) fn parse_fetched_batches(bytes: &[u8], epoch: LeaderEpoch) -> Result<
             break;
         }
         if header.next_offset() > Offset::MAX {
-            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+            return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
         header::verify_checksum(batch, &header).map_err(invalid)?;
         check_epoch(batch, &header).map_err(invalid)?;

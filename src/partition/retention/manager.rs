@@ -7,7 +7,7 @@ use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
     self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
 };
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -94,16 +94,16 @@ impl RetentionManager {
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
-            return Err(Error::CleanupPolicyMismatch {
+            return Err(Error::Request(RequestError::CleanupPolicyMismatch {
                 reason: "delete_records requires a cleanup policy that includes delete",
-            });
+            }));
         }
         let requested = offset.unwrap_or_else(|| self.published.high_watermark());
         self.check_deletable(requested)?;
         if let Some(pinned) = self.pins.min_offset()
             && pinned < requested
         {
-            return Err(Error::OffsetPinned { pinned, requested });
+            return Err(Error::Request(RequestError::OffsetPinned { pinned, requested }));
         }
         self.advance_log_start(writer, requested)?;
         Ok(self.published.view().log_start)
@@ -206,7 +206,11 @@ impl RetentionManager {
         self.check_offset_in_range(requested)?;
         let high_watermark = self.published.high_watermark();
         if requested > high_watermark {
-            return Err(Error::AboveHighWatermark { partition: self.dir.name.clone(), requested, high_watermark });
+            return Err(Error::Request(RequestError::AboveHighWatermark {
+                partition: self.dir.name.clone(),
+                requested,
+                high_watermark,
+            }));
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::config::TimestampType;
+use crate::error::RequestError;
 
 #[test]
 fn invalid_client_batches_are_rejected() {
@@ -33,19 +34,19 @@ fn invalid_client_batches_are_rejected() {
         ("no sequence", 53, &[0xff; 4]),
         ("no records", 60, &[0]),
     ] {
-        assert!(matches!(reject(&patched(valid.clone(), position, byte)), Error::InvalidRecord(_)), "{case}");
+        assert!(matches!(reject(&patched(valid.clone(), position, byte)), Error::InvalidRecord { .. }), "{case}");
     }
     assert!(matches!(reject(&patched(valid.clone(), 64, &[2])), Error::InvalidBatch { .. }), "offset delta");
-    assert!(matches!(reject(&valid.repeat(2)), Error::InvalidRecord(_)));
+    assert!(matches!(reject(&valid.repeat(2)), Error::InvalidRecord { .. }));
     assert!(matches!(reject(&encoded_at(batch(100), 0, 0)), Error::BatchTooLarge { .. }));
     let reject_record = |record: Record<'_>| {
         let mut batch = batch(1);
         batch.push(&record).unwrap();
         reject(batch.encode().unwrap())
     };
-    assert!(matches!(reject_record(Record::new("v")), Error::NullKey { index: 1 }));
+    assert!(matches!(reject_record(Record::new("v")), Error::Request(RequestError::NullKey { index: 1 })));
     let late = Record::tombstone("k").timestamp(Timestamp(NOW.0 + 1_001));
-    assert!(matches!(reject_record(late), Error::InvalidTimestamp { .. }));
+    assert!(matches!(reject_record(late), Error::Request(RequestError::InvalidTimestamp { .. })));
     assert_eq!(log_start_and_end(&partition), (0, 0));
 }
 

@@ -4,6 +4,7 @@
 //! batch, its base offset and its leader epoch.
 
 use super::*;
+use crate::error::{ClusterError, RequestError, TransactionError};
 use crate::storage::Fault;
 
 fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
@@ -11,7 +12,7 @@ fn is_committed(partition: &Partition, ticket: AppendTicket) -> bool {
 }
 
 fn is_leadership_lost(partition: &Partition, ticket: AppendTicket) -> bool {
-    matches!(partition.poll_committed(ticket), Some(Err(Error::LeadershipLost { .. })))
+    matches!(partition.poll_committed(ticket), Some(Err(Error::Cluster(ClusterError::LeadershipLost { .. }))))
 }
 
 #[test]
@@ -31,7 +32,7 @@ fn follower_rejects_appends_and_deletions() {
         partition.delete_records(None).map(drop),
         partition.delete_segments_while(|_| true).map(drop),
     ] {
-        assert!(matches!(result, Err(Error::NotLeader { .. })), "{result:?}");
+        assert!(matches!(result, Err(Error::Cluster(ClusterError::NotLeader { .. }))), "{result:?}");
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
 }
@@ -54,7 +55,7 @@ fn replication_methods_are_rejected_on_leader_and_in_public_api() {
         leader.truncate_fully_and_start_at(Offset(5)),
         leader.follow_log_start_offset(Offset(0)),
     ] {
-        assert!(matches!(result, Err(Error::ManagedPartition { .. })), "{result:?}");
+        assert!(matches!(result, Err(Error::Request(RequestError::ManagedPartition { .. }))), "{result:?}");
     }
 }
 
@@ -84,7 +85,7 @@ fn append_in_another_epoch_is_rejected() {
     partition.become_leader(LeaderEpoch(3)).unwrap();
     for epoch in [2, 3, 4] {
         let result = partition.append_sealed(&mut batch, AppendOrigin::Coordinator, Some(LeaderEpoch(epoch)));
-        assert_eq!(matches!(result, Err(Error::NotLeader { .. })), epoch != 3);
+        assert_eq!(matches!(result, Err(Error::Cluster(ClusterError::NotLeader { .. }))), epoch != 3);
     }
     assert_eq!(log_start_and_end(&partition), (0, 1));
 }
@@ -146,7 +147,7 @@ fn verification_guard_does_not_outlive_leadership() {
     partition.become_follower();
     partition.become_leader(LeaderEpoch(2)).unwrap();
     let result = partition.append_sealed(&mut transactional(0), AppendOrigin::VerifiedClient, None);
-    assert!(matches!(result, Err(Error::TransactionAborted)));
+    assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted))));
 }
 
 #[test]

@@ -62,7 +62,7 @@ pub(crate) fn repair_partition(
                 path: problem.path.clone(),
                 position,
                 offsets: problem.offsets.clone().unwrap_or(base..base),
-                reason: Corruption::Malformed(problem.description.clone()),
+                reason: Corruption::Malformed { reason: problem.description.clone() },
                 was_durable: true,
             });
         }

@@ -8,6 +8,8 @@ use std::sync::{Arc, Weak};
 use super::decompression_slots::DecompressionSlots;
 #[cfg(feature = "log")]
 use super::log_validator::{LogValidator, ValidatedBatch};
+#[cfg(doc)]
+use crate::error::{ClusterError, DataError, RequestError, TransactionError};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::producers::state::AppendOrigin;
@@ -101,14 +103,15 @@ impl Partition {
     /// If the batch is rejected, nothing is appended and the builder keeps its records.
     ///
     /// - [`Error::InvalidRecord`] if the batch is empty or its offsets would overflow.
-    /// - [`Error::BatchTooLarge`] or [`Error::DecompressedSizeExceeded`] if it exceeds a size limit.
-    /// - [`Error::NullKey`] if the partition is compacted and a record has no key.
-    /// - [`Error::InvalidTimestamp`] if a timestamp is outside the configured bounds.
-    /// - [`Error::CodecDisabled`] if the compression codec is not enabled in this build.
+    /// - [`Error::BatchTooLarge`] or [`DataError::DecompressedSizeExceeded`] if it exceeds a size limit.
+    /// - [`RequestError::NullKey`] if the partition is compacted and a record has no key.
+    /// - [`RequestError::InvalidTimestamp`] if a timestamp is outside the configured bounds.
+    /// - [`DataError::CodecDisabled`] if the compression codec is not enabled in this build.
     /// - [`Error::ProducerFenced`] if the partition has seen a newer producer epoch.
-    /// - [`Error::OutOfOrderSequence`] if the sequence does not follow the previous batch.
-    /// - [`Error::InvalidTransactionState`] if the producer has an open transaction that the batch does not belong to.
-    /// - [`Error::NotLeader`] if the partition is a follower in a cluster.
+    /// - [`RequestError::OutOfOrderSequence`] if the sequence does not follow the previous batch.
+    /// - [`TransactionError::InvalidTransactionState`] if the producer has an open transaction that the batch does not
+    ///   belong to.
+    /// - [`ClusterError::NotLeader`] if the partition is a follower in a cluster.
     /// - [`Error::Io`] if the write fails, for example on a full disk.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     #[inline]
@@ -128,8 +131,8 @@ impl Partition {
 
     /// Appends like [`Partition::append`], but leaves the records in the builder so that they can be sent again.
     ///
-    /// If `leader_epoch` is given, a replicated partition fails with [`Error::NotLeader`] unless it leads in that
-    /// epoch.
+    /// If `leader_epoch` is given, a replicated partition fails with [`ClusterError::NotLeader`] unless it leads in
+    /// that epoch.
     pub(crate) fn append_sealed(
         &self,
         batch: &mut BatchBuilder,

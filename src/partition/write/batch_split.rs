@@ -21,7 +21,7 @@
 use std::ops::Range;
 
 use super::segment_swap;
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, Result};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::LogSegments;
 use crate::record::header::BatchHeader;
@@ -58,7 +58,7 @@ impl BatchSplit {
         bounds: &ReadBounds<'_>,
         config: &SegmentConfig,
     ) -> Result<Self> {
-        const NO_BATCH: Error = Error::Internal("no batch contains the truncation offset");
+        const NO_BATCH: Error = Error::Internal { reason: "no batch contains the truncation offset" };
         let index = view.segment_index(end);
         let source = view.segments.get(index).ok_or(NO_BATCH)?;
         let read = source.read(end, 0, bounds)?;
@@ -85,7 +85,7 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
     let has_original = match segment.reader().header_for_offset(base, &ReadBounds::default()) {
         Ok(header) => header.is_some(),
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
-        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+        Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
             segment.reader().valid_end_offset(base)? == base || starts_with_offset(&segment, position, base)?
         }
         Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::decompression_slots::DecompressionSlots;
 use crate::clock::Clock;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::Batches;
 use crate::record::header::{self, BatchHeader};
@@ -72,7 +72,7 @@ impl LogValidator<'_> {
         let records = batches.iter().flat_map(|batch| batch.records());
         for (index, record) in (0..).zip(records) {
             if requires_keys && record.key().is_none() {
-                return Err(Error::NullKey { index });
+                return Err(Error::Request(RequestError::NullKey { index }));
             }
             if let Some(time) = record.timestamp() {
                 range = match range {
@@ -88,20 +88,20 @@ impl LogValidator<'_> {
 fn check_header(header: &BatchHeader, len: usize) -> Result<()> {
     let offset_count = header.next_offset().0 - header.base_offset().0;
     if header.size() < len as u64 {
-        return Err(Error::InvalidRecord("expected exactly one batch"));
+        return Err(Error::invalid_record("expected exactly one batch"));
     }
     if header.is_control() {
-        return Err(Error::InvalidRecord("clients cannot append control batches"));
+        return Err(Error::invalid_record("clients cannot append control batches"));
     }
     if header.has_log_attributes() {
-        return Err(Error::InvalidRecord("clients cannot set the log append time or the delete horizon"));
+        return Err(Error::invalid_record("clients cannot set the log append time or the delete horizon"));
     }
     // Decoding checks that the offset deltas increase, so a matching count means that they are consecutive.
     if u64::from(header.record_count()) != offset_count {
-        return Err(Error::InvalidRecord("the batch must have one record for each offset"));
+        return Err(Error::invalid_record("the batch must have one record for each offset"));
     }
     if header.producer_id().is_some() && header.base_sequence().is_none() {
-        return Err(Error::InvalidRecord("a batch with a producer id requires a sequence number"));
+        return Err(Error::invalid_record("a batch with a producer id requires a sequence number"));
     }
     Ok(())
 }

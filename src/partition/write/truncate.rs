@@ -3,9 +3,9 @@
 use super::writer::TruncateMode;
 #[cfg(doc)]
 use crate::config::HighWatermarkMode;
-#[cfg(doc)]
-use crate::error::Error;
 use crate::error::Result;
+#[cfg(doc)]
+use crate::error::{DataError, Error, RequestError};
 use crate::partition::Partition;
 use crate::types::Offset;
 
@@ -48,10 +48,11 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset. Use [`Partition::reset_to`] instead.
-    /// - [`Error::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
+    /// - [`RequestError::BelowHighWatermark`] if the log would end below the high watermark and `mode` is not
     ///   [`TruncateMode::Force`].
-    /// - [`Error::CodecDisabled`] or [`Error::DecompressedSizeExceeded`] if the batch to rewrite cannot be decoded.
-    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
+    /// - [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the batch to rewrite cannot be
+    ///   decoded.
+    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`] if a file operation fails before truncation starts.
     /// - [`Error::Poisoned`] if truncation fails partway or the partition was already poisoned. Reopening recovers a
     ///   prefix of the log.
@@ -112,7 +113,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::InvalidRecord`] if `offset` is above [`Offset::MAX`].
-    /// - [`Error::ManagedPartition`] if the partition is part of a cluster.
+    /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Poisoned`] if a file operation fails or the partition was already poisoned.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "truncateFullyAndStartAt")]

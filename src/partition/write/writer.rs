@@ -30,7 +30,7 @@ use super::local_log::{LocalLog, LocalLogFiles};
 use super::quota::QuotaShare;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::config::PartitionConfig;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -229,7 +229,7 @@ impl Writer {
 
     /// Implements [`Partition::become_leader`](crate::Partition::become_leader).
     pub(crate) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
-        let role = self.role.as_ref().ok_or(Error::Internal("only a replicated partition has a role"))?;
+        let role = self.role.as_ref().ok_or(Error::Internal { reason: "only a replicated partition has a role" })?;
         let start = if mutants::is_enabled(mutants::CLUSTER_SKIPPED_EPOCH_ENTRY) {
             self.published.log_end()
         } else {
@@ -271,7 +271,7 @@ impl Writer {
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
         let Some(role) = &self.role else { return Ok(None) };
-        let not_leader = || Error::NotLeader { partition: self.dir.name.clone() };
+        let not_leader = || Error::Cluster(ClusterError::NotLeader { partition: self.dir.name.clone() });
         let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
         if self.dir.corruption.rejects_clients() {
             return Err(not_leader());
@@ -285,7 +285,9 @@ impl Writer {
     /// Fails if a replicated partition is the leader.
     pub(crate) fn check_follower(&self) -> Result<()> {
         if self.role.is_some() && !self.is_follower() {
-            return Err(Error::ManagedPartition { reason: "the leader of a partition cannot follow another replica" });
+            return Err(Error::Request(RequestError::ManagedPartition {
+                reason: "the leader of a partition cannot follow another replica",
+            }));
         }
         Ok(())
     }
@@ -330,7 +332,7 @@ impl Writer {
         header::set_leader_epoch(bytes, epoch);
         let header = header.with_offset_and_epoch(start, Some(epoch));
         if header.next_offset() > Offset::MAX {
-            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+            return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
         if !self.make_room(start, bytes.len() as u64, std::slice::from_ref(&header))? {
             return Ok(None);
@@ -824,7 +826,7 @@ impl Writer {
         self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
         let high_watermark = self.published.high_watermark();
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
-            return Err(Error::BelowHighWatermark { requested: new_end, high_watermark });
+            return Err(Error::Request(RequestError::BelowHighWatermark { requested: new_end, high_watermark }));
         }
         Ok(())
     }
@@ -833,7 +835,7 @@ impl Writer {
     pub(crate) fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<()> {
         self.check_follower()?;
         if start > Offset::MAX {
-            return Err(Error::InvalidRecord(OFFSET_OVERFLOW));
+            return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
         let _suspended = self.high_watermark.suspend_requests();
         self.restart(&self.published.view(), start).map_err(|error| self.health.poison(error))?;

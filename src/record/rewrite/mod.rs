@@ -10,6 +10,8 @@
 //! A batch with no remaining records is just a 61-byte header, with no codec or delete horizon, base timestamp −1, and
 //! its original max timestamp. Compaction retains such a batch if its sequence number or last offset is still needed.
 
+#[cfg(doc)]
+use crate::error::DataError;
 use crate::error::Result;
 use crate::record::decode::RecordView;
 use crate::record::encode::{BatchEncoder, RecordParts};
@@ -78,7 +80,7 @@ impl BatchRewriter {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::CodecDisabled`](crate::error::Error::CodecDisabled) if the codec's Cargo feature is disabled.
+    /// Returns [`DataError::CodecDisabled`] if the codec's Cargo feature is disabled.
     pub(crate) fn finish(&mut self) -> Result<&[u8]> {
         let Some(mut header) = self.header.take() else { return Ok(&[]) };
         if header.record_count == 0 {

@@ -166,16 +166,14 @@ pub(crate) fn absolute_offset(relative: i32, base_offset: Offset) -> Offset {
 fn parse_entries<E: RelativeEntry>(bytes: &[u8]) -> Result<impl ExactSizeIterator<Item = E>, Corruption> {
     let entries = || bytes.chunks_exact(E::BYTES).map(E::parse);
     if !bytes.len().is_multiple_of(E::BYTES) {
-        return Err(Corruption::Malformed(format!(
-            "file size {} is not a multiple of the {} entry size",
-            bytes.len(),
-            E::NAME
-        )));
+        return Err(Corruption::Malformed {
+            reason: format!("file size {} is not a multiple of the {} entry size", bytes.len(), E::NAME),
+        });
     }
     let mut last = E::LOWER_BOUND;
     for (i, entry) in entries().enumerate() {
         if !entry.can_follow(&last) {
-            return Err(Corruption::Malformed(format!("entry {i} of the {} is out of order", E::NAME)));
+            return Err(Corruption::Malformed { reason: format!("entry {i} of the {} is out of order", E::NAME) });
         }
         last = entry;
     }

@@ -135,7 +135,7 @@ impl TxnIndex {
     /// Returns [`Corruption::Malformed`] if an entry is incomplete, has a version other than 0, or has offsets that
     /// [`TxnIndex::append`] would reject.
     pub fn from_bytes(base_offset: Offset, bytes: &[u8]) -> Result<Self, Corruption> {
-        let malformed = |reason: String| Err(Corruption::Malformed(reason));
+        let malformed = |reason: String| Err(Corruption::Malformed { reason });
         if !bytes.len().is_multiple_of(ENTRY_BYTES) {
             return malformed(format!(
                 "file size {} is not a multiple of the transaction index entry size",

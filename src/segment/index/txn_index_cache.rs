@@ -82,7 +82,7 @@ fn load_txn_index(log: &LogFile) -> Result<TxnIndex> {
     let len = file.len().map_err(read_error)?;
     if len > max_len {
         let message = format!("file size {len} exceeds the limit of {max_len} bytes for this segment");
-        return Err(corrupt_error(Corruption::Malformed(message)));
+        return Err(corrupt_error(Corruption::Malformed { reason: message }));
     }
     let bytes = file.read(0..len).map_err(read_error)?;
     TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)

@@ -23,7 +23,7 @@ impl TxnIndexWriter {
         let index = cache.get(log)?;
         let position = (index.len() * ENTRY_BYTES) as u64;
         if !index.accepts(&aborted) {
-            return Err(Error::InvalidRecord(
+            return Err(Error::invalid_record(
                 "aborted transaction is out of order or out of range for the transaction index",
             ));
         }

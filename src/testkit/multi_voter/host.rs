@@ -136,7 +136,7 @@ impl Host {
                     check(message.len() <= MAX_MESSAGE_BYTES, "5: a message must not exceed the maximum size")?;
                     messages.push((to, message));
                 }
-                Output::Committed(range) => self.on_committed(range, history)?,
+                Output::Committed { range } => self.on_committed(range, history)?,
                 Output::Restore { last_included, voter_set, snapshot } => {
                     check(last_included.index >= self.next_commit, "2: a snapshot must not undo a commit")?;
                     history.check_snapshot(last_included.index, voter_set.as_ref(), &snapshot)?;

@@ -404,8 +404,8 @@ impl<'a> Harness<'a> {
                     "a follower's high watermark or log start offset passed the leader's",
                 );
             }
-            FollowerAction::Truncate(offset) => self.truncate(node, offset),
-            FollowerAction::Restart(offset) => {
+            FollowerAction::Truncate { offset } => self.truncate(node, offset),
+            FollowerAction::Restart { offset } => {
                 self.check(offset <= header.log_start_offset, 3, "a follower skipped records that the leader has");
                 self.truncate(node, Offset::ZERO);
                 self.replicas[node].log = ModelLog::starting_at(offset);

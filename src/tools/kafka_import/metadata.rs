@@ -216,5 +216,5 @@ fn read_nodes(reader: &mut MessageReader<'_>, field: &str) -> DecodeResult<Vec<N
 }
 
 fn corrupt(path: &Path, reason: &str) -> Error {
-    Error::CorruptFile { path: path.to_owned(), reason: Corruption::Malformed(reason.to_owned()) }
+    Error::CorruptFile { path: path.to_owned(), reason: Corruption::Malformed { reason: reason.to_owned() } }
 }

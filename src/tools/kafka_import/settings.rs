@@ -6,7 +6,7 @@
 use super::metadata::{BrokerMetadata, Settings};
 use super::report::SkippedSetting;
 use crate::config::{Retention, TopicConfig};
-use crate::error::Error;
+use crate::error::{Error, RequestError};
 use crate::types::NodeId;
 
 /// Broker settings, each with the topic setting for which it is the default.
@@ -98,7 +98,7 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         _ => {}
     }
     let to_reason = |error: Error| match error {
-        Error::UnknownSetting { .. } => "there is no equivalent setting".to_owned(),
+        Error::Request(RequestError::UnknownSetting { .. }) => "there is no equivalent setting".to_owned(),
         other => other.to_string(),
     };
     let config = config.set(name, value).map_err(to_reason)?;

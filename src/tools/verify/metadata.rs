@@ -224,7 +224,7 @@ impl RecoveredMetadata {
             };
             events.push(Event::TopicCreated { name: highest.topic, id, config: config.partitions(count), imported });
         }
-        log_from_events(events).map_err(|_| Error::Internal("the reconstructed metadata log is invalid"))
+        log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
     }
 
     /// Chooses the id of a topic. An id that its partitions store comes first, preferably one with known settings.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{check_group, distinct, execute, execute_classic, to_code};
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result};
 use crate::log::group::messages::{encode_description, encode_summary};
 use crate::log::group::state_machine::{
     ClassicMemberRecord, ClassicReply, ClassicRequest, Command, Epoch, GroupProtocol, GroupState,
@@ -28,7 +28,7 @@ pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListG
         Ok(groups) => groups,
         // The request is for this node, so the client must not look for another coordinator.
         Err(error) => {
-            let is_loading = matches!(error, Error::NotCoordinator { .. });
+            let is_loading = matches!(error, Error::Protocol(ProtocolError::NotCoordinator { .. }));
             let error = if is_loading { codes::COORDINATOR_LOAD_IN_PROGRESS } else { to_code(&error) };
             return ListGroupsResponse { error: Some(error), ..ListGroupsResponse::default() };
         }

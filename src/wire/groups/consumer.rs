@@ -1,7 +1,7 @@
 //! `ConsumerGroupHeartbeat` (KIP-848).
 
 use super::{check_group, client_host, execute, new_member_id, to_code};
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result};
 use crate::log::group::state_machine::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, Reply};
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
 use crate::types::check_topic_name;
@@ -40,7 +40,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
             ..response
         },
         Ok(_) => ConsumerGroupHeartbeatResponse { member_id, member_epoch, ..response },
-        Err(Error::FencedInstanceId { .. }) if member_epoch == 0 => {
+        Err(Error::Group(GroupError::FencedInstanceId { .. })) if member_epoch == 0 => {
             ConsumerGroupHeartbeatResponse { error: Some(codes::UNRELEASED_INSTANCE_ID), ..response }
         }
         Err(error) => ConsumerGroupHeartbeatResponse {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{MAX_ENTRIES, check_group, execute, to_code};
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, Result, TransactionError};
 use crate::log::group::state_machine::{
     Command, Epoch, MAX_OFFSET_METADATA_BYTES, MemberIdentity, OffsetAndMetadata, Reply,
 };
@@ -136,9 +136,11 @@ pub(in crate::wire) async fn txn_offset_commit(
         if let Err(error) = coordinator.commit_in_transaction(producer.id, command, topic_ids, verify).await {
             // Producers know only the errors of the classic protocol.
             let error = match error {
-                Error::StaleMemberEpoch { .. } | Error::FencedMemberEpoch { .. } => codes::ILLEGAL_GENERATION,
+                Error::Group(GroupError::StaleMemberEpoch { .. } | GroupError::FencedMemberEpoch { .. }) => {
+                    codes::ILLEGAL_GENERATION
+                }
                 Error::ProducerFenced { .. } => codes::INVALID_PRODUCER_EPOCH,
-                Error::ConcurrentTransactions => codes::COORDINATOR_LOAD_IN_PROGRESS,
+                Error::Transaction(TransactionError::ConcurrentTransactions) => codes::COORDINATOR_LOAD_IN_PROGRESS,
                 other => other,
             };
             fail_remaining(&mut results, &error);
@@ -211,7 +213,7 @@ async fn fetch_group(
     };
     let error = match fetch(context, &group_id, member, topics.as_deref(), require_stable).await {
         Ok(topics) => return OffsetFetchResponseGroup { group_id, topics, error: None },
-        Err(Error::FencedMemberEpoch { .. }) => codes::STALE_MEMBER_EPOCH,
+        Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => codes::STALE_MEMBER_EPOCH,
         Err(error) => to_code(&error),
     };
     // Version 1 has no error for the group.
@@ -392,7 +394,11 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
         }
         match execute(context, Command::DeleteOffsets { group: group.clone(), partitions: valid }).await {
             Ok(_) | Err(Error::UnknownGroup { .. }) => {}
-            Err(error @ (Error::GroupSubscribedToTopic { .. } | Error::UnstableOffsetCommit { .. })) => {
+            Err(
+                error @ Error::Group(
+                    GroupError::GroupSubscribedToTopic { .. } | GroupError::UnstableOffsetCommit { .. },
+                ),
+            ) => {
                 fail_remaining(std::slice::from_mut(&mut result), &error);
             }
             Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock, MonotonicTime};
 use taffrail::config::{Retention, TimestampType};
 use taffrail::consumer::{PartitionSelector, StartOffset};
-use taffrail::error::LogDirProblem;
+use taffrail::error::{DataError, LogDirProblem, RequestError};
 use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
@@ -113,7 +113,11 @@ fn rejects_duplicate_and_colliding_topic_names(mode: Mode) {
     log.create_topic("a.b", TopicConfig::new()).unwrap();
     let error = assert_rejected(&fixture, |log| log.create_topic("a_b", TopicConfig::new()));
     assert!(
-        matches!(&error, Error::TopicNameCollision { name, existing, .. } if name == "a_b" && existing == "a.b"),
+        matches!(
+            &error,
+            Error::Request(RequestError::TopicNameCollision { name, existing, .. })
+                if name == "a_b" && existing == "a.b"
+        ),
         "{error}"
     );
     log.delete_topic("a.b").unwrap();
@@ -133,7 +137,10 @@ fn rejects_invalid_partition_counts(mode: Mode) {
     for total in [0, 1, 2, 3] {
         let error = assert_rejected(&fixture, |log| log.add_partitions("orders", total));
         assert!(
-            matches!(error, Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total),
+            matches!(
+                error,
+                Error::Request(RequestError::InvalidPartitions { partitions: 3, requested, .. }) if requested == total
+            ),
             "{error}"
         );
     }
@@ -142,9 +149,9 @@ fn rejects_invalid_partition_counts(mode: Mode) {
     for partitions in [1, 2, 4] {
         let config = TopicConfig::new().partitions(partitions);
         let error = assert_rejected(&fixture, |log| log.set_topic_config("orders", config.clone()));
-        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
+        assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, .. })), "{error}");
         let error = assert_rejected(&fixture, |log| log.ensure_topic("orders", config));
-        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, .. }), "{error}");
+        assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, .. })), "{error}");
     }
 }
 
@@ -203,7 +210,13 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     unknown_partition(assert_rejected(&fixture, |log| log.reader().partitions([("orders", 3)]).open()));
     unknown_partition(assert_rejected(&fixture, |_| reader.seek("orders", 3, Offset(0))));
     let error = assert_rejected(&fixture, |_| reader.seek("other", 0, Offset(0)));
-    assert!(matches!(&error, Error::NotAssigned { topic, partition: Some(0), .. } if topic == "other"), "{error}");
+    assert!(
+        matches!(
+            &error,
+            Error::Request(RequestError::NotAssigned { topic, partition: Some(0), .. }) if topic == "other"
+        ),
+        "{error}"
+    );
     let error = assert_rejected(&fixture, |log| log.reader().open());
     assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
     // An out-of-range seek is reported by the next poll of that partition, and the position is not reset.
@@ -407,9 +420,9 @@ fn partition_of_a_log_rejects_close_and_set_config() {
     let (fixture, log) = setup(Mode::Local);
     let partition = log.raw_partition("orders", 0).unwrap();
     let error = assert_rejected(&fixture, |_| partition.clone().close());
-    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
+    assert!(matches!(error, Error::Request(RequestError::ManagedPartition { .. })), "{error}");
     let error = assert_rejected(&fixture, |_| partition.set_config(PartitionConfig::new()));
-    assert!(matches!(error, Error::ManagedPartition { .. }), "{error}");
+    assert!(matches!(error, Error::Request(RequestError::ManagedPartition { .. })), "{error}");
     append(&partition, "still open");
 }
 
@@ -434,7 +447,7 @@ fn only_a_new_log_rejects_unrelated_subdirectories() {
             let before = snapshot_directory(&path);
             let error = Log::open(&path).unwrap_err();
             assert!(
-                matches!(&error, Error::InvalidLogDir { path, reason: LogDirProblem::NotAPartition(_), .. }
+                matches!(&error, Error::InvalidLogDir { path, reason: LogDirProblem::NotAPartition { .. }, .. }
                     if *path == foreign),
                 "{error}"
             );
@@ -489,7 +502,9 @@ fn restores_corrupt_meta_properties_and_rejects_newer_versions() {
         let cluster_id = Log::open(&path).unwrap().cluster_id();
         assert!(std::fs::read_to_string(path.join("meta.properties")).unwrap().contains(&cluster_id));
     }
-    check(b"version=9\nnode.id=1\n", &|error| matches!(error, Error::UnsupportedVersion { found: 9, .. }));
+    check(b"version=9\nnode.id=1\n", &|error| {
+        matches!(error, Error::Data(DataError::UnsupportedVersion { found: 9, .. }))
+    });
 }
 
 /// The metadata log also records the cluster id, so replacing `meta.properties` cannot move the directory to another
@@ -500,7 +515,7 @@ fn rejects_cluster_id_that_contradicts_metadata_log() {
     log.close().unwrap();
     storage.set_contents("data/meta.properties", b"version=1\nnode.id=0\ncluster.id=AAECAwQFBgcICQoLDA0ODw\n").unwrap();
     let error = open(&storage).unwrap_err();
-    assert!(matches!(&error, Error::InconsistentClusterId { .. }), "{error}");
+    assert!(matches!(&error, Error::Data(DataError::InconsistentClusterId { .. })), "{error}");
     assert!(storage.contents("data/.kafka_cleanshutdown").is_some(), "the clean-shutdown file must remain");
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::config::Retention;
+use taffrail::error::RequestError;
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
@@ -183,7 +184,10 @@ fn producer_uses_current_topic_config(mode: Mode) {
     producer.send("orders", Record::new(&large)).unwrap().wait().unwrap();
     log.set_topic_config("orders", TopicConfig::new().cleanup_policy(taffrail::config::CleanupPolicy::Compact))
         .unwrap();
-    assert!(matches!(producer.send("orders", Record::new("no key")), Err(Error::NullKey { .. })));
+    assert!(matches!(
+        producer.send("orders", Record::new("no key")),
+        Err(Error::Request(RequestError::NullKey { .. }))
+    ));
     producer.send("orders", Record::new("a key").key("k")).unwrap().wait().unwrap();
 }
 
@@ -204,5 +208,5 @@ fn partition_handle_cannot_delete_records_of_internal_topic() {
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
     let result = log.partition("__consumer_offsets", 0).unwrap().delete_records(None);
-    assert!(matches!(result, Err(Error::ManagedPartition { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Request(RequestError::ManagedPartition { .. }))), "{result:?}");
 }

@@ -13,6 +13,7 @@ use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{ClusterConfig, Retention};
 use taffrail::consumer::{CommittedOffset, ConsumerBuilder, PartitionSelector};
+use taffrail::error::{ClusterError, GroupError};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::NodeId;
@@ -153,7 +154,10 @@ fn commit_needs_enough_in_sync_replicas() {
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
-    assert!(matches!(error, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. }), "{error}");
+    assert!(
+        matches!(error, Error::Cluster(ClusterError::NotEnoughReplicas { in_sync: 1, required: 2, .. })),
+        "{error}"
+    );
     assert_eq!(partition.log_end_offset(), end);
     cluster.restart(first);
     commit(&mut consumer, 8).unwrap();
@@ -216,7 +220,7 @@ fn isolated_coordinator_does_not_extend_a_members_session() {
     cluster.run_for(SECOND);
     cluster.heal();
     zombie.poll(5 * SECOND).unwrap();
-    assert!(matches!(result.try_recv().unwrap(), Err(Error::UnknownMemberId { .. })));
+    assert!(matches!(result.try_recv().unwrap(), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
     assert_eq!(committed(&cluster, coordinator), Some(9));
 }
 
@@ -228,7 +232,7 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
-    assert!(matches!(isolated.position(TOPIC, 0), Err(Error::RequestTimedOut { .. })));
+    assert!(matches!(isolated.position(TOPIC, 0), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
     cluster.heal();
     assert_eq!(isolated.position(TOPIC, 0).unwrap().offset, Offset(2));
 }
@@ -419,7 +423,7 @@ fn client_only_node_administers_groups() {
     }
     let mut member = join(subscriber(&cluster, 0).instance_id("instance").client_id("client").rack("rack"));
     member.commit_offsets([((TOPIC, 1), CommittedOffset::from(Offset(4)).metadata("note"))]).unwrap();
-    assert!(matches!(commit(&mut member, u64::MAX), Err(Error::InvalidRecord(_))));
+    assert!(matches!(commit(&mut member, u64::MAX), Err(Error::InvalidRecord { .. })));
     let names = || log.list_groups().unwrap().into_iter().map(|group| group.name).collect::<Vec<_>>();
     assert_eq!(names(), ["a", "b", GROUP, "c"]);
 
@@ -428,12 +432,15 @@ fn client_only_node_administers_groups() {
     for node in 1..=3 {
         assert_eq!(cluster.log(node).describe_group(GROUP).unwrap(), description);
     }
-    assert!(matches!(log.delete_group(GROUP), Err(Error::GroupNotEmpty { .. })));
+    assert!(matches!(log.delete_group(GROUP), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
     assert!(matches!(
         log.reset_group_offsets(GROUP, TOPIC, OffsetResetTarget::Latest),
-        Err(Error::GroupNotEmpty { .. })
+        Err(Error::Group(GroupError::GroupNotEmpty { .. }))
     ));
-    assert!(matches!(log.delete_group_offsets(GROUP, [(TOPIC, 1)]), Err(Error::GroupSubscribedToTopic { .. })));
+    assert!(matches!(
+        log.delete_group_offsets(GROUP, [(TOPIC, 1)]),
+        Err(Error::Group(GroupError::GroupSubscribedToTopic { .. }))
+    ));
 
     log.delete_group_offsets("a", [(TOPIC, 1)]).unwrap();
     assert_eq!(log.describe_group("a").unwrap().offsets.len(), 2);

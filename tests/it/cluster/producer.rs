@@ -10,6 +10,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, SystemClock};
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
+use taffrail::error::{ClusterError, TransactionError};
 use taffrail::producer::{BufferFullPolicy, Delivery, ProducerBuilder};
 use taffrail::storage::MemoryStorage;
 use taffrail::types::NodeId;
@@ -161,7 +162,10 @@ fn acks_all_is_rejected_with_two_nodes_down() {
     for node in [leader, 0] {
         let producer = unbatched(&cluster, node).delivery_timeout(SECOND).open().unwrap();
         let failure = expect_timeout(send(&producer, "x"));
-        assert!(matches!(failure, (false, Error::NotEnoughReplicas { in_sync: 1, required: 2, .. })), "{failure:?}");
+        assert!(
+            matches!(failure, (false, Error::Cluster(ClusterError::NotEnoughReplicas { in_sync: 1, required: 2, .. }))),
+            "{failure:?}"
+        );
     }
     assert_eq!(replica_values(&cluster, [leader]), [""]);
     assert_eq!(produce(&unbatched(&cluster, 0).acks(Acks::Leader).open().unwrap(), "a"), [0]);
@@ -310,7 +314,10 @@ fn expired_batch_is_never_appended_after_a_later_batch() {
             cluster.block(0, leader);
         }
         let sent_at = cluster.now();
-        assert!(matches!(expect_timeout(send(&producer, "b")), (true, Error::RequestTimedOut { .. })));
+        assert!(matches!(
+            expect_timeout(send(&producer, "b")),
+            (true, Error::Cluster(ClusterError::RequestTimedOut { .. }))
+        ));
         assert_eq!(cluster.now().since(sent_at), SECOND);
         assert!(producer.flush().unwrap_err().to_string().contains("its outcome is unknown"));
         cluster.heal();
@@ -329,7 +336,7 @@ fn delivery_times_out_without_a_leader() {
     let producer = unbatched(&cluster, 0).open().unwrap();
     let sent_at = cluster.now();
     for delivery in send_each(&producer, "abcdefg") {
-        assert!(matches!(expect_timeout(delivery), (false, Error::LeaderNotAvailable { .. })));
+        assert!(matches!(expect_timeout(delivery), (false, Error::Cluster(ClusterError::LeaderNotAvailable { .. }))));
     }
     assert_eq!(cluster.now().since(sent_at), 120 * SECOND);
     let invalid = unbatched(&cluster, 0).delivery_timeout(Duration::ZERO).open();
@@ -467,7 +474,10 @@ fn abort_fails_queued_batches_and_commit_waits_for_them() {
         let aborted = ["x"; 8].map(|value| transaction.send(TOPIC, Record::new(value)).unwrap());
         cluster.run_for(MOMENT);
         drop(transaction);
-        assert!(aborted.iter().all(|delivery| matches!(delivery.try_wait(), Some(Err(Error::TransactionAborted)))));
+        assert!(aborted.iter().all(|delivery| matches!(
+            delivery.try_wait(),
+            Some(Err(Error::Transaction(TransactionError::TransactionAborted)))
+        )));
         cluster.heal();
 
         let transaction = producer.begin().unwrap();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
+use taffrail::error::ClusterError;
 use taffrail::storage::{Fault, OperationKind, Storage};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Offset, Record, Result, TopicConfig};
@@ -77,7 +78,10 @@ fn has_directory(cluster: &TestCluster, node: u32) -> bool {
 #[track_caller]
 fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     let error = result.unwrap_err();
-    assert!(matches!(&error, Error::InvalidReassignment { reason, .. } if reason.contains(expected)), "{error:?}");
+    assert!(
+        matches!(&error, Error::Cluster(ClusterError::InvalidReassignment { reason, .. }) if reason.contains(expected)),
+        "{error:?}"
+    );
 }
 
 #[test]
@@ -317,7 +321,7 @@ fn invalid_requests_change_nothing() {
     assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain_node");
     assert!(matches!(
         log.cluster().unwrap().set_replication_factor("t", 4),
-        Err(Error::InvalidReplicationFactor { .. })
+        Err(Error::Cluster(ClusterError::InvalidReplicationFactor { .. }))
     ));
     assert!(matches!(log.cluster().unwrap().reassign(&plan(&[2, 1]).throttle(0)), Err(Error::InvalidConfig { .. })));
     assert!(matches!(

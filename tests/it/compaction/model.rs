@@ -16,6 +16,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Ratio};
+use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::MemoryStorage;
@@ -256,7 +257,9 @@ impl Model {
             Step::CompactAll => {
                 self.record_round_start();
                 match self.partition.compact_all() {
-                    Err(Error::CleanupPolicyMismatch { .. }) => assert!(!self.config.cleanup_policy.compacts()),
+                    Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
+                        assert!(!self.config.cleanup_policy.compacts())
+                    }
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),
                 }
             }

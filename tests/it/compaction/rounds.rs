@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use taffrail::clock::Clock;
 use taffrail::config::{CleanerConfig, CleanupPolicy};
+use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason};
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::PartitionTestExt as _;
@@ -63,7 +64,10 @@ fn policy_change_interrupts_round() {
         }
         assert_eq!(cleaned_file_count(&storage), 0);
         assert_eq!((finish_round(&partition), record_lines(&partition)), (None, before), "after {steps} steps");
-        assert!(matches!(partition.compact_all_at(at_millis(1000)), Err(Error::CleanupPolicyMismatch { .. })));
+        assert!(matches!(
+            partition.compact_all_at(at_millis(1000)),
+            Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))
+        ));
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ClockReading, ManualClock};
 use taffrail::config::{CleanerConfig, CleanupPolicy, Durability, Ratio, Retention};
+use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, CompactionStopReason, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind, Storage};
@@ -121,7 +122,10 @@ fn records_without_key_are_removed() {
     let (partition, ..) = new_partition(config().cleanup_policy(CleanupPolicy::Delete));
     put(&partition, &[(None, Some("x"), 1), (Some(""), Some("empty"), 1), (None, Some("y"), 1)]);
     partition.roll().unwrap();
-    assert!(matches!(partition.compact_all_at(at_millis(1)), Err(Error::CleanupPolicyMismatch { .. })));
+    assert!(matches!(
+        partition.compact_all_at(at_millis(1)),
+        Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))
+    ));
     partition.set_config(config()).unwrap();
     compact(&partition, 1000);
     assert_eq!(record_lines(&partition), ["1  empty"], "an empty key is not a null key");

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, MonotonicTime, SystemClock};
 use taffrail::consumer::{CommittedOffset, OffsetResetPolicy, Position, StartOffset};
+use taffrail::error::GroupError;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::types::LeaderEpoch;
@@ -124,7 +125,10 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     let oversized = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
     let error = consumer.commit_offsets([(("orders", 0), oversized)]).unwrap_err();
-    assert!(matches!(error, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }), "{error}");
+    assert!(
+        matches!(error, Error::Group(GroupError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })),
+        "{error}"
+    );
     consumer.commit_offsets([(("orders", 0), CommittedOffset::from(Offset(1)).metadata("m".repeat(4096)))]).unwrap();
     // A commit that names an unknown partition is rejected as a whole.
     let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("a/b", 0), Offset(1))]);
@@ -382,7 +386,7 @@ fn rejects_offsets_above_i64_max(mode: Mode) {
         assert!(matches!(result, Err(Error::OffsetOutOfRange { requested, .. }) if requested == too_large));
         consumer.commit().unwrap();
         let result = consumer.commit_offsets([(("orders", 0), too_large)]);
-        assert!(matches!(result, Err(Error::InvalidRecord(_))), "{result:?}");
+        assert!(matches!(result, Err(Error::InvalidRecord { .. })), "{result:?}");
     }
     consumer.seek("orders", 0, Offset(i64::MAX as u64)).unwrap();
     consumer.commit().unwrap();

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use taffrail::Error;
+use taffrail::error::{GroupError, RequestError};
 use taffrail::storage::{Fault, MemoryStorage};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
@@ -113,10 +114,13 @@ fn stalled_member_is_removed_and_rejoins_with_new_id(mode: Mode) {
 
     listener.take_events();
     let error = stalled.commit().unwrap_err();
-    assert!(matches!(error, Error::UnknownMemberId { .. }), "{error}");
+    assert!(matches!(error, Error::Group(GroupError::UnknownMemberId { .. })), "{error}");
     // The poll reports the lost partition and returns the error from the listener's commit.
     let error = fixture.try_poll(&mut stalled).unwrap_err();
-    assert!(matches!(&error, Error::UnknownMemberId { member, .. } if Some(member) == id.as_ref()), "{error}");
+    assert!(
+        matches!(&error, Error::Group(GroupError::UnknownMemberId { member, .. }) if Some(member) == id.as_ref()),
+        "{error}"
+    );
     assert_eq!(listener.take_events(), [format!("lost {}", owned[0])]);
     assert!(stalled.last_error_partition().is_none() && assigned_names(&stalled).is_empty());
     let consumed = fixture.poll_for(&mut [&mut stalled, &mut other], 15);
@@ -188,21 +192,27 @@ fn duplicate_instance_id_fences_previous_member(mode: Mode) {
     let mut second = fixture.member("orders").instance_id("a").open().unwrap();
     fixture.join_and_drain(&mut second);
     let error = first.commit().unwrap_err();
-    assert!(matches!(error, Error::FencedInstanceId { .. }), "{error}");
+    assert!(matches!(error, Error::Group(GroupError::FencedInstanceId { .. })), "{error}");
     listener.take_events();
     let mut poll_error = None;
     for _ in 0..20 {
         fixture.advance(Duration::from_millis(500));
         let error = first.commit().unwrap_err();
-        assert!(matches!(error, Error::FencedInstanceId { .. }), "commits should stay fenced: {error}");
+        assert!(
+            matches!(error, Error::Group(GroupError::FencedInstanceId { .. })),
+            "commits should stay fenced: {error}"
+        );
         if let Err(error) = fixture.try_poll(&mut first) {
             poll_error = Some(error);
             break;
         }
     }
-    assert!(matches!(poll_error, Some(Error::FencedInstanceId { .. })), "{poll_error:?}");
+    assert!(matches!(poll_error, Some(Error::Group(GroupError::FencedInstanceId { .. }))), "{poll_error:?}");
     assert_eq!((listener.take_events(), assigned_names(&first).len()), (vec!["lost orders-0 orders-1".to_owned()], 0));
-    assert!(matches!(fixture.try_poll(&mut first), Err(Error::FencedInstanceId { .. })), "fencing should be permanent");
+    assert!(
+        matches!(fixture.try_poll(&mut first), Err(Error::Group(GroupError::FencedInstanceId { .. }))),
+        "fencing should be permanent"
+    );
     assert_eq!(listener.take_events(), Vec::<String>::new());
     let consumed = fixture.poll_for(&mut [&mut second], 10);
     assert_eq!((assigned_names(&second).len(), consumed[0].len()), (2, 2));
@@ -224,7 +234,9 @@ fn manually_assigned_consumer_can_commit_only_while_group_is_empty(mode: Mode) {
     // While the group has members, only they can commit.
     let mut member = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut member);
-    assert!(matches!(second.commit(), Err(Error::UnknownMemberId { member, .. }) if member.is_empty()));
+    assert!(
+        matches!(second.commit(), Err(Error::Group(GroupError::UnknownMemberId { member, .. })) if member.is_empty())
+    );
     member.close().unwrap();
     second.commit().unwrap();
     assert_eq!(committed_offset(&second, "orders", 2), Some(3));
@@ -252,7 +264,13 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
     );
     assert_invalid_config(consumer().subscribe(["orders"]).session_timeout(Duration::ZERO).open(), "session_timeout");
     for pattern in ["a(", ""] {
-        assert!(matches!(consumer().subscribe_pattern(pattern).open(), Err(Error::InvalidPattern { .. })), "{pattern}");
+        assert!(
+            matches!(
+                consumer().subscribe_pattern(pattern).open(),
+                Err(Error::Request(RequestError::InvalidPattern { .. }))
+            ),
+            "{pattern}"
+        );
     }
     assert!(matches!(consumer().subscribe(["a/b"]).open(), Err(Error::InvalidName { .. })));
     assert!(matches!(consumer().subscribe(["orders"]).instance_id("").open(), Err(Error::InvalidName { .. })));
@@ -262,11 +280,11 @@ fn invalid_config_is_rejected_without_side_effects(mode: Mode) {
 
     let mut unjoined = consumer().subscribe(["orders"]).open().unwrap();
     assert!(matches!(unjoined.subscribe(["a/b"]), Err(Error::InvalidName { .. })));
-    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::InvalidPattern { .. })));
+    assert!(matches!(unjoined.subscribe_pattern("a("), Err(Error::Request(RequestError::InvalidPattern { .. }))));
     assert!(matches!(unjoined.subscribe(Vec::<String>::new()), Err(Error::InvalidConfig { .. })));
     assert!(matches!(
         unjoined.commit_offsets([(("orders", 0), taffrail::Offset(1))]),
-        Err(Error::UnknownMemberId { .. })
+        Err(Error::Group(GroupError::UnknownMemberId { .. }))
     ));
 }
 

@@ -168,7 +168,7 @@ struct FailingListener;
 
 impl RebalanceListener for FailingListener {
     fn on_partitions_assigned(&mut self, _: &mut RebalanceContext<'_>, _: &[TopicPartition]) -> Result<()> {
-        Err(Error::InvalidRecord("injected listener failure"))
+        Err(Error::invalid_record("injected listener failure"))
     }
 }
 
@@ -176,7 +176,7 @@ fn listener_error_is_returned_and_rebalance_completes(mode: Mode) {
     let fixture = ClientFixture::with_topic(mode, "orders", 1);
     fixture.send("orders", 0, 2);
     let mut consumer = fixture.member("orders").rebalance_listener(FailingListener).open().unwrap();
-    assert!(matches!(fixture.poll(&mut consumer), Err(Error::InvalidRecord(_))));
+    assert!(matches!(fixture.poll(&mut consumer), Err(Error::InvalidRecord { .. })));
     assert_eq!((assigned_names(&consumer).len(), consumer.last_error_partition()), (1, None));
     assert_eq!(fixture.join_and_drain(&mut consumer).len(), 2);
 }

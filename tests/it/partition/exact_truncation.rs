@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use taffrail::config::{CleanupPolicy, Durability, HighWatermarkMode};
+use taffrail::error::RequestError;
 use taffrail::partition::{CompactionStatus, ReadLimit, TruncateMode};
 use taffrail::record::TransactionResult;
 use taffrail::storage::{Fault, FileStorage, MemoryStorage};
@@ -438,7 +439,7 @@ fn producer_continues_after_the_last_remaining_record() {
     truncate(&partition, 7).unwrap();
     for partition in [open(&storage.snapshot(), config()), partition] {
         let error = partition.append(&mut producer_batch(7..9, 10, /* is_transactional */ false)).unwrap_err();
-        assert!(matches!(error, Error::OutOfOrderSequence { .. }), "{error}");
+        assert!(matches!(error, Error::Request(RequestError::OutOfOrderSequence { .. })), "{error}");
         assert!(partition.append(&mut producer_batch(0..7, 0, /* is_transactional */ false)).unwrap().duplicate);
         assert_eq!(
             partition.append(&mut producer_batch(7..9, 7, /* is_transactional */ false)).unwrap().offsets,
@@ -530,6 +531,6 @@ fn reset_starts_a_partition_at_any_offset_on_disk() {
         assert_eq!(read_all(&open()).unwrap(), records(start..start + 3));
     }
     let partition = open();
-    assert!(matches!(partition.reset_to(Offset(u64::MAX)), Err(Error::InvalidRecord(_))));
+    assert!(matches!(partition.reset_to(Offset(u64::MAX)), Err(Error::InvalidRecord { .. })));
     assert_eq!(read_all(&partition).unwrap(), records(0..3));
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{CleanupPolicy, HighWatermarkMode, Retention, TimestampType};
+use taffrail::error::{DataError, RequestError};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
 use taffrail::types::{Compression, IsolationLevel, LeaderEpoch};
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
@@ -63,28 +64,34 @@ fn rejects_oversized_batch() {
 #[test]
 fn rejects_empty_batch() {
     let error = assert_rejected(&open(PartitionConfig::new()), &mut BatchBuilder::new());
-    assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
+    assert!(matches!(error, Error::InvalidRecord { .. }), "{error}");
 }
 
 #[test]
 fn rejects_null_key_on_compacted_partition() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
     let error = assert_rejected(&partition, &mut batch(&[Record::new("a").key("k"), Record::new("b")]));
-    assert!(matches!(error, Error::NullKey { index: 1, .. }), "{error}");
+    assert!(matches!(error, Error::Request(RequestError::NullKey { index: 1, .. })), "{error}");
 }
 
 #[test]
 fn rejects_out_of_range_timestamps() {
     let mut builder = BatchBuilder::new();
     let error = builder.push(&Record::new("v").timestamp(Timestamp(-2))).unwrap_err();
-    assert!(matches!(error, Error::InvalidTimestamp { timestamp: Timestamp(-2), .. }), "{error}");
+    assert!(
+        matches!(error, Error::Request(RequestError::InvalidTimestamp { timestamp: Timestamp(-2), .. })),
+        "{error}"
+    );
     assert!(builder.is_empty());
 
     let second = Some(Duration::from_secs(1));
     let partition = open(PartitionConfig::new().max_timestamp_before(second).max_timestamp_after(second));
     for invalid in [NOW.0 - 1_001, NOW.0 + 1_001] {
         let error = assert_rejected(&partition, &mut batch(&[Record::new("v").timestamp(Timestamp(invalid))]));
-        assert!(matches!(error, Error::InvalidTimestamp { timestamp, .. } if timestamp.0 == invalid), "{error}");
+        assert!(
+            matches!(error, Error::Request(RequestError::InvalidTimestamp { timestamp, .. }) if timestamp.0 == invalid),
+            "{error}"
+        );
     }
     for valid in [NOW.0 - 1_000, NOW.0 + 1_000] {
         partition.append(&mut batch(&[Record::new("v").timestamp(Timestamp(valid))])).unwrap().wait().unwrap();
@@ -151,7 +158,7 @@ fn rejects_unknown_format_version() {
     framed.extend_from_slice(&future_version);
     storage.set_contents(path, &framed).unwrap();
     let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
-    assert!(matches!(error, Error::UnsupportedVersion { found: 99, supported: 1, .. }), "{error}");
+    assert!(matches!(error, Error::Data(DataError::UnsupportedVersion { found: 99, supported: 1, .. })), "{error}");
     storage.set_contents(path, &valid).unwrap();
     open_on(&storage, PartitionConfig::new()).unwrap();
 }
@@ -176,7 +183,10 @@ fn rejects_legacy_message_formats() {
         storage.set_contents("data/wal-0/00000000000000000000.log", &message).unwrap();
         let error = open_on(&storage, PartitionConfig::new()).unwrap_err();
         assert!(
-            matches!(error, Error::LegacyFormat { position: 0, magic: found, .. } if found.cast_unsigned() == magic),
+            matches!(
+                error,
+                Error::Data(DataError::LegacyFormat { position: 0, magic: found, .. }) if found.cast_unsigned() == magic
+            ),
             "{error}"
         );
         let on_disk = storage.contents("data/wal-0/00000000000000000000.log").unwrap();
@@ -202,7 +212,7 @@ fn rejects_disabled_codec() {
     let mut builder = BatchBuilder::new().compression(Compression::Zstd);
     builder.push(&Record::new("v")).unwrap();
     let error = open(PartitionConfig::new()).append(&mut builder).unwrap_err();
-    assert!(matches!(error, Error::CodecDisabled { codec: "zstd", .. }), "{error}");
+    assert!(matches!(error, Error::Data(DataError::CodecDisabled { codec: "zstd", .. })), "{error}");
 }
 
 #[cfg(feature = "zstd")]
@@ -215,7 +225,7 @@ fn rejects_batch_above_decompression_limit() {
     partition.append(&mut builder).unwrap().wait().unwrap();
     partition.set_config(PartitionConfig::new().max_decompressed_bytes(10_000)).unwrap();
     let error = partition.read(Offset(0), ReadOptions::new()).unwrap_err();
-    assert!(matches!(error, Error::DecompressedSizeExceeded { limit: 10_000, .. }), "{error}");
+    assert!(matches!(error, Error::Data(DataError::DecompressedSizeExceeded { limit: 10_000, .. })), "{error}");
 }
 
 #[test]
@@ -288,14 +298,17 @@ fn rejects_use_after_close() {
 #[test]
 fn rejects_policy_violations() {
     let partition = open(PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact));
-    assert!(matches!(partition.delete_records(None), Err(Error::CleanupPolicyMismatch { .. })));
+    assert!(matches!(partition.delete_records(None), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))));
     assert!(matches!(
         partition.advance_high_watermark(Offset(0)),
         Err(Error::InvalidConfig { setting: "high_watermark_mode", .. })
     ));
     let partition = open(PartitionConfig::new().high_watermark_mode(HighWatermarkMode::Manual));
     assert!(matches!(partition.advance_high_watermark(Offset(1)), Err(Error::OffsetOutOfRange { .. })));
-    assert!(matches!(partition.begin_leader_epoch(LeaderEpoch(0)), Err(Error::InvalidLeaderEpoch { .. })));
+    assert!(matches!(
+        partition.begin_leader_epoch(LeaderEpoch(0)),
+        Err(Error::Request(RequestError::InvalidLeaderEpoch { .. }))
+    ));
 }
 
 #[test]

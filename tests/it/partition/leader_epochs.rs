@@ -99,7 +99,7 @@ fn non_increasing_entries_are_corrupt() {
     let lists: [&[(i32, u64)]; 5] =
         [&[(2, 6), (2, 8)], &[(3, 6), (2, 8)], &[(2, 6), (3, 6)], &[(2, 6), (3, 5)], &[(-1, 0), (3, 5)]];
     for list in lists {
-        assert!(matches!(LeaderEpochCache::from_entries(entries(list)), Err(Corruption::Malformed(_))), "{list:?}");
+        assert!(matches!(LeaderEpochCache::from_entries(entries(list)), Err(Corruption::Malformed { .. })), "{list:?}");
     }
     assert_eq!(LeaderEpochCache::from_entries(Vec::new()), Ok(LeaderEpochCache::new()));
     assert_eq!(LeaderEpochCache::from_entries(entries(&[(0, 0)])).unwrap().entries(), entries(&[(0, 0)]));

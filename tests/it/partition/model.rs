@@ -8,6 +8,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
+use taffrail::error::RequestError;
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::OwnedRecord;
 use taffrail::storage::MemoryStorage;
@@ -309,7 +310,9 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(offset);
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset < self.start),
-            Err(Error::BelowHighWatermark { .. }) => assert!(!force && offset < self.high_watermark),
+            Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
+                assert!(!force && offset < self.high_watermark)
+            }
             Err(error) => panic!("{error}"),
         }
     }
@@ -326,7 +329,9 @@ impl Model {
                 self.high_watermark = self.high_watermark.min(new_end);
                 assert_eq!(end.0, new_end);
             }
-            Err(Error::BelowHighWatermark { .. }) => assert!(!force && new_end < self.high_watermark),
+            Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
+                assert!(!force && new_end < self.high_watermark)
+            }
             Err(error) => panic!("{error}"),
         }
     }
@@ -346,7 +351,7 @@ impl Model {
                 assert_eq!(start.0, expected);
                 self.drop_below(expected);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::AboveHighWatermark { .. }) => {
+            Err(Error::OffsetOutOfRange { .. } | Error::Request(RequestError::AboveHighWatermark { .. })) => {
                 assert!(offset > self.high_watermark);
             }
             Err(error) => panic!("{error}"),
@@ -360,10 +365,10 @@ impl Model {
                 assert_eq!(start.0, offset);
                 self.drop_below(offset);
             }
-            Err(Error::OffsetOutOfRange { .. } | Error::AboveHighWatermark { .. }) => {
+            Err(Error::OffsetOutOfRange { .. } | Error::Request(RequestError::AboveHighWatermark { .. })) => {
                 assert!(offset > self.high_watermark);
             }
-            Err(Error::OffsetPinned { pinned, .. }) => {
+            Err(Error::Request(RequestError::OffsetPinned { pinned, .. })) => {
                 assert!(pinned.0 == self.pinned_offset() && self.pinned_offset() < offset);
             }
             Err(error) => panic!("{error}"),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{Durability, HighWatermarkMode};
+use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::record::{EndTxnMarker, TransactionResult, marker_batch, set_base_offset, set_leader_epoch};
 use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind};
@@ -258,7 +259,7 @@ fn reopen_preserves_manual_high_watermark() {
     assert_eq!(partition.high_watermark(), Offset(10));
     assert!(matches!(
         partition.truncate_to(Offset(0), TruncateMode::UncommittedOnly),
-        Err(Error::BelowHighWatermark { .. })
+        Err(Error::Request(RequestError::BelowHighWatermark { .. }))
     ));
 }
 
@@ -300,10 +301,10 @@ fn empty_epoch_survives_clean_shutdown() {
 fn append_rejects_offset_overflow() {
     let partition = open(&MemoryStorage::new(1));
     let error = partition.append_as_follower(&leader_batch(Offset::MAX.0, "v", 0), LeaderEpoch(0)).unwrap_err();
-    assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
+    assert!(matches!(error, Error::InvalidRecord { .. }), "{error}");
     let _ = partition.append_as_follower(&leader_batch(Offset::MAX.0 - 1, "v", 0), LeaderEpoch(0)).unwrap();
     let error = partition.append(&mut batch(1, "v")).unwrap_err();
-    assert!(matches!(error, Error::InvalidRecord(_)), "{error}");
+    assert!(matches!(error, Error::InvalidRecord { .. }), "{error}");
 }
 
 /// Concurrent readers must never observe an empty log during a reopen.

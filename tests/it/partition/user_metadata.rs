@@ -1,5 +1,6 @@
 //! Tests user metadata: a small value that an application can store with a standalone partition.
 
+use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
@@ -132,6 +133,9 @@ fn deletion_is_reported_once_an_older_value_has_been_read() {
 fn partition_of_a_log_has_no_value() {
     let fixture = ClientFixture::standalone(MemoryStorage::new(1));
     fixture.create_topic("t", 1);
-    assert!(matches!(fixture.partition("t", 0).set_user_metadata(b"v"), Err(Error::ManagedPartition { .. })));
+    assert!(matches!(
+        fixture.partition("t", 0).set_user_metadata(b"v"),
+        Err(Error::Request(RequestError::ManagedPartition { .. }))
+    ));
     assert_eq!(value(&fixture.partition("t", 0)), None);
 }

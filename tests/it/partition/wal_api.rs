@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, HighWatermarkMode, Retention};
-use taffrail::error::LogDirProblem;
+use taffrail::error::{LogDirProblem, RequestError};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::PartitionTestExt as _;
@@ -134,7 +134,10 @@ fn truncation_below_high_watermark_requires_force() {
         append(&partition, 3, 40);
     }
     let error = partition.truncate_to(Offset(4), TruncateMode::UncommittedOnly).unwrap_err();
-    assert!(matches!(error, Error::BelowHighWatermark { high_watermark: Offset(18), .. }), "{error}");
+    assert!(
+        matches!(error, Error::Request(RequestError::BelowHighWatermark { high_watermark: Offset(18), .. })),
+        "{error}"
+    );
     assert_eq!(partition.log_end_offset(), Offset(18));
     // Offset 4 is in the batch 3..6, which is removed entirely.
     assert_eq!(partition.truncate_as_follower(Offset(4), TruncateMode::Force).unwrap(), Offset(3));
@@ -205,7 +208,10 @@ fn pin_limits_log_start_offset() {
     let pin = partition.pin(Offset(5)).unwrap();
     assert_eq!(pin.offset(), Offset(5));
     assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(5));
-    assert!(matches!(partition.delete_records(Some(Offset(11))), Err(Error::OffsetPinned { pinned: Offset(5), .. })));
+    assert!(matches!(
+        partition.delete_records(Some(Offset(11))),
+        Err(Error::Request(RequestError::OffsetPinned { pinned: Offset(5), .. }))
+    ));
     assert_eq!(partition.log_start_offset(), Offset(5));
     drop(pin);
     assert_eq!(partition.advance_log_start_offset(Offset(11)).unwrap(), Offset(11));

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use taffrail::config::CleanupPolicy;
+use taffrail::error::RequestError;
 use taffrail::producer::Delivery;
 use taffrail::storage::Fault;
 use taffrail::{Acks, Error, Producer, Record, Timestamp};
@@ -34,9 +35,12 @@ fn send_enforces_exact_topic_limits(mode: Mode) {
     let producer = fixture.lingering_producer();
     let latest = fixture.now().0 + 60_000;
     let error = |record| producer.send("orders", record).unwrap_err();
-    assert!(matches!(error(record().timestamp(Timestamp(latest + 1))), Error::InvalidTimestamp { .. }));
+    assert!(matches!(
+        error(record().timestamp(Timestamp(latest + 1))),
+        Error::Request(RequestError::InvalidTimestamp { .. })
+    ));
     assert!(matches!(error(record().key("kk")), Error::BatchTooLarge { .. }));
-    assert!(matches!(error(Record::new("a")), Error::NullKey { .. }));
+    assert!(matches!(error(Record::new("a")), Error::Request(RequestError::NullKey { .. })));
     producer.send("orders", record().timestamp(Timestamp(latest))).unwrap();
     producer.flush().unwrap();
     assert_eq!(fixture.record_counts(), [1]);

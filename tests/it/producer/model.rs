@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, Retention};
+use taffrail::error::{RequestError, TransactionError};
 use taffrail::partition::{ReadLimit, TruncateMode};
 use taffrail::record::{EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage};
@@ -366,7 +367,7 @@ impl Model {
             }
             (
                 Expected::Duplicate { must_detect: false, .. } | Expected::OutOfOrder { .. },
-                Err(Error::OutOfOrderSequence { expected, .. }),
+                Err(Error::Request(RequestError::OutOfOrderSequence { expected, .. })),
             ) => {
                 if let Expected::OutOfOrder { expected: predicted_sequence } = prediction {
                     assert_eq!(expected.0, predicted_sequence, "{request:?}");
@@ -378,8 +379,13 @@ impl Model {
                 self.result_counts[3] += 1;
             }
             (Expected::ProducerFenced, Err(Error::ProducerFenced { .. })) => self.result_counts[4] += 1,
-            (Expected::InvalidTransactionState, Err(Error::InvalidTransactionState(_))) => self.result_counts[5] += 1,
-            (Expected::CoordinatorFenced, Err(Error::CoordinatorFenced { .. })) => self.result_counts[6] += 1,
+            (
+                Expected::InvalidTransactionState,
+                Err(Error::Transaction(TransactionError::InvalidTransactionState { .. })),
+            ) => self.result_counts[5] += 1,
+            (Expected::CoordinatorFenced, Err(Error::Transaction(TransactionError::CoordinatorFenced { .. }))) => {
+                self.result_counts[6] += 1
+            }
             _ => panic!("{request:?}: expected {prediction:?}, got {result:?}"),
         }
         self.sent.push(request);

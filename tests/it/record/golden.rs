@@ -222,18 +222,20 @@ fn vector_f_uses_zstd() {
 
 #[test]
 fn vectors_g_and_h_are_transaction_markers() {
-    let cases = [
-        ('G', TransactionResult::Committed, 42, T0 + 100, ControlRecord::Commit { coordinator_epoch: 9 }),
-        ('H', TransactionResult::Aborted, 43, T0 + 101, ControlRecord::Abort { coordinator_epoch: 9 }),
-    ];
-    for (letter, result, offset, timestamp, control) in cases {
+    let cases = [('G', TransactionResult::Committed, 42, T0 + 100), ('H', TransactionResult::Aborted, 43, T0 + 101)];
+    for (letter, result, offset, timestamp) in cases {
         let vector = vector(letter);
         let batches = parse(&vector.bytes);
         let header = single_batch(&batches).header();
         assert!(header.is_control() && header.is_transactional());
         assert_eq!((header.producer_id(), header.producer_epoch()), (Some(ProducerId(1000)), Some(ProducerEpoch(5))));
         assert_eq!((header.base_sequence(), header.last_sequence()), (None, None));
-        assert_eq!(single_batch(&batches).control(), Some(control));
+        let decoded = match single_batch(&batches).control() {
+            Some(ControlRecord::Commit { coordinator_epoch: 9, .. }) => TransactionResult::Committed,
+            Some(ControlRecord::Abort { coordinator_epoch: 9, .. }) => TransactionResult::Aborted,
+            other => panic!("unexpected control record {other:?}"),
+        };
+        assert_eq!(decoded, result);
 
         let mut bytes = marker_batch(&EndTxnMarker {
             result,

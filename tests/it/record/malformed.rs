@@ -1,7 +1,7 @@
 //! Checks that corrupt and malicious batches are rejected without panics or unbounded allocations.
 
 use bytes::Bytes;
-use taffrail::error::Corruption;
+use taffrail::error::{Corruption, DataError};
 use taffrail::record::{BatchHeader, Batches, HEADER_BYTES};
 use taffrail::types::{Compression, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Record, Timestamp};
@@ -110,7 +110,7 @@ fn rejects_truncated_payload_with_valid_checksum() {
 
 #[test]
 fn rejects_zeroed_header() {
-    assert_eq!(BatchHeader::parse(&[0; 100]), Err(Corruption::Length(0)));
+    assert!(matches!(BatchHeader::parse(&[0; 100]), Err(Corruption::Length { length: 0, .. })));
     assert!(matches!(BatchHeader::parse(&[0; 16]), Err(Corruption::Truncated { needed: 61, available: 16, .. })));
 }
 
@@ -130,11 +130,12 @@ fn validates_each_header_field() {
     assert_eq!(invalid_field(0, &(-1_i64).to_be_bytes()), ("baseOffset", -1));
     assert_eq!(invalid_field(0, &i64::MAX.to_be_bytes()), ("lastOffsetDelta", 1));
     assert!(parse_patched(0, &(i64::MAX - 1).to_be_bytes()).is_ok());
-    assert_eq!(parse_patched(8, &48_i32.to_be_bytes()), Err(Corruption::Length(48)));
-    assert_eq!(parse_patched(8, &(-1_i32).to_be_bytes()), Err(Corruption::Length(-1)));
+    assert!(matches!(parse_patched(8, &48_i32.to_be_bytes()), Err(Corruption::Length { length: 48, .. })));
+    assert!(matches!(parse_patched(8, &(-1_i32).to_be_bytes()), Err(Corruption::Length { length: -1, .. })));
     assert!(parse_patched(8, &i32::MAX.to_be_bytes()).is_ok());
     for magic in [0, 1, 3, -1_i8] {
-        assert_eq!(parse_patched(16, &magic.to_be_bytes()), Err(Corruption::Magic(magic)));
+        let result = parse_patched(16, &magic.to_be_bytes());
+        assert!(matches!(result, Err(Corruption::Magic { magic: found, .. }) if found == magic), "{result:?}");
     }
     for codec in 5..8_i16 {
         assert_eq!(invalid_field(21, &codec.to_be_bytes()), ("attributes", i64::from(codec)));
@@ -222,7 +223,7 @@ fn rejects_decompression_bomb() {
             let bytes = builder.encode().unwrap();
             assert!(bytes.len() < size / 10, "expected a high compression ratio, got {} bytes", bytes.len());
             match parse(bytes) {
-                Err(Error::DecompressedSizeExceeded { codec: reported, limit, .. }) => {
+                Err(Error::Data(DataError::DecompressedSizeExceeded { codec: reported, limit, .. })) => {
                     assert_eq!((reported, limit), (codec.name(), MAX_DECOMPRESSED_BYTES));
                 }
                 other => panic!("{}: {other:?}", codec.name()),
@@ -241,7 +242,7 @@ fn rejects_invalid_compressed_data() {
                     assert_eq!(reported, codec);
                 }
                 Err(Error::InvalidBatch { reason: Corruption::Record { .. }, .. }) => {} // The output was empty.
-                Err(Error::CodecDisabled { codec: reported, .. }) => assert_eq!(reported, codec),
+                Err(Error::Data(DataError::CodecDisabled { codec: reported, .. })) => assert_eq!(reported, codec),
                 other => panic!("{codec}: {other:?}"),
             }
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
+use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::testkit::PartitionTestExt as _;
@@ -118,7 +119,7 @@ impl Workload {
                     .or_else(|error| match error {
                         // This error is acceptable: a reopen has made the last batch durable in the meantime, which
                         // moved the high watermark past that batch.
-                        Error::BelowHighWatermark { .. } => Ok(()),
+                        Error::Request(RequestError::BelowHighWatermark { .. }) => Ok(()),
                         other => Err(other),
                     })
             });

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use taffrail::config::Retention;
+use taffrail::error::DataError;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
 use taffrail::{Error, ErrorKind, Log, Result, TopicConfig};
@@ -77,7 +78,7 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     let directory = METADATA_DIR.to_owned();
     assert!(error.to_string().contains(&directory), "byte {position} of {path}: {error}");
     let has_location = match error {
-        Error::Corrupt { .. } | Error::CorruptMetadataLog { .. } => true,
+        Error::Corrupt { .. } | Error::Data(DataError::CorruptMetadataLog { .. }) => true,
         Error::CorruptFile { path: file, .. } => file.ends_with("catalogue.taffrail"),
         _ => false,
     };
@@ -192,7 +193,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
         corrupted.set_contents(&path, &bytes[..length]).unwrap();
         let result = open(&corrupted).map(|log| describe_topics(&log));
         assert!(
-            matches!(result, Err(Error::CorruptMetadataLog { .. } | Error::Corrupt { .. })),
+            matches!(result, Err(Error::Data(DataError::CorruptMetadataLog { .. }) | Error::Corrupt { .. })),
             "{length}: {result:?}"
         );
     }
@@ -203,7 +204,7 @@ fn snapshot_with_missing_or_truncated_log_is_rejected() {
         corrupted.shared().remove(path.as_ref()).unwrap();
     }
     let result = open(&corrupted).map(|log| describe_topics(&log));
-    assert!(matches!(result, Err(Error::CorruptMetadataLog { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Data(DataError::CorruptMetadataLog { .. }))), "{result:?}");
 }
 
 /// A checkpoint may lack a checksum. A wrong log start offset could make the metadata log appear empty, so that every

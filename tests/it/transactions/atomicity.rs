@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::config::{CorruptionPolicy, Durability};
+use taffrail::error::TransactionError;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::record::{BatchHeader, EndTxnMarker, TransactionResult, TransactionVersion};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
@@ -88,7 +89,7 @@ fn only_committed_records_are_visible(mode: Mode) {
             } else {
                 drop(transaction);
             }
-            assert!(matches!(buffered.wait(), Err(Error::TransactionAborted)));
+            assert!(matches!(buffered.wait(), Err(Error::Transaction(TransactionError::TransactionAborted))));
         }
         let last = producer.begin().unwrap();
         last.send("orders", Record::new("z").partition(0)).unwrap();
@@ -152,7 +153,13 @@ fn timed_out_transaction_is_aborted_and_producer_continues(mode: Mode) {
             assert!(late_send.is_err());
         }
         let result = slow.commit();
-        assert!(matches!(result, Err(Error::TransactionTimedOut { ref id, .. }) if id == "billing"), "{result:?}");
+        assert!(
+            matches!(
+                result,
+                Err(Error::Transaction(TransactionError::TransactionTimedOut { ref id, .. })) if id == "billing"
+            ),
+            "{result:?}"
+        );
         commit_one(&mut producer, "next");
     }
     tick_for(&fixture, Duration::from_millis(100));
@@ -234,10 +241,10 @@ fn poisoned_partition_receives_marker_after_reopen() {
     let next = producer.begin().unwrap();
     let result = next.send("orders", Record::new("b").partition(0)).unwrap().wait();
     assert!(
-        matches!(result, Err(Error::ConcurrentTransactions)),
+        matches!(result, Err(Error::Transaction(TransactionError::ConcurrentTransactions))),
         "the previous transaction has not completed: {result:?}"
     );
-    assert_eq!(Error::ConcurrentTransactions.kind(), ErrorKind::Retriable);
+    assert_eq!(Error::Transaction(TransactionError::ConcurrentTransactions).kind(), ErrorKind::Retriable);
     next.abort().unwrap();
     fixture.log.reopen_partition("invoices", 0).unwrap();
     tick_for(&fixture, Duration::from_secs(1));
@@ -354,7 +361,7 @@ fn with_zombie_transaction(
     let result = transaction.commit();
     let is_expected = match &result {
         Err(Error::ProducerFenced { .. }) => is_fenced,
-        Err(Error::TransactionTimedOut { .. }) => !is_fenced,
+        Err(Error::Transaction(TransactionError::TransactionTimedOut { .. })) => !is_fenced,
         _ => false,
     };
     assert!(is_expected, "{result:?}");
@@ -620,7 +627,7 @@ fn timed_out_producer_continues_after_coordinator_reload() {
     fixture.log.transactional_producer("billing").open().unwrap_err();
     fixture.storage.clear_faults();
     let result = transaction.commit();
-    assert!(matches!(result, Err(Error::TransactionAborted)), "{result:?}");
+    assert!(matches!(result, Err(Error::Transaction(TransactionError::TransactionAborted))), "{result:?}");
     commit_one(&mut producer, "next");
     tick_for(&fixture, Duration::from_millis(100));
     assert_eq!(committed_values(&fixture, "orders"), set(&["next"]));

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use taffrail::consumer::{PartitionSelector, RebalanceContext, RebalanceListener};
+use taffrail::error::GroupError;
 use taffrail::producer::{Transaction, TransactionalProducer};
 use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
@@ -79,7 +80,7 @@ fn assert_rejected_after_rejoin(fixture: &ClientFixture, consumer: &mut Consumer
     }
     assert!(reprocessed > 0);
     let result = transaction.send_offsets(consumer.transaction_offsets());
-    assert!(matches!(result, Err(Error::RevokedBeforeCommit { .. })), "{result:?}");
+    assert!(matches!(result, Err(Error::Group(GroupError::RevokedBeforeCommit { .. }))), "{result:?}");
 }
 
 /// Returns the number of committed output records for each input record.
@@ -129,8 +130,11 @@ fn revocation_fails_only_current_transaction(mode: Mode) {
         let revoked = u32::from(first.assignment()[0].partition == 0);
         if recovery == "seek after rejection" || recovery == "continue after rejection" {
             let result = transaction.send_offsets(first.transaction_offsets());
-            let is_expected_error = matches!(&result, Err(Error::RevokedBeforeCommit { group, partition, .. })
-                if group == "g" && partition.to_string() == format!("orders-{revoked}"));
+            let is_expected_error = matches!(
+                &result,
+                Err(Error::Group(GroupError::RevokedBeforeCommit { group, partition, .. }))
+                    if group == "g" && partition.to_string() == format!("orders-{revoked}")
+            );
             assert!(is_expected_error, "{result:?}");
             assert!(matches!(transaction.commit(), Err(Error::TransactionAbortable { .. })));
         } else {
@@ -175,7 +179,7 @@ fn fenced_membership_fails_transaction(mode: Mode) {
     let mut second = member();
     assert!(fixture.poll(&mut second).is_ok());
     fixture.advance(Duration::from_secs(6));
-    assert!(matches!(fixture.poll(&mut first), Err(Error::FencedInstanceId { .. })));
+    assert!(matches!(fixture.poll(&mut first), Err(Error::Group(GroupError::FencedInstanceId { .. }))));
     first.subscribe(["orders"]).unwrap();
     assert_rejected_after_rejoin(&fixture, &mut first, &transaction);
 }

@@ -84,7 +84,7 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
             let pending = lingering.as_ref().ok().and_then(|producer| producer.send("t", Record::new("a")).ok());
             healthy.create_topic("u", topic_config()).unwrap();
             assert!(
-                matches!(faulty.cluster().unwrap().wait_for_nodes(4, WATCHDOG), Err(Error::Internal(_))),
+                matches!(faulty.cluster().unwrap().wait_for_nodes(4, WATCHDOG), Err(Error::Internal { .. })),
                 "{fault:?}"
             );
             assert!(pending.is_none_or(|delivery| delivery.wait().is_err()));

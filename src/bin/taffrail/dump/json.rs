@@ -88,7 +88,7 @@ fn control_record(control: ControlRecord) -> String {
         _ => "UNKNOWN",
     };
     let mut fields = vec![("type", string(name))];
-    if let ControlRecord::Abort { coordinator_epoch } | ControlRecord::Commit { coordinator_epoch } = control {
+    if let ControlRecord::Abort { coordinator_epoch, .. } | ControlRecord::Commit { coordinator_epoch, .. } = control {
         fields.push(("coordinator_epoch", coordinator_epoch.to_string()));
     }
     object(&fields)

@@ -130,10 +130,10 @@ fn describe_attributes(batch: &Batch<'_>) -> String {
         }
     }
     match batch.control() {
-        Some(ControlRecord::Abort { coordinator_epoch }) => {
+        Some(ControlRecord::Abort { coordinator_epoch, .. }) => {
             notes.push(format!("ABORT, coordinator epoch {coordinator_epoch}"));
         }
-        Some(ControlRecord::Commit { coordinator_epoch }) => {
+        Some(ControlRecord::Commit { coordinator_epoch, .. }) => {
             notes.push(format!("COMMIT, coordinator epoch {coordinator_epoch}"));
         }
         Some(other) => notes.push(format!("{other:?}")),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
 use taffrail::config::{ClusterConfig, Durability};
+use taffrail::error::ClusterError;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder};
 
@@ -155,7 +156,7 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
     while !interrupt.is_requested() {
         match log.cluster()?.wait_for_nodes(node_count, CHECK_INTERVAL) {
             Ok(()) => break,
-            Err(Error::WaitTimedOut { condition, .. }) => {
+            Err(Error::Cluster(ClusterError::WaitTimedOut { condition, .. })) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
                     note(format_args!("waiting for {condition}\n{}", transport.status()));
                     noted_at = Instant::now();

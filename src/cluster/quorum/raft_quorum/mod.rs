@@ -29,7 +29,7 @@ use bytes::Bytes;
 
 use self::member::Member;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, LogDirProblem};
+use crate::error::{ClusterError, Error, LogDirProblem};
 use crate::log::metadata::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, PersistSeq, QuorumContext, QuorumStatus, Role,
     VoterChange, VoterChangeError,
@@ -66,7 +66,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// - Audits flag `protobuf` 2.28 (RUSTSEC-2024-0437, a stack overflow when parsing) and `fxhash` (RUSTSEC-2025-0057,
 ///   unmaintained). This quorum never parses protobuf.
 /// - It panics if one of its invariants is violated. The quorum catches the panic, stops, and reports
-///   [`Error::QuorumStopped`] in its status.
+///   [`ClusterError::QuorumStopped`] in its status.
 pub struct RaftQuorum {
     member: Member,
     error: Option<Error>,
@@ -100,7 +100,7 @@ impl RaftQuorum {
         match result {
             Ok(value) => Some(value),
             Err(reason) => {
-                self.error = Some(Error::QuorumStopped { reason });
+                self.error = Some(Error::Cluster(ClusterError::QuorumStopped { reason }));
                 None
             }
         }
@@ -148,7 +148,7 @@ impl MetadataQuorum for RaftQuorum {
     fn on_snapshot_created(&mut self, last_included: EntryId, snapshot: Bytes) {
         let result = self.run(|member| member.compact(last_included, snapshot));
         if let Some(Err(reason)) = result {
-            self.error = Some(Error::QuorumStopped { reason });
+            self.error = Some(Error::Cluster(ClusterError::QuorumStopped { reason }));
         }
     }
 

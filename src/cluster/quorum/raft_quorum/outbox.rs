@@ -124,7 +124,7 @@ impl Outbox {
                         self.waiting.push_front((seq, next));
                         let start = self.announced.high_watermark;
                         self.announced.high_watermark = high_watermark;
-                        return Some(Output::Committed(start..high_watermark));
+                        return Some(Output::Committed { range: start..high_watermark });
                     }
                     if epoch != self.announced.epoch || leader != self.announced.leader {
                         self.announced.epoch = epoch;

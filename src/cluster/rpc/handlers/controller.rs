@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::cluster::membership::{ControllerService, TOPIC_RESOURCE, is_unavailable};
 use crate::cluster::rpc::router::{RequestContext, Router};
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{
     Command, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition,
     ReplicaLog, ReplicaReport, Reply, is_internal,
@@ -32,7 +32,7 @@ use crate::protocol::{
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 use crate::util::collections::SortedMap;
 
-const UNEXPECTED_REPLY: Error = Error::Internal("the controller's reply does not match the command");
+const UNEXPECTED_REPLY: Error = Error::Internal { reason: "the controller's reply does not match the command" };
 
 pub(crate) fn register(router: &Router, service: &Arc<ControllerService>) {
     add(router, service, Handler::register_node);
@@ -92,7 +92,7 @@ impl Handler {
         // receive replicas, or take over the id of a node that is down. The node detects the mismatch itself in its
         // next metadata fetch.
         if request.log_id.is_some() && request.log_id != self.service.image().log_id() {
-            return Err(Error::NodeUnavailable { node: id });
+            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: id }));
         }
         let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
         let registration =
@@ -459,6 +459,7 @@ mod tests {
     use crate::cluster::startup::{format_voter, open_member};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{CleanerConfig, ClusterConfig, GroupConfig};
+    use crate::error::ClusterError;
     use crate::log::node::Node;
     use crate::log::startup::NodeOptions;
     use crate::storage::MemoryStorage;
@@ -512,14 +513,20 @@ mod tests {
             call(&node, &ElectLeadersRequest { election_type: 1, ..Default::default() }).err(),
             call(&node, &FetchSnapshotRequest::default()).err(),
         ];
-        assert!(errors.iter().all(|error| matches!(error, Some(Error::InvalidRequest { .. }))), "{errors:?}");
+        assert!(
+            errors.iter().all(|error| matches!(error, Some(Error::Cluster(ClusterError::InvalidRequest { .. })))),
+            "{errors:?}"
+        );
         for broker_epoch in [0, version + 1] {
             let errors = [
                 call(&node, &BrokerHeartbeatRequest { broker_epoch, want_shut_down: true, ..Default::default() }).err(),
                 call(&node, &AlterPartitionRequest { broker_epoch, ..Default::default() }).err(),
                 call(&node, &ReportReplicasRequest { broker_epoch, ..Default::default() }).err(),
             ];
-            assert!(errors.iter().all(|error| matches!(error, Some(Error::StaleNodeEpoch { .. }))), "{errors:?}");
+            assert!(
+                errors.iter().all(|error| matches!(error, Some(Error::Protocol(ProtocolError::StaleNodeEpoch { .. })))),
+                "{errors:?}"
+            );
         }
         call(&node, &QuorumMessageRequest::default()).unwrap();
         let response = call(&node, &FetchMetadataRequest { start: Some(Offset::MAX), ..Default::default() }).unwrap();

@@ -160,6 +160,7 @@ mod tests {
     use crate::cluster::peers::testing::{new_router, router_of};
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
+    use crate::error::{ClusterError, ProtocolError};
     use crate::log::handle::Log;
     use crate::log::node::Node;
     use crate::protocol::{FetchPartition, FetchTopic, ListOffsetsTopic, ReplicaState, Request};
@@ -199,16 +200,22 @@ mod tests {
             call(&list_offsets_request(None, LATEST_TIMESTAMP)).err(),
             call(&list_offsets_request(Some(UNKNOWN), -7)).err(),
         ] {
-            assert!(matches!(error, Some(Error::InvalidRequest { .. })), "{error:?}");
+            assert!(matches!(error, Some(Error::Cluster(ClusterError::InvalidRequest { .. }))), "{error:?}");
         }
     }
 
     #[test]
     fn unknown_topic_is_reported_for_its_partitions() {
         let fetched = call(&fetch_request(1)).unwrap();
-        assert!(matches!(fetched.responses[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
+        assert!(matches!(
+            fetched.responses[0].partitions[0].error,
+            Some(Error::Protocol(ProtocolError::UnknownTopicId { id: UNKNOWN }))
+        ));
         let listed = call(&list_offsets_request(Some(UNKNOWN), LATEST_TIMESTAMP)).unwrap();
-        assert!(matches!(listed.topics[0].partitions[0].error, Some(Error::UnknownTopicId { id: UNKNOWN })));
+        assert!(matches!(
+            listed.topics[0].partitions[0].error,
+            Some(Error::Protocol(ProtocolError::UnknownTopicId { id: UNKNOWN }))
+        ));
     }
 
     #[test]
@@ -236,7 +243,14 @@ mod tests {
         let response = node.scheduler().block_on(router_of(node).call(id, &request, MonotonicTime(u64::MAX))).unwrap();
         let errors: Vec<_> = response.unwrap().responses[0].partitions.iter().map(|data| data.error.clone()).collect();
         assert!(
-            matches!(errors[..], [Some(Error::FencedLeaderEpoch { .. }), None, Some(Error::UnknownLeaderEpoch { .. })]),
+            matches!(
+                errors[..],
+                [
+                    Some(Error::Protocol(ProtocolError::FencedLeaderEpoch { .. })),
+                    None,
+                    Some(Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. }))
+                ]
+            ),
             "{errors:?}"
         );
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::clock::MonotonicTime;
 use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
 use crate::cluster::rpc::router::Router;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
@@ -45,7 +45,7 @@ impl ProduceHandler {
         let count: usize = topic_data.iter().map(|topic| topic.partition_data.len()).sum();
         if !(1..=MAX_REQUEST_BATCHES).contains(&count) {
             let reason = format!("a produce request must have 1 to {MAX_REQUEST_BATCHES} batches, got {count}");
-            return Err(Error::InvalidRequest { reason });
+            return Err(Error::Cluster(ClusterError::InvalidRequest { reason }));
         }
         let deadline = deadline.min(self.executor.now().after(timeout));
         let transactional_id = transactional_id.map(Arc::from);
@@ -117,7 +117,7 @@ impl PendingBatch {
                 response.log_append_time = append_time;
             }
             Poll::Ready(Err(error)) => response.error = Some(error),
-            Poll::Pending => response.error = Some(Error::RequestTimedOut { node }),
+            Poll::Pending => response.error = Some(Error::Cluster(ClusterError::RequestTimedOut { node })),
         }
         response
     }
@@ -145,6 +145,7 @@ mod tests {
     use crate::cluster::peers::testing::router_of;
     use crate::cluster::transport::InProcessNetwork;
     use crate::config::{ClusterConfig, TopicConfig};
+    use crate::error::{ProtocolError, RequestError, TransactionError};
     use crate::log::handle::Log;
     use crate::record::builder::{BatchBuilder, Record};
     use crate::storage::MemoryStorage;
@@ -210,10 +211,10 @@ mod tests {
             [
                 Err(Error::InvalidBatch { .. }),
                 Err(Error::InvalidBatch { .. }),
-                Err(Error::InvalidRecord(_)),
+                Err(Error::InvalidRecord { .. }),
                 Err(Error::UnknownPartition { .. }),
-                Err(Error::UnknownLeaderEpoch { .. }),
-                Err(Error::OutOfOrderSequence { .. }),
+                Err(Error::Protocol(ProtocolError::UnknownLeaderEpoch { .. })),
+                Err(Error::Request(RequestError::OutOfOrderSequence { .. })),
                 Err(Error::BatchTooLarge { .. }),
                 Ok(Offset(0)),
             ]
@@ -226,9 +227,12 @@ mod tests {
         let (log, topic) = start();
         let send = |topic, count| produce(&log, None, topic, vec![batch(|_| {}); count]);
         for count in [0, MAX_REQUEST_BATCHES + 1] {
-            assert!(matches!(send(topic, count), Err(Error::InvalidRequest { .. })));
+            assert!(matches!(send(topic, count), Err(Error::Cluster(ClusterError::InvalidRequest { .. }))));
         }
-        assert!(matches!(send(TopicId([9; 16]), 1).unwrap()[0], Err(Error::UnknownTopicId { .. })));
+        assert!(matches!(
+            send(TopicId([9; 16]), 1).unwrap()[0],
+            Err(Error::Protocol(ProtocolError::UnknownTopicId { .. }))
+        ));
         log.transactional_producer("id").open().unwrap();
         let internal = log.node().local_topics().get("__transaction_state").unwrap().id;
         assert!(matches!(send(internal, 1).unwrap()[0], Err(Error::InvalidName { .. })));
@@ -255,10 +259,16 @@ mod tests {
         transaction.abort().unwrap();
         let current = (producer.producer_id(), producer.epoch());
 
-        assert!(matches!(send(Some("id"), aborted, 0), Err(Error::ProducerFenced { .. } | Error::TransactionAborted)));
-        assert!(matches!(send(None, current, 0), Err(Error::InvalidRecord(_))));
-        assert!(matches!(send(Some("another"), current, 0), Err(Error::InvalidProducerIdMapping { .. })));
-        assert!(matches!(send(Some("id"), current, 1), Err(Error::OutOfOrderSequence { .. })));
+        assert!(matches!(
+            send(Some("id"), aborted, 0),
+            Err(Error::ProducerFenced { .. } | Error::Transaction(TransactionError::TransactionAborted))
+        ));
+        assert!(matches!(send(None, current, 0), Err(Error::InvalidRecord { .. })));
+        assert!(matches!(
+            send(Some("another"), current, 0),
+            Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
+        ));
+        assert!(matches!(send(Some("id"), current, 1), Err(Error::Request(RequestError::OutOfOrderSequence { .. }))));
         assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset(0));
         assert!(matches!(send(Some("id"), current, 0), Ok(Offset(0))));
     }

@@ -6,8 +6,8 @@
 //! - If call A finished or was abandoned before call B was sent to the same node, A's handler never starts after B's.
 //!   The exception is that [control handlers](Router::register_control) have their own task queue, so they are not
 //!   ordered relative to other handlers. Concurrent calls may be reordered.
-//! - [`Error::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the response
-//!   can no longer arrive, for example because the peer has restarted.
+//! - [`ClusterError::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the
+//!   response can no longer arrive, for example because the peer has restarted.
 //!
 //! # Protocol
 //!
@@ -43,7 +43,7 @@ use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::Transport;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::backoff::Backoff;
@@ -216,17 +216,19 @@ impl Router {
                 },
                 Outcome::Unknown => {
                     self.env.check_open()?;
-                    Err(Error::RequestTimedOut { node: to })
+                    Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
                 }
-                Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::InconsistentClusterId {
-                    path: self.env.directory().to_owned(),
-                    found: format!("cluster {}", self.cluster_id()),
-                    expected: format!("cluster {cluster_id} (from node {to})"),
-                }),
-                Outcome::Rejected { version, .. } => Err(Error::UnsupportedProtocol {
+                Outcome::Rejected { version: VERSION, cluster_id } => {
+                    Err(Error::Data(DataError::InconsistentClusterId {
+                        path: self.env.directory().to_owned(),
+                        found: format!("cluster {}", self.cluster_id()),
+                        expected: format!("cluster {cluster_id} (from node {to})"),
+                    }))
+                }
+                Outcome::Rejected { version, .. } => Err(Error::Cluster(ClusterError::UnsupportedProtocol {
                     node: to,
                     feature: format!("protocol version {VERSION} (it uses version {version})"),
-                }),
+                })),
             }
         })
     }
@@ -335,7 +337,9 @@ impl Router {
             Ok(()) => encode_error(&error).into(),
             // During shutdown, replace the error with a retriable one. An error such as a missing handler would stop
             // the caller from retrying.
-            Err(_) => encode_error(&Error::NodeUnavailable { node: self.env.node_id() }).into(),
+            Err(_) => {
+                encode_error(&Error::Protocol(ProtocolError::NodeUnavailable { node: self.env.node_id() })).into()
+            }
         });
         // Send first, so that the reply to a concurrent probe cannot overtake the response.
         self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
@@ -350,16 +354,16 @@ impl Router {
             return Ok(Arc::clone(handler));
         }
         self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-        Err(Error::UnsupportedProtocol {
+        Err(Error::Cluster(ClusterError::UnsupportedProtocol {
             node: self.env.node_id(),
             feature: format!("version {version} of API key {key}"),
-        })
+        }))
     }
 
     async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
         let handling = handler(context, payload).map_err(|error| self.malformed(error))?;
         let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
-            return Err(Error::RequestTimedOut { node: self.env.node_id() });
+            return Err(Error::Cluster(ClusterError::RequestTimedOut { node: self.env.node_id() }));
         };
         let response = result?;
         check_size(&response)?;
@@ -449,7 +453,7 @@ fn new_incarnation(env: &Environment) -> u64 {
 fn check_size(payload: &Encoded) -> Result<()> {
     let size = payload_len(payload);
     if size > MAX_PAYLOAD_BYTES {
-        return Err(Error::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES });
+        return Err(Error::Protocol(ProtocolError::RequestTooLarge { size, limit: MAX_PAYLOAD_BYTES }));
     }
     Ok(())
 }

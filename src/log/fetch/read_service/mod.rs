@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::fetch::ParkedFetches;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::controller_client::ControllerClient;
@@ -57,7 +57,7 @@ impl<T> PartitionQuery<T> {
         let topic = topics.get_by_id(self.topic_id)?;
         let replica = topic.replica(self.partition)?;
         if !topic.route(self.partition)?.is_in_sync() {
-            return Err(Error::NotLeader { partition: replica.partition().name().clone() });
+            return Err(Error::Cluster(ClusterError::NotLeader { partition: replica.partition().name().clone() }));
         }
         replica.check_readable_follower(self.leader_epoch)?;
         Ok(Arc::clone(replica))
@@ -242,7 +242,11 @@ impl ReadService {
         for (query, result) in selected {
             match query.leader(&self.topics) {
                 Ok(leader) if is_metadata_current || is_confirmed(&leader) => {}
-                Ok(leader) => *result = Err(Error::OffsetNotAvailable { partition: leader.partition().name().clone() }),
+                Ok(leader) => {
+                    *result = Err(Error::Cluster(ClusterError::OffsetNotAvailable {
+                        partition: leader.partition().name().clone(),
+                    }))
+                }
                 Err(error) => *result = Err(error),
             }
         }

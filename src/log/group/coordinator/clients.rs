@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{GroupCoordinator, GroupRequest};
-use crate::error::{Error, Result};
+use crate::error::{Error, GroupError, ProtocolError, Result, TransactionError};
 use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
 use crate::log::manager::local_topics::{LocalTopics, Target};
 use crate::types::{ProducerId, TopicId};
@@ -21,16 +21,16 @@ impl ClientRequests<'_> {
     /// Runs a command that writes no offsets.
     ///
     /// A client can learn of this node's election before the node starts to load the shard. It then gets
-    /// [`Error::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
+    /// [`GroupError::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
     pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
         self.0.env.check_open()?;
         let request = GroupRequest::from(command);
         let group = request.group().to_owned();
         let result = self.0.handle(request).await;
-        if let Err(Error::NotCoordinator { partition }) = &result
+        if let Err(Error::Protocol(ProtocolError::NotCoordinator { partition })) = &result
             && self.0.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
         {
-            return Err(Error::CoordinatorLoading { group });
+            return Err(Error::Group(GroupError::CoordinatorLoading { group }));
         }
         result
     }
@@ -79,7 +79,7 @@ impl ClientRequests<'_> {
             let attempt = GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() };
             match self.0.submit_to_shard(context, attempt) {
                 Ok((responder, _)) => return self.0.runtime.complete(context, &responder).await,
-                Err(Error::ConcurrentTransactions) => {}
+                Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -92,7 +92,9 @@ impl ClientRequests<'_> {
             let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
             // The command may have been queued behind a marker, and have run later without waking anyone.
             self.0.with_context(context, self.0.env.now(), |_| {});
-            let Reply::Classic(reply) = reply? else { return Err(Error::Internal("expected a classic reply")) };
+            let Reply::Classic(reply) = reply? else {
+                return Err(Error::Internal { reason: "expected a classic reply" });
+            };
             let ClassicReply::Waiting(ticket) = *reply else { return Ok(*reply) };
             let is_waiting = || {
                 self.0.env.check_open().is_ok()

@@ -19,7 +19,7 @@ use std::time::Duration;
 use self::context::{GroupContext, ShardMetadata};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::GroupConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::coordinator::runtime::{CoordinatorKind, CoordinatorRuntime, shard_index};
 use crate::log::coordinator::shard_driver::{Input, Responder};
 use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
@@ -384,7 +384,7 @@ pub(crate) struct GroupRequest {
     /// was elected again, and overwrite what another coordinator accepted in between.
     pub(crate) coordinator_epoch: Option<LeaderEpoch>,
     /// A producer, and the number of markers that the shard had received when its transaction was verified. The request
-    /// fails with [`Error::ConcurrentTransactions`] if a later marker may belong to that producer.
+    /// fails with [`TransactionError::ConcurrentTransactions`] if a later marker may belong to that producer.
     pub(crate) verified_at: Option<(ProducerId, u64)>,
 }
 
@@ -434,7 +434,7 @@ impl GroupRequest {
         if let Some((producer, marker_count)) = self.verified_at
             && context.markers.has_since(producer, marker_count)
         {
-            return Err(Error::ConcurrentTransactions);
+            return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
         }
         self.check_topic_ids(|name| topics.id(name))
     }

@@ -15,7 +15,7 @@ use super::state::{GroupCoordinatorShard, MemberTimers, TransientState};
 use super::validation::{check_details, check_group_id, check_name, check_timeout};
 use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
-use crate::error::{Error, MembershipProblem, Result};
+use crate::error::{Error, GroupError, MembershipProblem, Result};
 
 /// Maximum number of departed members that the coordinator remembers so that it can reject their delayed joins.
 const MAX_DEPARTED_MEMBERS: usize = 10_000;
@@ -151,7 +151,7 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
     let HeartbeatRequest { group, member_id, details, report, .. } = request;
     if state.transient.classic.get(&group).is_some() {
         let reason = "its members use the classic protocol; stop them first, or use another group".to_owned();
-        return Err(Error::InconsistentGroupProtocol { group, reason });
+        return Err(Error::Group(GroupError::InconsistentGroupProtocol { group, reason }));
     }
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
     let existing = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id)).cloned();
@@ -166,13 +166,15 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
     let grows_group = previous_id.is_none() && existing.is_none();
     if grows_group && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
     {
-        return Err(Error::GroupMaxSizeReached { group, limit });
+        return Err(Error::Group(GroupError::GroupMaxSizeReached { group, limit }));
     }
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
     if let Some(tombstone) = state.group(&group).and_then(|entry| entry.classic_tombstone(&group)) {
         staged.push(tombstone);
     }
-    let Some(resolver) = &mut state.transient.resolver else { return Err(Error::CoordinatorLoading { group }) };
+    let Some(resolver) = &mut state.transient.resolver else {
+        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
+    };
     let event = Event::MemberMetadata {
         group: group.clone(),
         member_id: member_id.clone(),
@@ -307,7 +309,7 @@ fn keep_alive(
         return Err(fenced_epoch_error(&group, &member_id, epoch));
     };
     if state.transient.resolver.is_none() {
-        return Err(Error::CoordinatorLoading { group });
+        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
     }
     if state.transient.is_stale_report(&group, &member_id, &report) {
         let reply = build_response(&state.transient, &group, &member_id, Some(current), &report);
@@ -508,21 +510,35 @@ pub(super) fn unfenced_member<'a>(
     if let Some(instance_id) = instance_id
         && consumer_group.instance_owner(instance_id).is_some()
     {
-        return Err(Error::FencedInstanceId { group: group.to_owned(), instance: instance_id.to_owned() });
+        return Err(Error::Group(GroupError::FencedInstanceId {
+            group: group.to_owned(),
+            instance: instance_id.to_owned(),
+        }));
     }
     Err(unknown_member_error(group, member_id))
 }
 
 fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
-    Error::FencedInstanceId { group: group.to_owned(), instance: member.instance_id().cloned().unwrap_or_default() }
+    Error::Group(GroupError::FencedInstanceId {
+        group: group.to_owned(),
+        instance: member.instance_id().cloned().unwrap_or_default(),
+    })
 }
 
 pub(super) fn unknown_member_error(group: &str, member_id: &str) -> Error {
-    Error::UnknownMemberId { group: group.to_owned(), member: member_id.to_owned(), reason: MembershipProblem::Removed }
+    Error::Group(GroupError::UnknownMemberId {
+        group: group.to_owned(),
+        member: member_id.to_owned(),
+        reason: MembershipProblem::Removed,
+    })
 }
 
 pub(super) fn fenced_epoch_error(group: &str, member_id: &str, epoch: Epoch) -> Error {
-    Error::FencedMemberEpoch { group: group.to_owned(), member: member_id.to_owned(), epoch: epoch.0 }
+    Error::Group(GroupError::FencedMemberEpoch {
+        group: group.to_owned(),
+        member: member_id.to_owned(),
+        epoch: epoch.0,
+    })
 }
 
 /// Returns whether changing a member's details from `old` to `new` can affect the target assignment.

@@ -38,7 +38,7 @@ use super::protocol::{
 };
 use super::stepped_clock::SteppedClock;
 use crate::clock::MonotonicTime;
-use crate::error::{Error, MembershipProblem, Result};
+use crate::error::{Error, GroupError, MembershipProblem, RequestError, Result};
 use crate::types::TopicId;
 use crate::util::random::Random;
 
@@ -211,21 +211,23 @@ impl MemberStateMachine {
         let Some(in_flight) = in_flight else { return };
         match response {
             Ok(response) => self.apply_response(now, in_flight, response),
-            Err(Error::UnknownMemberId { .. }) => {
+            Err(Error::Group(GroupError::UnknownMemberId { .. })) => {
                 self.last_problem = self.diagnose(now, &self.id);
                 self.rejoin(now);
             }
-            Err(Error::FencedMemberEpoch { .. }) => {
+            Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => {
                 self.last_problem = MembershipProblem::Removed;
                 self.queue_leave(HeartbeatIntent::Leave);
                 self.rejoin(now);
             }
             Err(
-                error @ (Error::FencedInstanceId { .. }
-                | Error::GroupMaxSizeReached { .. }
-                | Error::InconsistentGroupProtocol { .. }
+                error @ (Error::Group(
+                    GroupError::FencedInstanceId { .. }
+                    | GroupError::GroupMaxSizeReached { .. }
+                    | GroupError::InconsistentGroupProtocol { .. },
+                )
                 | Error::InvalidName { .. }
-                | Error::InvalidPattern { .. }
+                | Error::Request(RequestError::InvalidPattern { .. })
                 | Error::InvalidConfig { .. }),
             ) => {
                 self.queue_leave(HeartbeatIntent::Leave);
@@ -301,8 +303,8 @@ impl MemberStateMachine {
         if member_id != self.id || !matches!(self.state, State::Joined(_)) {
             return self.last_problem;
         }
-        let session_problem = MembershipProblem::SessionTimeout(self.session_timeout);
-        let revocation_problem = MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout);
+        let session_problem = MembershipProblem::SessionTimeout { timeout: self.session_timeout };
+        let revocation_problem = MembershipProblem::RebalanceTimeout { timeout: self.config.details.rebalance_timeout };
         let session_expired_at = self.lease_expiry.filter(|expiry| *expiry <= now);
         let revocation_expired_at = self.revocation_lease_expiry.filter(|expiry| *expiry <= now);
         match (session_expired_at, revocation_expired_at) {
@@ -371,9 +373,9 @@ impl MemberStateMachine {
             self.queue_leave(HeartbeatIntent::LeaveTemporarily);
             self.mark_partitions_lost();
             self.state = State::Stale;
-            self.last_problem = MembershipProblem::MaxPollInterval(self.config.max_poll_interval);
+            self.last_problem = MembershipProblem::MaxPollInterval { interval: self.config.max_poll_interval };
         } else if self.is_revocation_overdue() {
-            self.last_problem = MembershipProblem::RebalanceTimeout(self.config.details.rebalance_timeout);
+            self.last_problem = MembershipProblem::RebalanceTimeout { timeout: self.config.details.rebalance_timeout };
             self.queue_leave(HeartbeatIntent::Leave);
             self.rejoin(now);
         }

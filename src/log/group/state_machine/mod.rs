@@ -223,7 +223,7 @@ pub(crate) enum Reply {
     Done,
 }
 
-const UNEXPECTED_REPLY: Error = Error::Internal("the group coordinator's reply does not match the request");
+const UNEXPECTED_REPLY: Error = Error::Internal { reason: "the group coordinator's reply does not match the request" };
 
 impl Reply {
     pub(crate) fn into_heartbeat(self) -> Result<HeartbeatResponse> {

@@ -6,7 +6,7 @@ use regex_lite::Regex;
 
 use super::partition_set::PartitionSet;
 use super::protocol::Subscription;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -106,8 +106,9 @@ impl TopicResolver {
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
 pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
-    let invalid =
-        |error: regex_lite::Error| Error::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() };
+    let invalid = |error: regex_lite::Error| {
+        Error::Request(RequestError::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() })
+    };
     // Validate the bare pattern first: wrapping `a)|(b` in parentheses would make it valid.
     Regex::new(pattern).map_err(invalid)?;
     Regex::new(&format!("^(?:{pattern})$")).map_err(invalid)

@@ -151,6 +151,7 @@ pub enum Output {
     /// Write this to the log, sync it, and call [`MetadataQuorum::on_synced`].
     Persist(Persist),
     /// Send a message.
+    #[non_exhaustive]
     Send {
         /// The recipient.
         to: NodeId,
@@ -158,9 +159,14 @@ pub enum Output {
         message: Bytes,
     },
     /// The entries in this index range are committed. The range is never empty.
-    Committed(Range<Offset>),
+    #[non_exhaustive]
+    Committed {
+        /// The indexes of the newly committed entries.
+        range: Range<Offset>,
+    },
     /// Replace all state with this snapshot. The node makes the snapshot and all earlier writes durable before it polls
     /// again, or reports a storage error.
+    #[non_exhaustive]
     Restore {
         /// The last entry included in the snapshot.
         last_included: EntryId,
@@ -170,12 +176,39 @@ pub enum Output {
         snapshot: Bytes,
     },
     /// A new epoch started, its leader became known, or its leader was lost.
+    #[non_exhaustive]
     Leadership {
         /// The epoch.
         epoch: LeaderEpoch,
         /// The leader of the epoch, if known.
         leader: Option<NodeId>,
     },
+}
+
+impl Output {
+    /// Creates an [`Output::Send`].
+    #[must_use]
+    pub fn send(to: NodeId, message: Bytes) -> Self {
+        Self::Send { to, message }
+    }
+
+    /// Creates an [`Output::Committed`].
+    #[must_use]
+    pub fn committed(range: Range<Offset>) -> Self {
+        Self::Committed { range }
+    }
+
+    /// Creates an [`Output::Restore`].
+    #[must_use]
+    pub fn restore(last_included: EntryId, voter_set: Option<VoterSet>, snapshot: Bytes) -> Self {
+        Self::Restore { last_included, voter_set, snapshot }
+    }
+
+    /// Creates an [`Output::Leadership`].
+    #[must_use]
+    pub fn leadership(epoch: LeaderEpoch, leader: Option<NodeId>) -> Self {
+        Self::Leadership { epoch, leader }
+    }
 }
 
 /// State that must be written to the log atomically.

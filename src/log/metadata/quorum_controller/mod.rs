@@ -25,7 +25,7 @@ use bytes::Bytes;
 use super::feed::{MetadataFeed, encode_entry};
 use super::metadata_log::MetadataLog;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{
     Entry, EntryId, MetadataQuorum, Output, Persist, PersistSeq, QuorumStatus, RaftLog, SingleNodeQuorum, VoterChange,
@@ -128,7 +128,9 @@ impl QuorumController {
         let path = metadata_log.path().to_owned();
         let factory = move |log: &RaftLog, _| match SingleNodeQuorum::restore(node_id, log) {
             Ok(quorum) => Ok(Box::new(quorum) as _),
-            Err(reason) => Err(Error::CorruptMetadataLog { path: path.clone(), offset: log.end_index(), reason }),
+            Err(reason) => {
+                Err(Error::Data(DataError::CorruptMetadataLog { path: path.clone(), offset: log.end_index(), reason }))
+            }
         };
         let controller = Self::with_quorum(metadata_log, node_id, Arc::default(), Box::new(factory))?;
         controller.publish_stored_entries()?;
@@ -222,7 +224,7 @@ impl QuorumController {
         let responder = Arc::new(Completion::new());
         self.recover();
         self.process(now, [Input::Command(Box::new(command), Arc::clone(&responder))]);
-        responder.try_take().unwrap_or(Err(Error::NotController { node: self.node_id }))
+        responder.try_take().unwrap_or(Err(Error::Protocol(ProtocolError::NotController { node: self.node_id })))
     }
 
     /// Processes the inputs and the expired timers, and syncs their writes together.
@@ -276,7 +278,7 @@ impl QuorumController {
     }
 
     fn not_leader(&self) -> Error {
-        self.failure.clone().unwrap_or(Error::NotController { node: self.node_id })
+        self.failure.clone().unwrap_or(Error::Protocol(ProtocolError::NotController { node: self.node_id }))
     }
 
     fn step(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
@@ -305,7 +307,9 @@ impl QuorumController {
         match self.quorum.change_voters(epoch, change) {
             Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
             Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader()),
-            Err(VoterChangeError::Rejected(reason)) => Err(Error::InvalidVoterChange { node, reason }),
+            Err(VoterChangeError::Rejected(reason)) => {
+                Err(Error::Cluster(ClusterError::InvalidVoterChange { node, reason }))
+            }
         }
     }
 
@@ -328,7 +332,7 @@ impl QuorumController {
 
     fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
         if self.leadership.as_ref().is_some_and(|leader| leader.deferred.len() >= MAX_DEFERRED_REPLIES) {
-            responder.complete(Err(Error::NodeUnavailable { node: self.node_id }));
+            responder.complete(Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id })));
             return;
         }
         let reply = self.propose(now, command);
@@ -400,7 +404,7 @@ impl QuorumController {
     fn handle_output(&mut self, now: ClockReading, output: Output) -> Result<()> {
         match output {
             Output::Persist(persist) => self.persist(&persist)?,
-            Output::Committed(range) => self.commit(range)?,
+            Output::Committed { range } => self.commit(range)?,
             Output::Leadership { epoch, leader } => {
                 self.resign(&self.not_leader());
                 match leader {

@@ -5,6 +5,7 @@ use std::path::Path;
 use super::*;
 use crate::clock::{Clock, ManualClock};
 use crate::config::TopicConfig;
+use crate::error::ProtocolError;
 use crate::log::manager::log_dir::LogDir;
 use crate::log::metadata::feed::Snapshot;
 use crate::log::metadata::quorum::{HardState, InvalidMessage, NotLeader};
@@ -139,7 +140,7 @@ fn leader(epoch: i32, node: NodeId) -> Output {
 }
 
 fn committed(index: u64) -> Output {
-    Output::Committed(Offset(index)..Offset(index + 1))
+    Output::Committed { range: Offset(index)..Offset(index + 1) }
 }
 
 fn snapshot_of_a_and_b() -> Snapshot {
@@ -152,7 +153,10 @@ fn snapshot_of_a_and_b() -> Snapshot {
 fn follower_rejects_commands() {
     let mut fixture = Fixture::new();
     fixture.emit([leader(1, PEER)]);
-    assert!(matches!(fixture.submit(create("a")).try_take(), Some(Err(Error::NotController { node: LOCAL }))));
+    assert!(matches!(
+        fixture.submit(create("a")).try_take(),
+        Some(Err(Error::Protocol(ProtocolError::NotController { node: LOCAL })))
+    ));
     assert_eq!(fixture.script.lock().next_index, Offset::ZERO);
 }
 
@@ -201,7 +205,7 @@ fn deposed_leader_fails_and_forgets_its_proposals() {
         fixture.emit([leader(1, LOCAL)]);
         let lost = fixture.submit(create("a"));
         fixture.emit(announcement.into_iter().chain([persist(2, vec![entry(0, 2, "b")]), committed(0)]));
-        assert!(matches!(lost.try_take(), Some(Err(Error::NotController { .. }))));
+        assert!(matches!(lost.try_take(), Some(Err(Error::Protocol(ProtocolError::NotController { .. })))));
 
         fixture.emit([leader(3, LOCAL)]);
         let retry = fixture.submit(create("a"));
@@ -227,7 +231,7 @@ fn snapshot_excludes_uncommitted_entries() {
     let interval = MetadataFeed::default().snapshot_interval();
     let empty = (0..interval).map(|index| Entry { payload: Bytes::new(), ..entry(index, 1, "a") });
     let entries = empty.chain([entry(interval, 1, "a")]).collect();
-    fixture.emit([persist(1, entries), Output::Committed(Offset::ZERO..Offset(interval))]);
+    fixture.emit([persist(1, entries), Output::Committed { range: Offset::ZERO..Offset(interval) }]);
     assert_eq!(fixture.script.lock().snapshots.len(), 1);
 
     let mut fixture = Fixture::open(fixture.storage.crash(1));

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::config::{ConfigDifference, TopicConfig};
-use crate::error::Error;
+use crate::error::{ClusterError, Error, ProtocolError};
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -209,18 +209,22 @@ pub(crate) enum IsrRejection {
 impl IsrRejection {
     /// Converts the rejection of `change` to an error. `topic` is the topic's name, if it exists.
     pub(crate) fn into_error(self, topic: Option<&str>, change: &IsrChange) -> Error {
-        let Some(topic) = topic else { return Error::UnknownTopicId { id: change.topic_id } };
+        let Some(topic) = topic else { return Error::Protocol(ProtocolError::UnknownTopicId { id: change.topic_id }) };
         let partition = TopicPartition::from((topic, change.partition));
         let epoch = change.leader_epoch;
         match self {
-            Self::UnknownPartition => Error::UnknownTopicId { id: change.topic_id },
-            Self::FencedLeaderEpoch { current } => Error::FencedLeaderEpoch { partition, epoch, current },
-            Self::UnknownLeaderEpoch { current } => Error::UnknownLeaderEpoch { partition, epoch, current },
-            Self::InvalidUpdateVersion => Error::StalePartitionEpoch { partition },
-            Self::InvalidRequest => Error::InvalidRequest {
+            Self::UnknownPartition => Error::Protocol(ProtocolError::UnknownTopicId { id: change.topic_id }),
+            Self::FencedLeaderEpoch { current } => {
+                Error::Protocol(ProtocolError::FencedLeaderEpoch { partition, epoch, current })
+            }
+            Self::UnknownLeaderEpoch { current } => {
+                Error::Protocol(ProtocolError::UnknownLeaderEpoch { partition, epoch, current })
+            }
+            Self::InvalidUpdateVersion => Error::Protocol(ProtocolError::StalePartitionEpoch { partition }),
+            Self::InvalidRequest => Error::Cluster(ClusterError::InvalidRequest {
                 reason: format!("the ISR of {partition} must come from its leader, contain it, and list only replicas"),
-            },
-            Self::IneligibleReplica(node) => Error::IneligibleReplica { partition, node },
+            }),
+            Self::IneligibleReplica(node) => Error::Protocol(ProtocolError::IneligibleReplica { partition, node }),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::error::{Error, Result};
+use crate::error::{DataError, Error, RequestError, Result, TransactionError};
 use crate::types::{ProducerId, TopicId};
 
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
@@ -101,7 +101,10 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
 
 fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> ControllerResult {
     let first = image.next_producer_id().max(min_id);
-    let block_end = first.0.checked_add(PRODUCER_ID_BLOCK_SIZE).ok_or(Error::ProducerIdsExhausted)?;
+    let block_end = first
+        .0
+        .checked_add(PRODUCER_ID_BLOCK_SIZE)
+        .ok_or(Error::Transaction(TransactionError::ProducerIdsExhausted))?;
     let next = ProducerId(block_end);
     Ok((vec![Event::ProducerIdsAllocated { next }], Reply::ProducerIds { first }))
 }
@@ -117,7 +120,7 @@ fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult
 fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
     check_name_and_id(image, &name, id)?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
-        return Err(Error::TopicNameCollision { name, existing: existing.name.clone() });
+        return Err(Error::Request(RequestError::TopicNameCollision { name, existing: existing.name.clone() }));
     }
     config.validate()?;
     let config = if image.is_cluster() {
@@ -237,7 +240,11 @@ fn check_partition_count(topic: &TopicImage, requested: u32) -> Result<()> {
 }
 
 fn invalid_partitions(topic: &TopicImage, requested: u32) -> Error {
-    Error::InvalidPartitions { topic: topic.name.clone(), partitions: topic.config.partitions, requested }
+    Error::Request(RequestError::InvalidPartitions {
+        topic: topic.name.clone(),
+        partitions: topic.config.partitions,
+        requested,
+    })
 }
 
 /// Checks that the name and id are valid and unused.
@@ -252,7 +259,9 @@ fn check_name_and_id(image: &MetadataImage, name: &str, id: TopicId) -> Result<(
         return Err(Error::UnknownTopic { name: name.to_owned() });
     }
     match image.topic_name(id) {
-        Some(existing) => Err(Error::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }),
+        Some(existing) => {
+            Err(Error::Data(DataError::DuplicateTopicId { name: name.to_owned(), id, existing: existing.to_owned() }))
+        }
         None => Ok(()),
     }
 }

@@ -12,7 +12,7 @@ use super::node::Sessions;
 use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
-use crate::error::Error;
+use crate::error::{Error, ProtocolError};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -259,7 +259,7 @@ impl MetadataImage {
     pub(super) fn node_in_epoch(&self, id: NodeId, epoch: u64) -> Result<&NodeImage, Error> {
         match self.node(id) {
             Some(node) if node.epoch == epoch => Ok(node),
-            _ => Err(Error::StaleNodeEpoch { node: id }),
+            _ => Err(Error::Protocol(ProtocolError::StaleNodeEpoch { node: id })),
         }
     }
 

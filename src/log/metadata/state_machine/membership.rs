@@ -21,7 +21,7 @@ use super::{
     ControllerResult, Event, Heartbeat, MetadataImage, NodeImage, NodeStatus, PreviousRun, Registration, Reply,
 };
 use crate::clock::MonotonicTime;
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::types::NodeId;
 use crate::util::mutants;
 use crate::util::sort::sort_by;
@@ -65,9 +65,9 @@ pub(super) fn register(
         // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
         // so the new node should retry.
         if image.sessions.is_presumed(node) {
-            return Err(Error::NodeUnavailable { node });
+            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node }));
         }
-        return Err(Error::DuplicateNodeId { node });
+        return Err(Error::Cluster(ClusterError::DuplicateNodeId { node }));
     }
     image.sessions.renew(&registration, now);
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::partition::PartitionChange;
 use super::{ControllerResult, Event, MetadataImage, PartitionImage, Reply, TopicImage, codec, placement};
 use crate::config::{ClusterConfig, HighWatermarkMode, TopicConfig};
-use crate::error::{Error, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::types::{LeaderEpoch, NodeId, TopicId};
 
 const DEFAULT_REPLICATION_FACTOR: u32 = 3;
@@ -98,7 +98,7 @@ pub(super) fn create_partitions(
     let requested = config.replication_factor.unwrap_or(1);
     let nodes = assignable_node_count(image);
     if requested > nodes {
-        return Err(Error::InvalidReplicationFactor { requested, nodes });
+        return Err(Error::Cluster(ClusterError::InvalidReplicationFactor { requested, nodes }));
     }
     let count = indexes.end - indexes.start;
     check_capacity(image, codec::partitions_changed_bytes(count, requested))?;

@@ -7,7 +7,9 @@ use std::time::Duration;
 use super::request::TxnRequest;
 use super::standalone::StandaloneCoordinator;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::ProtocolError;
+use crate::error::{Error, Result, TransactionError};
 #[cfg(feature = "wire")]
 use crate::log::coordinator::runtime::shard_index;
 use crate::log::group::coordinator::TransactionVerifier;
@@ -26,9 +28,9 @@ use crate::util::trace;
 
 /// The entry point for transaction requests, and the owner of this node's coordinator.
 ///
-/// In a cluster, calls are retried until their deadline after [`Error::ConcurrentTransactions`] and after routing
-/// errors, such as [`Error::NotCoordinator`]. In a standalone log, they do all their work on the calling thread, and
-/// futures are ready on the first poll.
+/// In a cluster, calls are retried until their deadline after [`TransactionError::ConcurrentTransactions`] and after
+/// routing errors, such as [`ProtocolError::NotCoordinator`]. In a standalone log, they do all their work on the
+/// calling thread, and futures are ready on the first poll.
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
@@ -200,8 +202,11 @@ impl TransactionClient {
         let Err(error) = result else { return result };
         // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
         // then no longer knows that result, so its rejection does not prove that the commit failed.
-        let may_hide_commit =
-            attempts > 1 && matches!(error, Error::ProducerFenced { .. } | Error::InvalidProducerIdMapping { .. });
+        let may_hide_commit = attempts > 1
+            && matches!(
+                error,
+                Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
+            );
         if is_rejection(&error) && !may_hide_commit {
             return Err(error);
         }
@@ -291,16 +296,18 @@ const fn is_rejection(error: &Error) -> bool {
     matches!(
         error,
         Error::ProducerFenced { .. }
-            | Error::InvalidProducerIdMapping { .. }
-            | Error::TransactionTimedOut { .. }
-            | Error::TransactionAborted
-            | Error::InvalidTransactionState(_)
+            | Error::Transaction(
+                TransactionError::InvalidProducerIdMapping { .. }
+                    | TransactionError::TransactionTimedOut { .. }
+                    | TransactionError::TransactionAborted
+                    | TransactionError::InvalidTransactionState { .. }
+            )
     )
 }
 
 pub(crate) const fn expect_identity(reply: Reply) -> Result<ProducerIdentity> {
     match reply {
         Reply::Identity(identity) => Ok(identity),
-        _ => Err(Error::Internal("the coordinator did not return a producer id and epoch")),
+        _ => Err(Error::Internal { reason: "the coordinator did not return a producer id and epoch" }),
     }
 }

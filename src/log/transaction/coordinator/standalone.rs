@@ -14,7 +14,7 @@ use super::context::TransactionContext;
 use super::pending_markers::{MarkerTargets, PendingTxnMarkers};
 use super::request::TxnRequest;
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::group::state_machine::OFFSETS_TOPIC;
@@ -76,11 +76,11 @@ impl StandaloneCoordinator {
                 self.wait_for_markers(id)?;
             }
             match self.call(id, |new_producer_id| request.to_command(id, new_producer_id)) {
-                Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {}
+                Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
                 result => return result,
             }
         }
-        Err(Error::ConcurrentTransactions)
+        Err(Error::Transaction(TransactionError::ConcurrentTransactions))
     }
 
     /// Sends a command to the shard that owns transactional id `id`, and waits until the reply is committed.

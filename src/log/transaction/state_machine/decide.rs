@@ -9,7 +9,7 @@ use super::state::{
 };
 use super::{Action, Command, EXPIRY_INTERVAL, Event, ID_EXPIRATION, MAX_TRANSACTION_TIMEOUT, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, TransactionError};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, ProducerId, Timestamp, TopicPartition};
@@ -55,7 +55,7 @@ fn init_producer_id(
     };
     let metadata = &transaction.metadata;
     match metadata.state {
-        TransactionState::Prepared(_) => Err(Error::ConcurrentTransactions),
+        TransactionState::Prepared(_) => Err(Error::Transaction(TransactionError::ConcurrentTransactions)),
         TransactionState::Ongoing => {
             let bump_reason = match expected {
                 None => BumpReason::Takeover,
@@ -134,7 +134,7 @@ fn add_partitions(
     check_owner(&id, transaction, producer)?;
     let metadata = &transaction.metadata;
     if matches!(metadata.state, TransactionState::Prepared(_)) {
-        return Err(Error::ConcurrentTransactions);
+        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
     }
     let is_ongoing = metadata.state == TransactionState::Ongoing;
     if partitions.iter().all(|partition| is_ongoing && metadata.contains(partition)) {
@@ -174,10 +174,12 @@ fn end_txn(
     check_owner(&id, transaction, producer)?;
     match metadata.state {
         TransactionState::Ongoing => {}
-        TransactionState::Prepared(_) => return Err(Error::ConcurrentTransactions),
+        TransactionState::Prepared(_) => return Err(Error::Transaction(TransactionError::ConcurrentTransactions)),
         TransactionState::Empty | TransactionState::Complete(_) => {
             if outcome == TransactionResult::Committed {
-                return Err(Error::InvalidTransactionState("there is no ongoing transaction to commit"));
+                return Err(Error::Transaction(TransactionError::InvalidTransactionState {
+                    reason: "there is no ongoing transaction to commit",
+                }));
             }
         }
     }
@@ -210,9 +212,13 @@ fn end_txn_in_epoch(
             let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
             Ok((vec![update_event(id, next, None)], Reply::Done))
         }
-        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        TransactionState::Prepared(decided) if decided == outcome => {
+            Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+        }
         TransactionState::Complete(decided) if decided == outcome => Ok((Vec::new(), Reply::Done)),
-        _ => Err(Error::InvalidTransactionState("there is no ongoing transaction to end")),
+        _ => Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            reason: "there is no ongoing transaction to end",
+        })),
     }
 }
 
@@ -228,7 +234,9 @@ fn verify_partitions(
     if metadata.state == TransactionState::Ongoing && partitions.iter().all(|name| metadata.contains(name)) {
         Ok((Vec::new(), Reply::Done))
     } else {
-        Err(Error::InvalidTransactionState("the partition was not added to an ongoing transaction"))
+        Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            reason: "the partition was not added to an ongoing transaction",
+        }))
     }
 }
 
@@ -251,7 +259,9 @@ fn handle_end_retry(
         return Err(timed_out_error(id, metadata));
     }
     match metadata.state {
-        TransactionState::Prepared(decided) if decided == outcome => Err(Error::ConcurrentTransactions),
+        TransactionState::Prepared(decided) if decided == outcome => {
+            Err(Error::Transaction(TransactionError::ConcurrentTransactions))
+        }
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
         TransactionState::Complete(_) if metadata.is_epoch_reserved() && is_timed_out(transaction, producer) => {
             Err(timed_out_error(id, metadata))
@@ -260,18 +270,20 @@ fn handle_end_retry(
         | TransactionState::Complete(TransactionResult::Aborted)
             if outcome == TransactionResult::Committed =>
         {
-            Err(Error::TransactionAborted)
+            Err(Error::Transaction(TransactionError::TransactionAborted))
         }
         TransactionState::Complete(_)
             if metadata.is_epoch_reserved() && transaction.bump_reason == BumpReason::Unknown =>
         {
-            Err(Error::TransactionAborted)
+            Err(Error::Transaction(TransactionError::TransactionAborted))
         }
         TransactionState::Complete(_) if metadata.is_epoch_reserved() => Err(fenced_error(metadata, producer)),
         TransactionState::Complete(decided) if decided == outcome => {
             Ok((Vec::new(), Reply::Identity(identity(metadata))))
         }
-        _ => Err(Error::InvalidTransactionState("the transaction has already ended with the opposite result")),
+        _ => Err(Error::Transaction(TransactionError::InvalidTransactionState {
+            reason: "the transaction has already ended with the opposite result",
+        })),
     }
 }
 
@@ -459,7 +471,9 @@ const fn identity(metadata: &TransactionMetadata) -> ProducerIdentity {
 }
 
 fn find_transaction<'a>(shard: &'a TransactionCoordinatorShard, id: &str) -> Result<&'a TransactionEntry> {
-    shard.transaction(id).ok_or_else(|| Error::InvalidProducerIdMapping { id: id.to_owned() })
+    shard
+        .transaction(id)
+        .ok_or_else(|| Error::Transaction(TransactionError::InvalidProducerIdMapping { id: id.to_owned() }))
 }
 
 /// Checks that `producer` currently holds the transactional id. The error tells the producer why it does not.
@@ -474,16 +488,16 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     // The reason for the bump was lost in a reload, and no other producer has acquired the id since. Assume that the
     // coordinator aborted the transaction.
     if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
-        return Err(Error::TransactionAborted);
+        return Err(Error::Transaction(TransactionError::TransactionAborted));
     }
     // The producer already uses its new producer id, which takes effect only when the transaction completes.
     if metadata.next_producer_id == Some(producer.id) && producer.epoch == ProducerEpoch(0) {
-        return Err(Error::ConcurrentTransactions);
+        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
     }
     if metadata.producer_id == producer.id {
         return Err(fenced_error(metadata, producer));
     }
-    Err(Error::InvalidProducerIdMapping { id: id.to_owned() })
+    Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { id: id.to_owned() }))
 }
 
 fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> bool {
@@ -491,7 +505,7 @@ fn is_timed_out(transaction: &TransactionEntry, producer: ProducerIdentity) -> b
 }
 
 fn timed_out_error(id: &str, metadata: &TransactionMetadata) -> Error {
-    Error::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() }
+    Error::Transaction(TransactionError::TransactionTimedOut { id: id.to_owned(), timeout: metadata.timeout() })
 }
 
 const fn fenced_error(metadata: &TransactionMetadata, producer: ProducerIdentity) -> Error {

@@ -25,7 +25,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::transactions::UnstableTransactions;
-use crate::error::{Error, Result};
+use crate::error::{Error, RequestError, Result, TransactionError};
 use crate::record::batches::Batches;
 use crate::record::control::{ControlRecord, EndTxnMarker, TransactionResult, TransactionVersion};
 use crate::record::header::BatchHeader;
@@ -140,7 +140,7 @@ impl ProducerState {
         if is_client && let Some(found) = batch.base_sequence() {
             let expected = producer.next_sequence(epoch);
             if found != expected {
-                return Err(Error::OutOfOrderSequence { producer_id: id, expected, found });
+                return Err(Error::Request(RequestError::OutOfOrderSequence { producer_id: id, expected, found }));
             }
         }
         match producer.txn_first_offset {
@@ -148,12 +148,14 @@ impl ProducerState {
                 self.check_verification_guard(batch, id, epoch, origin)?;
                 Ok(None)
             }
-            Some(_) if !batch.is_transactional() => Err(Error::InvalidTransactionState(
-                "cannot append a non-transactional batch while the producer has an open transaction",
-            )),
-            Some(_) if epoch > producer.epoch => Err(Error::InvalidTransactionState(
-                "a transaction from an earlier producer epoch is still open in the partition",
-            )),
+            Some(_) if !batch.is_transactional() => {
+                Err(Error::Transaction(TransactionError::InvalidTransactionState {
+                    reason: "cannot append a non-transactional batch while the producer has an open transaction",
+                }))
+            }
+            Some(_) if epoch > producer.epoch => Err(Error::Transaction(TransactionError::InvalidTransactionState {
+                reason: "a transaction from an earlier producer epoch is still open in the partition",
+            })),
             Some(_) => Ok(None),
         }
     }
@@ -168,7 +170,7 @@ impl ProducerState {
     ) -> Result<()> {
         let needs_guard = origin == AppendOrigin::VerifiedClient && batch.is_transactional();
         if needs_guard && self.verification_guards.get(&id) != Some(&epoch) {
-            return Err(Error::TransactionAborted);
+            return Err(Error::Transaction(TransactionError::TransactionAborted));
         }
         Ok(())
     }
@@ -203,15 +205,19 @@ impl ProducerState {
         if let Some(current) = producer.coordinator_epoch
             && marker.coordinator_epoch < current
         {
-            return Err(Error::CoordinatorFenced { producer_id, epoch: marker.coordinator_epoch, current });
+            return Err(Error::Transaction(TransactionError::CoordinatorFenced {
+                producer_id,
+                epoch: marker.coordinator_epoch,
+                current,
+            }));
         }
         if marker.result == TransactionResult::Committed
             && producer.txn_first_offset.is_some()
             && producer.is_later_transaction(epoch)
         {
-            return Err(Error::InvalidTransactionState(
-                "the commit marker belongs to a later transaction than the open one",
-            ));
+            return Err(Error::Transaction(TransactionError::InvalidTransactionState {
+                reason: "the commit marker belongs to a later transaction than the open one",
+            }));
         }
         if version == TransactionVersion::V1 || epoch > producer.epoch {
             return Ok(true);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cluster::rpc::router::inbound::SMALL_RESPONSE_BYTES;
+use crate::error::ClusterError;
 use crate::util::random::Random;
 
 #[test]
@@ -31,7 +32,7 @@ fn unreachable_peer_times_out_at_the_deadline() {
     pair.advance(TIMEOUT.saturating_sub(STEP));
     assert!(call.try_take().is_none());
     pair.advance(STEP);
-    assert!(matches!(call.try_take(), Some(Err(Error::RequestTimedOut { node: CALLEE }))));
+    assert!(matches!(call.try_take(), Some(Err(Error::Cluster(ClusterError::RequestTimedOut { node: CALLEE })))));
 }
 
 #[test]
@@ -55,7 +56,7 @@ fn restarted_callee_does_not_run_old_frames() {
     pair.restart(CALLEE, "test");
     pair.deliver([request.clone(), request].concat());
     pair.deliver(pair.take_frames());
-    assert!(matches!(call.try_take(), Some(Err(Error::RequestTimedOut { .. }))));
+    assert!(matches!(call.try_take(), Some(Err(Error::Cluster(ClusterError::RequestTimedOut { .. })))));
     pair.finish(&pair.call(CALLEE, echo(2, 0))).unwrap();
     assert_eq!(*pair.started.lock(), [1, 2]);
 }
@@ -113,7 +114,7 @@ fn run_with_faults(seed: u64, with_restarts: bool) {
                     assert_eq!(response.tag, *tag, "seed {seed}");
                     successes += 1;
                 }
-                Some(Err(Error::RequestTimedOut { .. })) if with_restarts => {}
+                Some(Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))) if with_restarts => {}
                 Some(Err(error)) => panic!("seed {seed}: {error}"),
                 None if index == 0 && random.one_in(5) => {}
                 None => continue,

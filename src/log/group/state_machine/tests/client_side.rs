@@ -2,7 +2,7 @@
 //! the period during which the member may read its partitions.
 
 use super::*;
-use crate::error::MembershipProblem;
+use crate::error::{GroupError, MembershipProblem};
 use crate::util::random::Random;
 
 struct TestClient {
@@ -96,11 +96,15 @@ impl TestClient {
 }
 
 fn unknown_member_error() -> Error {
-    Error::UnknownMemberId { group: GROUP.to_owned(), member: "m".to_owned(), reason: MembershipProblem::Removed }
+    Error::Group(GroupError::UnknownMemberId {
+        group: GROUP.to_owned(),
+        member: "m".to_owned(),
+        reason: MembershipProblem::Removed,
+    })
 }
 
 fn fenced_epoch_error() -> Error {
-    Error::FencedMemberEpoch { group: GROUP.to_owned(), member: "m".to_owned(), epoch: 1 }
+    Error::Group(GroupError::FencedMemberEpoch { group: GROUP.to_owned(), member: "m".to_owned(), epoch: 1 })
 }
 
 #[test]
@@ -378,7 +382,7 @@ fn lease_starts_when_heartbeat_is_sent() {
 fn retries_retriable_errors_and_stops_on_fatal_ones() {
     let mut client = TestClient::new(details(&["orders"]));
     client.heartbeat();
-    client.reject(Error::CoordinatorLoading { group: GROUP.to_owned() });
+    client.reject(Error::Group(GroupError::CoordinatorLoading { group: GROUP.to_owned() }));
     assert_eq!(client.heartbeat(), None);
     client.advance_clock(SECOND / 2);
     assert_eq!(client.heartbeat().unwrap().intent, HeartbeatIntent::Join);
@@ -386,7 +390,7 @@ fn retries_retriable_errors_and_stops_on_fatal_ones() {
     client.poll();
     client.advance_clock(5 * SECOND);
     client.heartbeat();
-    client.reject(Error::FencedInstanceId { group: GROUP.to_owned(), instance: "i".to_owned() });
+    client.reject(Error::Group(GroupError::FencedInstanceId { group: GROUP.to_owned(), instance: "i".to_owned() }));
     assert_eq!(
         client.heartbeat().unwrap().intent,
         HeartbeatIntent::Leave,
@@ -394,7 +398,10 @@ fn retries_retriable_errors_and_stops_on_fatal_ones() {
     );
     assert_eq!((client.heartbeat(), client.member.deadline(), client.readable()), (None, None, None));
     for _ in 0..2 {
-        assert!(matches!(client.member.on_poll_all_prepared(client.now), Err(Error::FencedInstanceId { .. })));
+        assert!(matches!(
+            client.member.on_poll_all_prepared(client.now),
+            Err(Error::Group(GroupError::FencedInstanceId { .. }))
+        ));
     }
     client.member.subscribe(client.now, subscription_to(&["bills"]));
     let request = client.heartbeat().unwrap();
@@ -427,8 +434,8 @@ fn subscription_change_triggers_heartbeat() {
 fn removal_is_attributed_to_the_timeout_that_expired_first() {
     let cases = [
         (None, 5 * SECOND, MembershipProblem::Removed),
-        (None, SESSION_TIMEOUT, MembershipProblem::SessionTimeout(SESSION_TIMEOUT)),
-        (Some(10 * SECOND), SESSION_TIMEOUT, MembershipProblem::RebalanceTimeout(POLL_TIMEOUT)),
+        (None, SESSION_TIMEOUT, MembershipProblem::SessionTimeout { timeout: SESSION_TIMEOUT }),
+        (Some(10 * SECOND), SESSION_TIMEOUT, MembershipProblem::RebalanceTimeout { timeout: POLL_TIMEOUT }),
     ];
     for (revocation_timeout, silence, expected) in cases {
         let mut client = TestClient::owning(&partition_set("orders", 0..2));
@@ -450,5 +457,5 @@ fn missed_revocation_is_reported_as_rebalance_timeout() {
     let id = client.heartbeat().unwrap().member_id;
     client.respond(1, Some(partition_set("orders", 0..1)), Some(2 * SECOND));
     assert!(client.run_for(3 * SECOND).contains(&HeartbeatIntent::Leave));
-    assert_eq!(client.member.diagnose(client.now, &id), MembershipProblem::RebalanceTimeout(POLL_TIMEOUT));
+    assert_eq!(client.member.diagnose(client.now, &id), MembershipProblem::RebalanceTimeout { timeout: POLL_TIMEOUT });
 }

@@ -1,6 +1,7 @@
 //! Tests committing, fetching, resetting and deleting offsets, with and without transactions.
 
 use super::*;
+use crate::error::GroupError;
 
 fn fetch(harness: &mut Harness, topics: &[&str], require_stable: bool) -> Result<Vec<u64>> {
     let partitions = Some(topics.iter().map(|topic| partition(topic)).collect());
@@ -58,9 +59,10 @@ fn commit_to_non_empty_group_requires_current_epoch() {
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
     a.reconcile(&mut harness);
     let stale = a.identity();
-    assert!(
-        matches!(harness.commit(None, "orders", 1), Err(Error::UnknownMemberId { member, .. }) if member.is_empty())
-    );
+    assert!(matches!(
+        harness.commit(None, "orders", 1),
+        Err(Error::Group(GroupError::UnknownMemberId { member, .. })) if member.is_empty()
+    ));
     let offsets = vec![(partition("orders"), offset_and_metadata(1))];
     let group = GROUP.to_owned();
     let member = Some(a.identity());
@@ -69,18 +71,24 @@ fn commit_to_non_empty_group_requires_current_epoch() {
     harness.commit(Some(a.identity()), "orders", 2).unwrap();
     a.reconcile(&mut harness);
     let error = harness.commit(Some(stale.clone()), "orders", 3).unwrap_err();
-    assert!(matches!(error, Error::StaleMemberEpoch { epoch: 1, .. }), "{error:?}");
+    assert!(matches!(error, Error::Group(GroupError::StaleMemberEpoch { epoch: 1, .. })), "{error:?}");
     assert_eq!(error.kind(), crate::error::ErrorKind::Retriable);
     let ahead = MemberIdentity { epoch: a.epoch.next(), ..a.identity() };
-    assert!(matches!(harness.commit(Some(ahead), "orders", 3), Err(Error::FencedMemberEpoch { .. })));
+    assert!(matches!(
+        harness.commit(Some(ahead), "orders", 3),
+        Err(Error::Group(GroupError::FencedMemberEpoch { .. }))
+    ));
     let other = MemberIdentity { member_id: "b".to_owned(), ..a.identity() };
-    assert!(matches!(harness.commit(Some(other), "orders", 3), Err(Error::UnknownMemberId { .. })));
+    assert!(matches!(harness.commit(Some(other), "orders", 3), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
     assert_eq!(harness.committed_offset("orders"), Some(2));
     // Transactional commits are validated in the same way.
     let result = harness.run(commit_command(Some(stale), "orders", 3, Some(producer(1))));
-    assert!(matches!(result, Err(Error::StaleMemberEpoch { .. })));
+    assert!(matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. }))));
     a.leave(&mut harness, HeartbeatIntent::Leave);
-    assert!(matches!(harness.commit(Some(a.identity()), "orders", 3), Err(Error::UnknownMemberId { .. })));
+    assert!(matches!(
+        harness.commit(Some(a.identity()), "orders", 3),
+        Err(Error::Group(GroupError::UnknownMemberId { .. }))
+    ));
     harness.commit(None, "orders", 4).unwrap();
     // While the only member has left temporarily, neither it nor a non-member can commit.
     let mut b = TestMember::join(
@@ -89,8 +97,11 @@ fn commit_to_non_empty_group_requires_current_epoch() {
         MemberDetails { instance_id: Some("i".to_owned()), ..details(&["orders"]) },
     );
     b.leave(&mut harness, HeartbeatIntent::LeaveTemporarily);
-    assert!(matches!(harness.commit(Some(b.identity()), "orders", 5), Err(Error::UnknownMemberId { .. })));
-    assert!(matches!(harness.commit(None, "orders", 5), Err(Error::UnknownMemberId { .. })));
+    assert!(matches!(
+        harness.commit(Some(b.identity()), "orders", 5),
+        Err(Error::Group(GroupError::UnknownMemberId { .. }))
+    ));
+    assert!(matches!(harness.commit(None, "orders", 5), Err(Error::Group(GroupError::UnknownMemberId { .. }))));
 }
 
 #[test]
@@ -101,7 +112,10 @@ fn transactional_offset_is_pending_until_marker() {
         harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
         assert_eq!(fetch(&mut harness, &["orders"], /* require_stable */ false).unwrap(), [1]);
         let unstable = fetch(&mut harness, &["orders"], /* require_stable */ true).unwrap_err();
-        assert!(matches!(&unstable, Error::UnstableOffsetCommit { partition, .. } if partition.topic == "orders"));
+        assert!(matches!(
+            &unstable,
+            Error::Group(GroupError::UnstableOffsetCommit { partition, .. }) if partition.topic == "orders"
+        ));
         assert_eq!(unstable.kind(), crate::error::ErrorKind::Retriable);
         assert_eq!(fetch(&mut harness, &["bills"], /* require_stable */ true).unwrap(), [0; 0]);
         harness.end_transaction(producer(2), TransactionResult::Committed);
@@ -154,10 +168,10 @@ fn invalid_offset_rejects_entire_commit() {
         harness.run(command).unwrap_err()
     };
     let too_long = commit_error(&|_, value| value.metadata = "m".repeat(4097));
-    assert!(matches!(too_long, Error::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. }));
+    assert!(matches!(too_long, Error::Group(GroupError::OffsetMetadataTooLarge { size: 4097, limit: 4096, .. })));
     assert!(matches!(commit_error(&|partition, _| partition.topic = "a/b".to_owned()), Error::InvalidName { .. }));
-    assert!(matches!(commit_error(&|_, value| value.offset = Offset(1 << 63)), Error::InvalidRecord(_)));
-    assert!(matches!(commit_error(&|partition, _| partition.partition = 1 << 31), Error::InvalidRecord(_)));
+    assert!(matches!(commit_error(&|_, value| value.offset = Offset(1 << 63)), Error::InvalidRecord { .. }));
+    assert!(matches!(commit_error(&|partition, _| partition.partition = 1 << 31), Error::InvalidRecord { .. }));
     let offset_for = |partition| {
         let value = OffsetAndMetadata { metadata: "m".repeat(4096), ..offset_and_metadata(1) };
         (TopicPartition { topic: "orders".to_owned(), partition }, value)
@@ -187,11 +201,11 @@ fn reset_and_delete_require_empty_group() {
     assert!(matches!(harness.run(delete()), Err(Error::UnknownGroup { .. })));
     harness.run(reset()).unwrap();
     let mut a = TestMember::join(&mut harness, "a", details(&["orders"]));
-    assert!(matches!(harness.run(reset()), Err(Error::GroupNotEmpty { .. })));
-    assert!(matches!(harness.run(delete()), Err(Error::GroupNotEmpty { .. })));
+    assert!(matches!(harness.run(reset()), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
+    assert!(matches!(harness.run(delete()), Err(Error::Group(GroupError::GroupNotEmpty { .. }))));
     a.leave(&mut harness, HeartbeatIntent::Leave);
     harness.run(commit_command(None, "orders", 7, Some(producer(1)))).unwrap();
-    assert!(matches!(harness.run(delete()), Err(Error::UnstableOffsetCommit { .. })));
+    assert!(matches!(harness.run(delete()), Err(Error::Group(GroupError::UnstableOffsetCommit { .. }))));
     harness.end_transaction(producer(1), TransactionResult::Aborted);
     harness.run(delete()).unwrap();
     assert_eq!(harness.run(Command::List).unwrap(), Reply::Groups(Vec::new()));
@@ -216,8 +230,10 @@ fn cannot_delete_offsets_of_subscribed_topics() {
     let pattern = Subscription { pattern: Some("b.*".to_owned()), ..subscription_to(&["orders"]) };
     TestMember::join(&mut harness, "a", MemberDetails { subscription: pattern, ..details(&[]) });
     for topic in ["orders", "bills"] {
-        assert!(matches!(harness.run(delete(topic)), Err(Error::GroupSubscribedToTopic { topic: actual, .. })
-                if actual == topic));
+        assert!(matches!(
+            harness.run(delete(topic)),
+            Err(Error::Group(GroupError::GroupSubscribedToTopic { topic: actual, .. })) if actual == topic
+        ));
     }
     assert_eq!(harness.run_counting_records(delete("parcels")), 1);
     assert_eq!((harness.committed_offset("parcels"), harness.committed_offset("bills")), (None, Some(1)));

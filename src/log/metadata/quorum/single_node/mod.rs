@@ -42,7 +42,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// let index = quorum.propose(LeaderEpoch(1), Bytes::from_static(b"a topic"))?;
 /// let Some(Output::Persist(entry)) = quorum.poll() else { panic!("expected the entry") };
 /// quorum.on_synced(entry.seq);
-/// assert_eq!(quorum.poll(), Some(Output::Committed(index..Offset(1))));
+/// assert_eq!(quorum.poll(), Some(Output::committed(index..Offset(1))));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl SingleNodeQuorum {
         if self.can_commit() && self.high_watermark < self.synced_end {
             let committed = self.high_watermark..self.synced_end;
             self.high_watermark = self.synced_end;
-            return Some(Output::Committed(committed));
+            return Some(Output::Committed { range: committed });
         }
         if matches!(self.state, ElectionState::Elected) {
             self.state = ElectionState::Leader;

@@ -39,7 +39,7 @@ fn commits_restored_entries_before_leading() {
     assert_eq!((quorum.poll(), quorum.status().epoch), (None, LeaderEpoch(4)));
     assert_eq!(quorum.propose(LeaderEpoch(5), BATCH), Err(NotLeader { epoch: LeaderEpoch(4), leader: None }));
     quorum.on_synced(persist.seq);
-    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(3))));
+    assert_eq!(quorum.poll(), Some(Output::Committed { range: Offset(0)..Offset(3) }));
     assert_eq!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(5), leader: Some(NodeId(0)) }));
     assert_eq!((quorum.poll(), quorum.status().high_watermark), (None, Offset(3)));
 }
@@ -52,7 +52,7 @@ fn commits_start_after_snapshot() {
     let mut quorum = SingleNodeQuorum::restore(NodeId(0), &raft_log).unwrap();
     let seq = expect_vote(&mut quorum).seq;
     quorum.on_synced(seq);
-    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(2)..Offset(3))));
+    assert_eq!(quorum.poll(), Some(Output::Committed { range: Offset(2)..Offset(3) }));
 }
 
 #[test]
@@ -67,10 +67,10 @@ fn proposals_between_two_polls_share_a_persist() {
     let Some(Output::Persist(second)) = quorum.poll() else { panic!("expected a second Persist") };
     assert_eq!((quorum.poll(), second.seq.0), (None, first.seq.0 + 1));
     quorum.on_synced(first.seq);
-    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed(Offset(0)..Offset(3))), None));
+    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed { range: Offset(0)..Offset(3) }), None));
     quorum.on_synced(second.seq);
     quorum.on_synced(first.seq);
-    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed(Offset(3)..Offset(4))), None));
+    assert_eq!((quorum.poll(), quorum.poll()), (Some(Output::Committed { range: Offset(3)..Offset(4) }), None));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn is_reelected_after_resigning() {
     let mut raft_log = log_with_epoch_and_entries(1, 0);
     assert_eq!(raft_log.apply_write(&persist), Ok(()));
     quorum.on_synced(persist.seq);
-    assert_eq!(quorum.poll(), Some(Output::Committed(Offset(0)..Offset(2))));
+    assert_eq!(quorum.poll(), Some(Output::Committed { range: Offset(0)..Offset(2) }));
     assert_eq!(quorum.poll(), Some(Output::Leadership { epoch: LeaderEpoch(2), leader: Some(NodeId(0)) }));
     assert_eq!(quorum.propose(LeaderEpoch(2), BATCH), Ok(Offset(2)));
 }

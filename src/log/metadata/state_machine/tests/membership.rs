@@ -2,6 +2,7 @@
 
 use super::cluster::{Cluster, SESSION_TIMEOUT, registration};
 use super::*;
+use crate::error::{ClusterError, ProtocolError};
 use crate::types::LeaderEpoch;
 
 #[test]
@@ -29,12 +30,15 @@ fn node_is_fenced_until_it_has_caught_up() {
 fn duplicate_node_id_is_rejected_while_the_session_is_live() {
     let mut cluster = Cluster::new(1);
     let other = Registration { incarnation_id: [9; 16], directory_id: [9; 16], ..registration(1) };
-    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { node: NodeId(1) })));
+    assert!(matches!(
+        cluster.register(other.clone()),
+        Err(Error::Cluster(ClusterError::DuplicateNodeId { node: NodeId(1) }))
+    ));
     cluster.reload();
     // A new controller does not know whether the registered node is still running, so the error is retriable.
     assert_eq!(cluster.register(other.clone()).unwrap_err().kind(), crate::error::ErrorKind::Retriable);
     cluster.send_heartbeat(1, 2, /* shutting_down */ false);
-    assert!(matches!(cluster.register(other.clone()), Err(Error::DuplicateNodeId { .. })));
+    assert!(matches!(cluster.register(other.clone()), Err(Error::Cluster(ClusterError::DuplicateNodeId { .. }))));
     cluster.advance(SESSION_TIMEOUT);
     cluster.register(other).unwrap();
 }
@@ -63,7 +67,7 @@ fn stale_and_future_node_epochs_are_rejected() {
             Command::AlterPartition { node, node_epoch, changes: vec![cluster.proposal(&[1])] },
             Command::ReportReplicas { node, node_epoch, reports: Vec::new() },
         ] {
-            assert!(matches!(cluster.run(command), Err(Error::StaleNodeEpoch { .. })));
+            assert!(matches!(cluster.run(command), Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. }))));
         }
     }
 }

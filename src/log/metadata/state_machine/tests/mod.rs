@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::config::settings::tests::any_config;
 use crate::config::{CleanupPolicy, Retention};
-use crate::error::Error;
+use crate::error::{DataError, Error, RequestError, TransactionError};
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerEpoch, ProducerId};
@@ -150,12 +150,15 @@ fn rejects_duplicate_name_or_id() {
     let new = TopicConfig::new;
     assert!(matches!(expect_rejected(&image, create("a.b", 3, new())), Error::TopicExists { name } if name == "a.b"));
     let collision = expect_rejected(&image, create("a_b", 3, new()));
-    assert!(matches!(collision, Error::TopicNameCollision { name, existing } if name == "a_b" && existing == "a.b"));
+    assert!(matches!(
+        collision,
+        Error::Request(RequestError::TopicNameCollision { name, existing }) if name == "a_b" && existing == "a.b"
+    ));
     for (id_byte, owner) in [(1, "a.b"), (2, "gone")] {
         let commands = [create("c", id_byte, new()), ensure("c", id_byte, new()), import("c", id_byte, 1)];
         for command in commands {
             let error = expect_rejected(&image, command);
-            assert!(matches!(error, Error::DuplicateTopicId { existing, .. } if existing == owner));
+            assert!(matches!(error, Error::Data(DataError::DuplicateTopicId { existing, .. }) if existing == owner));
         }
     }
     assert!(matches!(expect_rejected(&image, create("c", 0, new())), Error::InvalidName { .. }));
@@ -200,7 +203,7 @@ fn ensure_creates_topic_or_reports_differences() {
     assert_eq!((existing_id, differences.len(), differences[0].setting), (id(1), 1, "segment.bytes"));
     assert_eq!(image.topic("a").unwrap().config, config);
     let error = expect_rejected(&image, ensure("a", 2, TopicConfig::new()));
-    assert!(matches!(error, Error::InvalidPartitions { partitions: 4, requested: 1, .. }));
+    assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 4, requested: 1, .. })));
 }
 
 #[test]
@@ -209,7 +212,10 @@ fn partition_count_only_increases() {
     let add = |name: &str, total| Command::AddPartitions { name: name.to_owned(), total };
     for total in [0, 2, 3] {
         let error = expect_rejected(&image, add("a", total));
-        assert!(matches!(error, Error::InvalidPartitions { partitions: 3, requested, .. } if requested == total));
+        assert!(matches!(
+            error,
+            Error::Request(RequestError::InvalidPartitions { partitions: 3, requested, .. }) if requested == total
+        ));
     }
     assert!(matches!(expect_rejected(&image, add("b", 9)), Error::UnknownTopic { .. }));
     assert!(matches!(run(&mut image, add("a", 4)).unwrap(), Reply::PartitionsAdded { .. }));
@@ -225,7 +231,7 @@ fn imported_topic_retains_everything_until_configured() {
     assert_eq!((partition.retention, partition.cleanup_policy), (Retention::forever(), CleanupPolicy::Delete));
     let configure = |config| Command::SetTopicConfig { name: "a_b".to_owned(), config };
     let error = expect_rejected(&image, configure(TopicConfig::new()));
-    assert!(matches!(error, Error::InvalidPartitions { partitions: 3, requested: 1, .. }));
+    assert!(matches!(error, Error::Request(RequestError::InvalidPartitions { partitions: 3, requested: 1, .. })));
     // Setting an identical configuration still clears the imported flag.
     let same_config = topic.config.clone();
     assert_eq!(run(&mut image, configure(same_config.clone())).unwrap(), Reply::Done);
@@ -265,7 +271,7 @@ fn producer_id_blocks_never_overlap() {
     let last = i64::MAX - PRODUCER_ID_BLOCK_SIZE;
     assert_eq!(allocate(last), last);
     let error = expect_rejected(&image, Command::AllocateProducerIds { min_id: ProducerId(0) });
-    assert!(matches!(error, Error::ProducerIdsExhausted));
+    assert!(matches!(error, Error::Transaction(TransactionError::ProducerIdsExhausted)));
     // A stale event must not lower the next producer id.
     apply(&mut image, &Event::ProducerIdsAllocated { next: ProducerId(5) });
     assert_eq!(image.next_producer_id(), ProducerId(i64::MAX));

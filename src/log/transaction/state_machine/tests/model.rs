@@ -2,6 +2,7 @@
 //! one result, and that replay restores the state.
 
 use super::*;
+use crate::error::TransactionError;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::random::Random;
 
@@ -128,7 +129,7 @@ impl Model {
                 );
             }
             Ok(Reply::Identity(identity)) => self.record_issued(id, identity),
-            Ok(Reply::Aborting) | Err(Error::ConcurrentTransactions) => {}
+            Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
             Err(Error::ProducerFenced { .. }) => assert!(expected.is_some()),
             other => panic!("{other:?}"),
         }
@@ -147,11 +148,13 @@ impl Model {
                 assert!(!history.acknowledged.contains_key(&producer), "an epoch was used for two transactions");
             }
             Err(
-                Error::ConcurrentTransactions
-                | Error::ProducerFenced { .. }
-                | Error::InvalidProducerIdMapping { .. }
-                | Error::TransactionAborted
-                | Error::TransactionTimedOut { .. },
+                Error::Transaction(
+                    TransactionError::ConcurrentTransactions
+                    | TransactionError::InvalidProducerIdMapping { .. }
+                    | TransactionError::TransactionAborted
+                    | TransactionError::TransactionTimedOut { .. },
+                )
+                | Error::ProducerFenced { .. },
             ) => {}
             other => panic!("{other:?}"),
         }
@@ -170,12 +173,13 @@ impl Model {
             assert!(
                 matches!(
                     reply,
-                    Err(Error::ConcurrentTransactions
-                        | Error::ProducerFenced { .. }
-                        | Error::InvalidTransactionState(_)
-                        | Error::InvalidProducerIdMapping { .. }
-                        | Error::TransactionAborted
-                        | Error::TransactionTimedOut { .. })
+                    Err(Error::Transaction(
+                        TransactionError::ConcurrentTransactions
+                            | TransactionError::InvalidTransactionState { .. }
+                            | TransactionError::InvalidProducerIdMapping { .. }
+                            | TransactionError::TransactionAborted
+                            | TransactionError::TransactionTimedOut { .. }
+                    ) | Error::ProducerFenced { .. })
                 ),
                 "{reply:?}"
             );

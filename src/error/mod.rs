@@ -3,16 +3,27 @@
 //! A call that returns an error has changed nothing, unless the variant documents otherwise. Data that fails validation
 //! is reported as a [`Corruption`] and is never returned to a reader.
 
+mod cluster;
+mod data;
+mod group;
+mod protocol;
+mod request;
+mod transaction;
+
 use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::types::{
-    LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
-};
+use crate::types::{LeaderEpoch, NodeId, Offset, ParseError, ProducerEpoch, ProducerId, TopicPartition};
+
+pub use cluster::ClusterError;
+pub use data::DataError;
+pub use group::{GroupError, MembershipProblem};
+pub(crate) use protocol::ProtocolError;
+pub use request::RequestError;
+pub use transaction::TransactionError;
 
 /// A result whose error type is [`Error`].
 ///
@@ -69,11 +80,19 @@ pub enum Corruption {
         available: u64,
     },
     /// The batch length field is below the minimum batch size.
-    #[error("batch length of {0} bytes is too small for a batch header")]
-    Length(i32),
+    #[error("batch length of {length} bytes is too small for a batch header")]
+    #[non_exhaustive]
+    Length {
+        /// The value of the length field, in bytes.
+        length: i32,
+    },
     /// The magic byte is not 2, the only supported version of Kafka's message format.
-    #[error("invalid magic byte {0}, expected 2")]
-    Magic(i8),
+    #[error("invalid magic byte {magic}, expected 2")]
+    #[non_exhaustive]
+    Magic {
+        /// The magic byte.
+        magic: i8,
+    },
     /// The computed CRC-32C does not match the one stored in the batch.
     #[error("CRC-32C mismatch: computed {computed:08x}, stored {stored:08x}")]
     #[non_exhaustive]
@@ -129,8 +148,12 @@ pub enum Corruption {
         expected: Option<LeaderEpoch>,
     },
     /// A checkpoint, index or snapshot file is malformed.
-    #[error("{0}")]
-    Malformed(String),
+    #[error("{reason}")]
+    #[non_exhaustive]
+    Malformed {
+        /// A description of the problem.
+        reason: String,
+    },
 }
 
 /// The reason for an [`Error::InvalidLogDir`].
@@ -146,9 +169,13 @@ pub enum LogDirProblem {
     /// A log directory was opened as a partition directory.
     #[error("it is a log directory; open it with `Log::open` (Cargo feature `log`), or open one of its partitions")]
     IsLog,
-    /// The log directory has a subdirectory that is not a partition. The field describes the rule that it violates.
-    #[error("{0}; move it out of the log directory")]
-    NotAPartition(&'static str),
+    /// The log directory has a subdirectory that is not a partition.
+    #[error("{reason}; move it out of the log directory")]
+    #[non_exhaustive]
+    NotAPartition {
+        /// The rule that it violates.
+        reason: &'static str,
+    },
     /// The directory contains an interrupted export, so records are missing.
     #[error("it contains an unfinished export; remove the directory and export again")]
     UnfinishedExport,
@@ -333,41 +360,10 @@ pub enum CloseReason {
     ConsumerClosed,
 }
 
-/// The reason for an [`Error::UnknownMemberId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum MembershipProblem {
-    /// The consumer has not joined the group yet.
-    #[error("it has not joined yet; poll first")]
-    NotJoined,
-    /// The consumer is not a member, because its partitions are assigned manually. Such a consumer can commit only
-    /// while the group has no members.
-    #[error("only members can commit while the group has members; subscribe, or use another group")]
-    NotSubscribed,
-    /// The consumer did not poll within this interval (Kafka: `max.poll.interval.ms`).
-    #[error(
-        "it was removed because it did not poll within `max_poll_interval` ({0:?}); poll to rejoin, and poll more \
-         often or raise the interval"
-    )]
-    MaxPollInterval(Duration),
-    /// No heartbeat succeeded within this timeout (Kafka: `session.timeout.ms`).
-    #[error("it was removed because no heartbeat succeeded within `session_timeout` ({0:?}); poll to rejoin")]
-    SessionTimeout(Duration),
-    /// The consumer did not release its revoked partitions within this timeout.
-    #[error(
-        "it was removed because it did not release revoked partitions within the rebalance timeout \
-         (`max_poll_interval`, {0:?}); poll to rejoin"
-    )]
-    RebalanceTimeout(Duration),
-    /// A commit had to be retried, but one of its partitions is no longer assigned to the consumer.
-    #[error("a partition was reassigned before its offset commit could be retried")]
-    PartitionReassigned,
-    /// The coordinator does not know the member, and the cause is not known.
-    #[error("it has left or was removed from the group; poll to rejoin")]
-    Removed,
-}
-
 /// The error type for all operations in this crate.
+///
+/// Most applications need only [`Error::kind`] and the message. The failures that applications commonly act on have
+/// their own variants. The others are grouped by subject, such as [`Error::Group`] and [`Error::Cluster`].
 ///
 /// ```
 /// use taffrail::{Error, TopicConfig};
@@ -383,7 +379,7 @@ pub enum MembershipProblem {
 /// assert_eq!(log.list_topics(), ["orders"]);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A file system operation failed.
@@ -426,19 +422,6 @@ pub enum Error {
         /// The error for the first range of offsets that cannot be read.
         cause: Arc<Error>,
     },
-    /// A backup, an export or a read-only listing would hide that a partition has lost data.
-    /// [`Partition::recovery`](crate::Partition::recovery) has the details.
-    #[error(
-        "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
-         `Partition::acknowledge_corruption`"
-    )]
-    #[non_exhaustive]
-    UnacknowledgedLoss {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// A description of the loss.
-        reason: String,
-    },
     /// A batch supplied by the caller is corrupt.
     #[error("invalid batch at byte {position} of the input: {reason}")]
     #[non_exhaustive]
@@ -456,50 +439,6 @@ pub enum Error {
         path: PathBuf,
         /// The validation failure.
         reason: Corruption,
-    },
-    /// A file has a format version that this release does not support.
-    #[error("{} has format version {found}, but this release supports version {supported}", path.display())]
-    #[non_exhaustive]
-    UnsupportedVersion {
-        /// The path of the file.
-        path: PathBuf,
-        /// The version in the file.
-        found: i64,
-        /// The version that this release supports.
-        supported: i64,
-    },
-    /// A message has a valid checksum but uses Kafka's legacy format (magic 0 or 1), which is not supported.
-    #[error(
-        "{} contains a legacy message (magic {magic}) at byte {position}; rewrite the log with a newer broker first",
-        path.display()
-    )]
-    #[non_exhaustive]
-    LegacyFormat {
-        /// The path of the file.
-        path: PathBuf,
-        /// The byte position of the message in the file.
-        position: u64,
-        /// The magic byte: 0 or 1.
-        magic: i8,
-    },
-    /// A batch requires a compression codec whose Cargo feature is disabled.
-    #[error("{codec} compression is not available; enable the `{codec}` crate feature")]
-    #[non_exhaustive]
-    CodecDisabled {
-        /// The name of the codec, which is also the name of the feature.
-        codec: &'static str,
-    },
-    /// The decompressed size of a batch exceeds the configured limit, so it cannot be read or appended.
-    #[error(
-        "{codec} batch decompresses to more than {limit} bytes; raise `max_decompressed_bytes` if this is \
-         expected"
-    )]
-    #[non_exhaustive]
-    DecompressedSizeExceeded {
-        /// The name of the codec.
-        codec: &'static str,
-        /// The limit in bytes.
-        limit: usize,
     },
     /// The requested offset is outside the range of the log.
     #[error(
@@ -535,41 +474,6 @@ pub enum Error {
         /// The offset up to which the log was being synced or read.
         offset: Offset,
     },
-    /// A truncation would remove committed records and was not forced.
-    #[error(
-        "truncation would remove committed records: the log would end at offset {requested}, below the high \
-         watermark {high_watermark}"
-    )]
-    #[non_exhaustive]
-    BelowHighWatermark {
-        /// The requested offset, rounded down to the start of its batch.
-        requested: Offset,
-        /// The high watermark.
-        high_watermark: Offset,
-    },
-    /// A deletion would remove records that are not committed yet.
-    #[error(
-        "cannot delete the records of {partition} before offset {requested}: only records below the high watermark \
-         {high_watermark} can be deleted"
-    )]
-    #[non_exhaustive]
-    AboveHighWatermark {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The requested log start offset.
-        requested: Offset,
-        /// The high watermark.
-        high_watermark: Offset,
-    },
-    /// A [`RetentionPin`](crate::partition::RetentionPin) protects some of the records to be deleted.
-    #[error("cannot delete records before offset {requested}: a `RetentionPin` holds offset {pinned}")]
-    #[non_exhaustive]
-    OffsetPinned {
-        /// The lowest pinned offset.
-        pinned: Offset,
-        /// The requested log start offset.
-        requested: Offset,
-    },
     /// A batch exceeds the partition's size limit (Kafka: `max.message.bytes`, `segment.bytes`).
     #[error(
         "batch of {size} bytes exceeds the limit of {limit} bytes (the lower of `max_message_bytes` and \
@@ -598,26 +502,14 @@ pub enum Error {
         /// A description of what the limit applies to.
         container: &'static str,
     },
-    /// A record without a key was written to a compacted log.
-    #[error("record {index} of the batch has no key, which a compacted log requires")]
-    #[non_exhaustive]
-    NullKey {
-        /// The zero-based index of the record in the batch.
-        index: u32,
-    },
-    /// A timestamp is negative or outside the range that the partition accepts.
-    #[error("invalid timestamp {timestamp} (milliseconds since the Unix epoch): {reason}")]
-    #[non_exhaustive]
-    InvalidTimestamp {
-        /// The rejected timestamp.
-        timestamp: Timestamp,
-        /// The rule that it violates.
-        reason: &'static str,
-    },
     /// A batch is not valid for this call. For example, it is empty, is a control batch, or is followed by a second
     /// batch.
-    #[error("write rejected: {0}")]
-    InvalidRecord(&'static str),
+    #[error("write rejected: {reason}")]
+    #[non_exhaustive]
+    InvalidRecord {
+        /// A description of the problem.
+        reason: &'static str,
+    },
     /// A setting is malformed, out of range or not supported, or conflicts with another setting.
     #[error("invalid setting {setting}: {reason}")]
     #[non_exhaustive]
@@ -626,17 +518,6 @@ pub enum Error {
         setting: &'static str,
         /// A description of the problem.
         reason: String,
-    },
-    /// The key passed to a method such as [`TopicConfig::set`](crate::TopicConfig::set) is unknown.
-    #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
-    #[non_exhaustive]
-    UnknownSetting {
-        /// The kind of object being configured: `topic`, `producer`, `consumer` or `reader`.
-        kind: &'static str,
-        /// The key.
-        name: String,
-        /// The valid key that is most similar to `name`.
-        closest: &'static str,
     },
     /// A name violates Kafka's naming rules, or text cannot be parsed (see [`ParseError`]).
     #[error("invalid name {}: {reason}", Abbreviated(name))]
@@ -665,32 +546,6 @@ pub enum Error {
         /// The topic's partition count.
         partitions: u32,
     },
-    /// The transactional id has expired (after 7 days without use) or maps to a different producer id. Open a new
-    /// producer.
-    #[error("transactional id {id:?} has expired or belongs to another producer id; open a new producer")]
-    #[doc(alias = "INVALID_PRODUCER_ID_MAPPING")]
-    #[non_exhaustive]
-    InvalidProducerIdMapping {
-        /// The transactional id.
-        id: String,
-    },
-    /// The markers of the previous transaction with this transactional id are still being written.
-    ///
-    /// If the error persists, one of that transaction's partitions is poisoned. Find it with
-    /// [`Partition::poison_cause`](crate::Partition::poison_cause) and recover it with
-    /// [`Log::reopen_partition`](crate::Log::reopen_partition).
-    #[error("the previous transaction is still completing; retry, and reopen any poisoned partition that it wrote to")]
-    #[doc(alias = "CONCURRENT_TRANSACTIONS")]
-    ConcurrentTransactions,
-    /// The transaction exceeded its timeout and was aborted (Kafka: `transaction.timeout.ms`).
-    #[error("the transaction of {id:?} exceeded its `transaction_timeout` of {timeout:?} and was aborted")]
-    #[non_exhaustive]
-    TransactionTimedOut {
-        /// The transactional id.
-        id: String,
-        /// The transaction timeout.
-        timeout: Duration,
-    },
     /// A send in this transaction failed, so it cannot be committed. Abort it and retry in a new transaction.
     #[error("cannot commit the transaction because a send failed ({cause}); abort it and begin a new one")]
     #[non_exhaustive]
@@ -706,80 +561,6 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
-    /// The transaction was aborted or had already ended. Its unwritten records are discarded.
-    #[error("the transaction was aborted or has already ended; begin a new one")]
-    TransactionAborted,
-    /// The consumer is not a member of the group, usually because it exceeded a timeout.
-    #[error("group {} rejected a request from {}: {reason}", Abbreviated(group), describe_member(member))]
-    #[doc(alias = "UNKNOWN_MEMBER_ID")]
-    #[non_exhaustive]
-    UnknownMemberId {
-        /// The group id.
-        group: String,
-        /// The member id. Empty if the consumer has none.
-        member: String,
-        /// Why the group does not accept the consumer.
-        reason: MembershipProblem,
-    },
-    /// The group has no static member with this instance id.
-    #[error("group {} has no member with instance id {}", Abbreviated(group), Abbreviated(instance))]
-    #[non_exhaustive]
-    UnknownInstanceId {
-        /// The group id.
-        group: String,
-        /// The instance id.
-        instance: String,
-    },
-    /// The member's epoch is fenced, so its assignment is no longer valid. It must rejoin the group.
-    #[error("member {member} of group {group:?} is fenced at epoch {epoch} and must rejoin")]
-    #[doc(alias = "FENCED_MEMBER_EPOCH")]
-    #[non_exhaustive]
-    FencedMemberEpoch {
-        /// The group id.
-        group: String,
-        /// The member id.
-        member: String,
-        /// The member epoch in the request.
-        epoch: u32,
-    },
-    /// The member's epoch has advanced since the commit was prepared. Commit again with the current epoch.
-    #[error("member {member} of group {group:?} tried to commit with stale epoch {epoch}; retry")]
-    #[doc(alias = "STALE_MEMBER_EPOCH")]
-    #[non_exhaustive]
-    StaleMemberEpoch {
-        /// The group id.
-        group: String,
-        /// The member id.
-        member: String,
-        /// The member epoch in the request.
-        epoch: u32,
-    },
-    /// A partition was revoked or lost before the offsets consumed from it were committed, so another consumer will
-    /// process the same records.
-    ///
-    /// Abort the transaction that contains the results of processing those records, then call
-    /// [`Consumer::seek_to_committed`](crate::Consumer::seek_to_committed).
-    #[error(
-        "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
-         the transaction"
-    )]
-    #[non_exhaustive]
-    RevokedBeforeCommit {
-        /// The group id.
-        group: String,
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// Another member has joined with the same instance id (Kafka: `group.instance.id`).
-    #[error("another member of group {group:?} has joined with the instance id {instance:?}")]
-    #[doc(alias = "FENCED_INSTANCE_ID")]
-    #[non_exhaustive]
-    FencedInstanceId {
-        /// The group id.
-        group: String,
-        /// The instance id.
-        instance: String,
-    },
     /// The group does not exist.
     #[error("unknown group {}", Abbreviated(group))]
     #[doc(alias = "GROUP_ID_NOT_FOUND")]
@@ -788,189 +569,12 @@ pub enum Error {
         /// The group id.
         group: String,
     },
-    /// The operation requires an empty group. Close the group's consumers first.
-    ///
-    /// A static member stays in the group for one session timeout after it is closed, or after the log is reopened.
-    #[error("group {group:?} is not empty; close its consumers first")]
-    #[doc(alias = "NON_EMPTY_GROUP")]
-    #[non_exhaustive]
-    GroupNotEmpty {
-        /// The group id.
-        group: String,
-    },
-    /// The group has reached its maximum size (Kafka: `group.consumer.max.size`).
-    #[error("group {group:?} has reached its limit of {limit} members (`GroupConfig::max_members`)")]
-    #[doc(alias = "GROUP_MAX_SIZE_REACHED")]
-    #[non_exhaustive]
-    GroupMaxSizeReached {
-        /// The group id.
-        group: String,
-        /// The maximum number of members.
-        limit: usize,
-    },
-    /// The member's protocol does not match that of the group's members.
-    ///
-    /// A [`Consumer`](crate::Consumer) cannot join a group while Kafka clients use it with `group.protocol=classic`.
-    #[error("group {} rejected a member: {reason}", Abbreviated(group))]
-    #[doc(alias = "INCONSISTENT_GROUP_PROTOCOL")]
-    #[non_exhaustive]
-    InconsistentGroupProtocol {
-        /// The group id.
-        group: String,
-        /// A description of the mismatch.
-        reason: String,
-    },
-    /// A member of a classic group sent a request for another generation than the current one. It must rejoin.
-    #[error("group {} is not at generation {generation}; rejoin", Abbreviated(group))]
-    #[non_exhaustive]
-    IllegalGeneration {
-        /// The group id.
-        group: String,
-        /// The generation in the request.
-        generation: u32,
-    },
-    /// A classic group is rebalancing. The member must rejoin.
-    #[error("group {} is rebalancing; rejoin", Abbreviated(group))]
-    #[doc(alias = "REBALANCE_IN_PROGRESS")]
-    #[non_exhaustive]
-    RebalanceInProgress {
-        /// The group id.
-        group: String,
-    },
-    /// A member of a classic group requested a session timeout outside the allowed range.
-    #[error("the session timeout of {timeout:?} is not between 6 seconds and 30 minutes")]
-    #[doc(alias = "INVALID_SESSION_TIMEOUT")]
-    #[non_exhaustive]
-    InvalidSessionTimeout {
-        /// The requested timeout.
-        timeout: Duration,
-    },
-    /// The committed offsets for the topic are in use, because a member of the group subscribes to it.
-    #[error("group {group:?} is still subscribed to topic {topic:?}; close or resubscribe its consumers first")]
-    #[doc(alias = "GROUP_SUBSCRIBED_TO_TOPIC")]
-    #[non_exhaustive]
-    GroupSubscribedToTopic {
-        /// The group id.
-        group: String,
-        /// The topic name.
-        topic: String,
-    },
-    /// The group has no committed offset for the partition.
-    #[error("group {group:?} has no committed offset for {partition}")]
-    #[non_exhaustive]
-    NoCommittedOffset {
-        /// The group id.
-        group: String,
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// An open transaction has a pending offset commit for the partition (KIP-447).
-    #[error("group {group:?} has a pending transactional offset commit for {partition}; retry")]
-    #[doc(alias = "UNSTABLE_OFFSET_COMMIT")]
-    #[non_exhaustive]
-    UnstableOffsetCommit {
-        /// The group id.
-        group: String,
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// The metadata attached to an offset commit is too large (Kafka: `offset.metadata.max.bytes`).
-    #[error("offset metadata for {partition} is {size} bytes; the limit is {limit} bytes")]
-    #[doc(alias = "OFFSET_METADATA_TOO_LARGE")]
-    #[non_exhaustive]
-    OffsetMetadataTooLarge {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The size of the metadata in bytes.
-        size: usize,
-        /// The limit in bytes.
-        limit: usize,
-    },
-    /// A subscription pattern is not a supported regular expression.
-    #[error("invalid topic pattern {}: {reason}", Abbreviated(pattern))]
-    #[doc(alias = "INVALID_REGULAR_EXPRESSION")]
-    #[non_exhaustive]
-    InvalidPattern {
-        /// The rejected pattern.
-        pattern: String,
-        /// A description of the problem.
-        reason: String,
-    },
-    /// The group coordinator is loading and does not have topic metadata yet.
-    #[error("the coordinator for group {group:?} is loading; retry")]
-    #[doc(alias = "COORDINATOR_LOAD_IN_PROGRESS")]
-    #[non_exhaustive]
-    CoordinatorLoading {
-        /// The group id.
-        group: String,
-    },
-    /// A record in a coordinator's state partition cannot be read. Nothing was changed.
-    #[error("coordinator state in {} is corrupt at offset {offset}: {reason}", path.display())]
-    #[non_exhaustive]
-    CorruptCoordinatorState {
-        /// The partition directory.
-        path: PathBuf,
-        /// The offset of the record.
-        offset: Offset,
-        /// A description of the problem.
-        reason: String,
-    },
-    /// The topic or partition exists, but is not assigned to this consumer or reader.
-    #[error(
-        "{}topic {topic:?} is not assigned to this consumer or reader",
-        partition.map(|index| format!("partition {index} of ")).unwrap_or_default()
-    )]
-    #[non_exhaustive]
-    NotAssigned {
-        /// The topic name.
-        topic: String,
-        /// The requested partition index, or `None` if the whole topic was requested.
-        partition: Option<u32>,
-    },
     /// A topic with this name already exists.
     #[error("topic {name:?} already exists")]
     #[non_exhaustive]
     TopicExists {
         /// The topic name.
         name: String,
-    },
-    /// The name differs from an existing topic's only in dots and underscores, which collide in metric names.
-    #[error("topic name {name:?} collides with topic {existing:?}: '.' and '_' are treated as equal")]
-    #[non_exhaustive]
-    TopicNameCollision {
-        /// The requested name.
-        name: String,
-        /// The name of the existing topic.
-        existing: String,
-    },
-    /// Two topics have the same id. Either a directory was copied along with its `partition.metadata`, or the id
-    /// belongs to a deleted topic whose files have not been removed yet.
-    #[error(
-        "topic {name:?} has the same id {id} as topic {existing:?}; remove `partition.metadata` from the copied \
-         directories"
-    )]
-    #[non_exhaustive]
-    DuplicateTopicId {
-        /// The name of the rejected topic.
-        name: String,
-        /// The duplicate id.
-        id: TopicId,
-        /// The topic that already has the id.
-        existing: String,
-    },
-    /// The requested partition count conflicts with the topic's current count, which can only increase.
-    #[error(
-        "cannot set the partition count of topic {topic:?} to {requested}: it is {partitions}, and only changes when \
-         partitions are added"
-    )]
-    #[non_exhaustive]
-    InvalidPartitions {
-        /// The topic name.
-        topic: String,
-        /// The current partition count.
-        partitions: u32,
-        /// The requested partition count.
-        requested: u32,
     },
     /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`).
     #[error("the producer's `buffer_memory` of {limit} bytes is exhausted; flush and retry, or raise it")]
@@ -996,33 +600,6 @@ pub enum Error {
         /// The offset at which that epoch now ends. Resume reading from here.
         divergent_offset: Offset,
     },
-    /// The directory belongs to a different cluster than expected.
-    #[error("{} belongs to {found}, not to {expected}", path.display())]
-    #[non_exhaustive]
-    InconsistentClusterId {
-        /// The path of the directory.
-        path: PathBuf,
-        /// The cluster recorded in the directory.
-        found: String,
-        /// The expected cluster.
-        expected: String,
-    },
-    /// The topic id in a partition directory's `partition.metadata` is not the id of its topic.
-    #[error(
-        "{} has {}, but its topic has id {expected}; move it out of the log directory",
-        path.display(),
-        describe_topic_id(*found)
-    )]
-    #[doc(alias = "INCONSISTENT_TOPIC_ID")]
-    #[non_exhaustive]
-    InconsistentTopicId {
-        /// The partition directory.
-        path: PathBuf,
-        /// The id recorded in the directory, if any.
-        found: Option<TopicId>,
-        /// The id of the topic.
-        expected: TopicId,
-    },
     /// A directory, or an entry in it, does not fit the layout of a log. It was not modified.
     #[error("cannot use {}: {reason}", path.display())]
     #[non_exhaustive]
@@ -1031,46 +608,6 @@ pub enum Error {
         path: PathBuf,
         /// The reason why it cannot be used.
         reason: LogDirProblem,
-    },
-    /// A record in the metadata log cannot be read. Nothing was changed.
-    #[error("metadata log in {} is corrupt at offset {offset}: {reason}; repair it with `Verifier::repair`", path.display())]
-    #[non_exhaustive]
-    CorruptMetadataLog {
-        /// The directory of the metadata log.
-        path: PathBuf,
-        /// The offset of the record.
-        offset: Offset,
-        /// A description of the problem.
-        reason: String,
-    },
-    /// The operation needs compaction or deletion, which the partition's `cleanup.policy` does not include.
-    #[error("{reason}")]
-    #[doc(alias = "POLICY_VIOLATION")]
-    #[non_exhaustive]
-    CleanupPolicyMismatch {
-        /// The operation, and the policy that it needs.
-        reason: &'static str,
-    },
-    /// The operation is reserved for the log or cluster that manages the partition.
-    #[error("{reason}")]
-    #[non_exhaustive]
-    ManagedPartition {
-        /// A description of the reserved operation.
-        reason: &'static str,
-    },
-    /// The partition cannot begin a leader epoch, because it has already reached or passed that epoch.
-    #[error("{reason}")]
-    #[non_exhaustive]
-    InvalidLeaderEpoch {
-        /// The rule that the epoch violates.
-        reason: &'static str,
-    },
-    /// A custom `Replication` implementation broke the trait's contract.
-    #[error("{reason}")]
-    #[non_exhaustive]
-    ReplicationViolation {
-        /// The rule that it violates.
-        reason: &'static str,
     },
     /// The directory is locked by another handle.
     #[error(
@@ -1109,13 +646,6 @@ pub enum Error {
     /// The operation timed out.
     #[error("the operation timed out")]
     TimedOut,
-    /// A cluster did not reach the requested state in time. It may still reach it later.
-    #[error("timed out waiting for {condition}")]
-    #[non_exhaustive]
-    WaitTimedOut {
-        /// A description of the requested state, and of the part that was not reached.
-        condition: String,
-    },
     /// The producer was fenced by a newer instance with a higher epoch. Nothing was written.
     #[error(
         "epoch {} of producer {} is fenced by epoch {}: another instance has taken over, or its transaction timed \
@@ -1130,109 +660,6 @@ pub enum Error {
         epoch: ProducerEpoch,
         /// The producer's current epoch.
         current: ProducerEpoch,
-    },
-    /// A batch from an idempotent producer has an unexpected sequence number. Nothing was written.
-    #[error(
-        "batch from producer {} starts at sequence {}, expected {}: earlier batches are missing, or it is an \
-         old duplicate",
-        producer_id.0, found.0, expected.0
-    )]
-    #[non_exhaustive]
-    OutOfOrderSequence {
-        /// The producer id.
-        producer_id: ProducerId,
-        /// The expected sequence number.
-        expected: Sequence,
-        /// The base sequence of the batch.
-        found: Sequence,
-    },
-    /// The operation is not allowed in the current transaction state. Nothing was written.
-    #[error("invalid transaction state: {0}")]
-    InvalidTransactionState(&'static str),
-    /// A newer transaction coordinator has already written a marker for the producer. Nothing was written.
-    #[error("coordinator epoch {epoch} is fenced by coordinator epoch {current}, for producer {}", producer_id.0)]
-    #[non_exhaustive]
-    CoordinatorFenced {
-        /// The producer id.
-        producer_id: ProducerId,
-        /// The epoch of the fenced coordinator.
-        epoch: i32,
-        /// The current coordinator epoch.
-        current: i32,
-    },
-    /// All producer ids up to 2^63 - 1 have been allocated.
-    #[error("producer ids are exhausted")]
-    ProducerIdsExhausted,
-    /// The node does not lead the partition. Nothing was written.
-    #[error("the node is not the leader of {partition}; use a producer or consumer, which finds the leader")]
-    #[doc(alias = "NOT_LEADER_OR_FOLLOWER")]
-    #[non_exhaustive]
-    NotLeader {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// The partition has no leader, because none of the replicas that can be elected is running.
-    #[error("{partition} has no leader; retry, and restart its replicas if they are down")]
-    #[doc(alias = "LEADER_NOT_AVAILABLE")]
-    #[non_exhaustive]
-    LeaderNotAvailable {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// The leader changed before an append was committed. The records may or may not be in the log.
-    #[error("the leader of {partition} changed before the write was committed; its outcome is unknown")]
-    #[non_exhaustive]
-    LeadershipLost {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// The request's leader epoch is older than the receiver's.
-    #[error("leader epoch {epoch} of {partition} is older than the current epoch {current}; retry")]
-    #[doc(alias = "FENCED_LEADER_EPOCH")]
-    #[non_exhaustive]
-    FencedLeaderEpoch {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The leader epoch in the request.
-        epoch: LeaderEpoch,
-        /// The leader epoch known to the receiver.
-        current: LeaderEpoch,
-    },
-    /// The request's leader epoch is newer than the receiver's.
-    #[error("leader epoch {epoch} of {partition} is newer than the receiver's epoch {current}; retry")]
-    #[doc(alias = "UNKNOWN_LEADER_EPOCH")]
-    #[non_exhaustive]
-    UnknownLeaderEpoch {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The leader epoch in the request.
-        epoch: LeaderEpoch,
-        /// The leader epoch known to the receiver.
-        current: LeaderEpoch,
-    },
-    /// The ISR is smaller than `min_insync_replicas`. Nothing was written.
-    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; restart the missing nodes")]
-    #[doc(alias = "NOT_ENOUGH_REPLICAS")]
-    #[non_exhaustive]
-    NotEnoughReplicas {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The size of the ISR.
-        in_sync: u32,
-        /// The topic's `min_insync_replicas`.
-        required: u32,
-    },
-    /// The ISR shrank below `min_insync_replicas` after an append. The records may still be committed later.
-    #[error("{partition} has {in_sync} in-sync replicas but needs {required}; the outcome of the write is unknown")]
-    #[doc(alias = "NOT_ENOUGH_REPLICAS_AFTER_APPEND")]
-    #[non_exhaustive]
-    NotEnoughReplicasAfterAppend {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The size of the ISR.
-        in_sync: u32,
-        /// The topic's `min_insync_replicas`.
-        required: u32,
     },
     /// A batch was not acknowledged within the producer's
     /// [`delivery_timeout`](crate::producer::ProducerBuilder::delivery_timeout).
@@ -1262,166 +689,26 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
-    /// The replica is restoring corrupt or missing data from another replica.
-    #[error("a replica of {partition} is restoring corrupt data from another replica; retry")]
-    #[doc(alias = "REPLICA_NOT_AVAILABLE")]
+    /// Stored data cannot be used, because it is incomplete, has an unsupported format or belongs elsewhere.
+    #[error(transparent)]
+    Data(DataError),
+    /// The arguments of a call conflict with the state or the settings of its target.
+    #[error(transparent)]
+    Request(RequestError),
+    /// A consumer group rejected a member, an offset commit or an administrative change.
+    #[error(transparent)]
+    Group(GroupError),
+    /// A transaction cannot begin or continue.
+    #[error(transparent)]
+    Transaction(TransactionError),
+    /// A cluster is partly unavailable, or rejected a request.
+    #[error(transparent)]
+    Cluster(ClusterError),
+    /// A node rejected a request that the library or a Kafka client sent, usually because of outdated metadata.
+    /// The details are private, so handle it by its [kind](Self::kind).
+    #[error(transparent)]
     #[non_exhaustive]
-    ReplicaUnderRepair {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// A new leader does not know the latest committed offset yet (KIP-207).
-    #[error("the new leader of {partition} does not know its high watermark yet; retry")]
-    #[doc(alias = "OFFSET_NOT_AVAILABLE")]
-    #[non_exhaustive]
-    OffsetNotAvailable {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// The topic id is not in the receiver's metadata, which may be out of date.
-    #[error("unknown topic id {id}")]
-    #[doc(alias = "UNKNOWN_TOPIC_ID")]
-    #[non_exhaustive]
-    UnknownTopicId {
-        /// The topic id.
-        id: TopicId,
-    },
-    /// The node is not the coordinator, or is still loading its state. A request that was in progress may have taken
-    /// effect.
-    #[error("the node is not the coordinator for {partition}; retry")]
-    #[doc(alias = "NOT_COORDINATOR")]
-    #[non_exhaustive]
-    NotCoordinator {
-        /// The partition that stores the coordinator's state.
-        partition: TopicPartition,
-    },
-    /// The metadata quorum on a node stopped because of an internal error.
-    #[error("the metadata quorum stopped: {reason}; restart the node if this error persists")]
-    #[non_exhaustive]
-    QuorumStopped {
-        /// A description of the problem.
-        reason: String,
-    },
-    /// The node is not the active controller.
-    #[error("node {node} is not the active controller; retry")]
-    #[doc(alias = "NOT_CONTROLLER")]
-    #[non_exhaustive]
-    NotController {
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// A call timed out because this node found no active controller among the voters. The call may have taken effect.
-    #[error("timed out without an active controller; check that a majority of the voters is running and reachable")]
-    QuorumUnavailable,
-    /// The controller refused to add or remove a voter.
-    #[error("cannot add or remove voter {node}: {reason}")]
-    #[non_exhaustive]
-    InvalidVoterChange {
-        /// The id of the node.
-        node: NodeId,
-        /// The reason for the refusal.
-        reason: String,
-    },
-    /// Another node is starting, stopping or overloaded. The request may have taken effect.
-    #[error("node {node} is unavailable; retry")]
-    #[doc(alias = "BROKER_NOT_AVAILABLE")]
-    #[non_exhaustive]
-    NodeUnavailable {
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// Another node did not respond in time. The request may have taken effect.
-    #[error("node {node} did not respond in time; check that it is running and reachable")]
-    #[doc(alias = "REQUEST_TIMED_OUT")]
-    #[non_exhaustive]
-    RequestTimedOut {
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// A node sent a request with an outdated node epoch (Kafka: broker epoch). It must register with the controller
-    /// again.
-    #[error("the registration of node {node} is not current; it must register again")]
-    #[doc(alias = "STALE_BROKER_EPOCH")]
-    #[non_exhaustive]
-    StaleNodeEpoch {
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// An ISR change is based on an outdated partition state.
-    #[error("the ISR change for {partition} is based on an outdated partition epoch")]
-    #[doc(alias = "INVALID_UPDATE_VERSION")]
-    #[non_exhaustive]
-    StalePartitionEpoch {
-        /// The affected partition.
-        partition: TopicPartition,
-    },
-    /// An ISR change includes a node that is fenced or has restarted (KIP-903).
-    #[error("node {node} cannot be in the ISR of {partition}: it is fenced or has restarted")]
-    #[doc(alias = "INELIGIBLE_REPLICA")]
-    #[non_exhaustive]
-    IneligibleReplica {
-        /// The affected partition.
-        partition: TopicPartition,
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// The leader does not know a follower's fetch session, or expected another session epoch (KIP-227).
-    #[error("the fetch session is unknown or out of sequence; start a new one")]
-    #[doc(alias = "FETCH_SESSION_ID_NOT_FOUND")]
-    InvalidFetchSession,
-    /// The node id is already in use by a running node that has a different log directory.
-    #[error("another running node has the id {node}; give each node its own id")]
-    #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
-    #[non_exhaustive]
-    DuplicateNodeId {
-        /// The id of the node.
-        node: NodeId,
-    },
-    /// A request to move replicas, to cordon a node (exclude it from new replicas) or to unregister a node was
-    /// rejected.
-    #[error("{reason}")]
-    #[doc(alias = "INVALID_REPLICA_ASSIGNMENT")]
-    #[non_exhaustive]
-    InvalidReassignment {
-        /// A description of the request and of the reason for rejecting it.
-        reason: String,
-    },
-    /// A topic needs more replicas than the cluster has nodes.
-    #[error("cannot place {requested} replicas on {nodes} nodes; start more nodes or lower `replication_factor`")]
-    #[doc(alias = "INVALID_REPLICATION_FACTOR")]
-    #[non_exhaustive]
-    InvalidReplicationFactor {
-        /// The replication factor.
-        requested: u32,
-        /// The number of nodes that can hold replicas.
-        nodes: u32,
-    },
-    /// Another node runs an incompatible version of this library.
-    #[error("node {node} does not support {feature}; run compatible versions on all nodes")]
-    #[non_exhaustive]
-    UnsupportedProtocol {
-        /// The id of the node.
-        node: NodeId,
-        /// The protocol version or the request that the node does not support.
-        feature: String,
-    },
-    /// A request or its response exceeds the size limit for messages between nodes (Kafka: `socket.request.max.bytes`).
-    #[error("a message of {size} bytes exceeds the limit of {limit} bytes between nodes")]
-    #[non_exhaustive]
-    RequestTooLarge {
-        /// The size of the message in bytes.
-        size: usize,
-        /// The limit in bytes.
-        limit: usize,
-    },
-    /// A message between nodes is malformed or violates the protocol.
-    #[error("invalid message between nodes: {reason}")]
-    #[doc(alias = "INVALID_REQUEST")]
-    #[non_exhaustive]
-    InvalidRequest {
-        /// A description of the problem.
-        reason: String,
-    },
+    Protocol(#[doc(hidden)] ProtocolError),
     /// Another node reported an error that has no more specific variant.
     #[error("another node reported an error (Kafka error code {code}): {message}")]
     #[non_exhaustive]
@@ -1434,8 +721,95 @@ pub enum Error {
         message: String,
     },
     /// A thread panicked during the operation, or an internal invariant does not hold. The outcome is unknown.
-    #[error("internal error: {0}")]
-    Internal(&'static str),
+    #[error("internal error: {reason}")]
+    #[non_exhaustive]
+    Internal {
+        /// A description of the problem.
+        reason: &'static str,
+    },
+}
+
+// A derived `clone` is `#[inline]`, so every codegen unit that clones an error would compile its own copy.
+impl Clone for Error {
+    fn clone(&self) -> Self {
+        match self {
+            Self::Io { operation, path, source } => {
+                Self::Io { operation, path: path.clone(), source: Arc::clone(source) }
+            }
+            Self::Corrupt { path, position, offsets, reason } => Self::Corrupt {
+                path: path.clone(),
+                position: *position,
+                offsets: offsets.clone(),
+                reason: reason.clone(),
+            },
+            Self::PartitionOffline { partition, cause } => {
+                Self::PartitionOffline { partition: partition.clone(), cause: Arc::clone(cause) }
+            }
+            Self::InvalidBatch { position, reason } => {
+                Self::InvalidBatch { position: *position, reason: reason.clone() }
+            }
+            Self::CorruptFile { path, reason } => Self::CorruptFile { path: path.clone(), reason: reason.clone() },
+            Self::OffsetOutOfRange { partition, requested, log_start_offset, log_end_offset } => {
+                Self::OffsetOutOfRange {
+                    partition: partition.clone(),
+                    requested: *requested,
+                    log_start_offset: *log_start_offset,
+                    log_end_offset: *log_end_offset,
+                }
+            }
+            Self::LogEndOffsetMismatch { expected, actual } => {
+                Self::LogEndOffsetMismatch { expected: *expected, actual: *actual }
+            }
+            Self::LogChanged { offset } => Self::LogChanged { offset: *offset },
+            Self::BatchTooLarge { size, limit } => Self::BatchTooLarge { size: *size, limit: *limit },
+            Self::RecordTooLarge { size, limit, container } => {
+                Self::RecordTooLarge { size: *size, limit: *limit, container }
+            }
+            Self::InvalidRecord { reason } => Self::InvalidRecord { reason },
+            Self::InvalidConfig { setting, reason } => Self::InvalidConfig { setting, reason: reason.clone() },
+            Self::InvalidName { name, reason } => Self::InvalidName { name: name.clone(), reason },
+            Self::UnknownTopic { name } => Self::UnknownTopic { name: name.clone() },
+            Self::UnknownPartition { topic, partition, partitions } => {
+                Self::UnknownPartition { topic: topic.clone(), partition: *partition, partitions: *partitions }
+            }
+            Self::TransactionAbortable { cause } => Self::TransactionAbortable { cause: Arc::clone(cause) },
+            Self::CommitOutcomeUnknown { cause } => Self::CommitOutcomeUnknown { cause: Arc::clone(cause) },
+            Self::UnknownGroup { group } => Self::UnknownGroup { group: group.clone() },
+            Self::TopicExists { name } => Self::TopicExists { name: name.clone() },
+            Self::BufferExhausted { limit } => Self::BufferExhausted { limit: *limit },
+            Self::LogTruncation { partition, epoch, position, divergent_offset } => Self::LogTruncation {
+                partition: partition.clone(),
+                epoch: *epoch,
+                position: *position,
+                divergent_offset: *divergent_offset,
+            },
+            Self::InvalidLogDir { path, reason } => Self::InvalidLogDir { path: path.clone(), reason: *reason },
+            Self::Locked { path, owner } => Self::Locked { path: path.clone(), owner: *owner },
+            Self::Forked => Self::Forked,
+            Self::Closed { path, reason } => Self::Closed { path: path.clone(), reason: *reason },
+            Self::Poisoned { path, cause } => Self::Poisoned { path: path.clone(), cause: Arc::clone(cause) },
+            Self::TimedOut => Self::TimedOut,
+            Self::ProducerFenced { producer_id, epoch, current } => {
+                Self::ProducerFenced { producer_id: *producer_id, epoch: *epoch, current: *current }
+            }
+            Self::DeliveryTimedOut { partition, is_outcome_unknown, cause } => Self::DeliveryTimedOut {
+                partition: partition.clone(),
+                is_outcome_unknown: *is_outcome_unknown,
+                cause: Arc::clone(cause),
+            },
+            Self::DeliveryUnknown { partition, cause } => {
+                Self::DeliveryUnknown { partition: partition.clone(), cause: Arc::clone(cause) }
+            }
+            Self::Remote { code, kind, message } => Self::Remote { code: *code, kind: *kind, message: message.clone() },
+            Self::Internal { reason } => Self::Internal { reason },
+            Self::Data(error) => Self::Data(error.clone()),
+            Self::Request(error) => Self::Request(error.clone()),
+            Self::Group(error) => Self::Group(error.clone()),
+            Self::Transaction(error) => Self::Transaction(error.clone()),
+            Self::Cluster(error) => Self::Cluster(error.clone()),
+            Self::Protocol(error) => Self::Protocol(error.clone()),
+        }
+    }
 }
 
 impl From<ParseError> for Error {
@@ -1468,31 +842,36 @@ impl From<Error> for io::Error {
             Error::Io { source, .. } => source.kind(),
             _ if error.is_disk_full() => io::ErrorKind::StorageFull,
             _ if error.kind() == ErrorKind::Corruption => io::ErrorKind::InvalidData,
-            Error::InvalidBatch { .. } | Error::DecompressedSizeExceeded { .. } => io::ErrorKind::InvalidData,
+            Error::InvalidBatch { .. } | Error::Data(DataError::DecompressedSizeExceeded { .. }) => {
+                io::ErrorKind::InvalidData
+            }
             Error::UnknownTopic { .. }
             | Error::UnknownPartition { .. }
             | Error::UnknownGroup { .. }
-            | Error::UnknownInstanceId { .. } => io::ErrorKind::NotFound,
-            Error::TopicExists { .. } | Error::TopicNameCollision { .. } => io::ErrorKind::AlreadyExists,
+            | Error::Group(GroupError::UnknownInstanceId { .. }) => io::ErrorKind::NotFound,
+            Error::TopicExists { .. } | Error::Request(RequestError::TopicNameCollision { .. }) => {
+                io::ErrorKind::AlreadyExists
+            }
             Error::InvalidConfig { .. }
-            | Error::UnknownSetting { .. }
+            | Error::Request(
+                RequestError::UnknownSetting { .. }
+                | RequestError::InvalidPattern { .. }
+                | RequestError::InvalidTimestamp { .. }
+                | RequestError::NullKey { .. },
+            )
             | Error::InvalidName { .. }
-            | Error::InvalidPattern { .. }
-            | Error::InvalidRecord(_)
-            | Error::InvalidTimestamp { .. }
-            | Error::NullKey { .. }
+            | Error::InvalidRecord { .. }
             | Error::BatchTooLarge { .. }
             | Error::RecordTooLarge { .. }
             | Error::OffsetOutOfRange { .. } => io::ErrorKind::InvalidInput,
             Error::TimedOut
-            | Error::WaitTimedOut { .. }
-            | Error::RequestTimedOut { .. }
+            | Error::Cluster(ClusterError::WaitTimedOut { .. } | ClusterError::RequestTimedOut { .. })
             | Error::DeliveryTimedOut { .. }
-            | Error::TransactionTimedOut { .. } => io::ErrorKind::TimedOut,
-            Error::CodecDisabled { .. }
-            | Error::LegacyFormat { .. }
-            | Error::UnsupportedVersion { .. }
-            | Error::UnsupportedProtocol { .. } => io::ErrorKind::Unsupported,
+            | Error::Transaction(TransactionError::TransactionTimedOut { .. }) => io::ErrorKind::TimedOut,
+            Error::Data(
+                DataError::CodecDisabled { .. } | DataError::LegacyFormat { .. } | DataError::UnsupportedVersion { .. },
+            )
+            | Error::Cluster(ClusterError::UnsupportedProtocol { .. }) => io::ErrorKind::Unsupported,
             Error::Locked { .. } => io::ErrorKind::ResourceBusy,
             _ => io::ErrorKind::Other,
         };
@@ -1504,7 +883,7 @@ impl From<Error> for io::Error {
 /// cannot distinguish a leader that is down from one that is waiting for its followers.
 fn describe_write_failure(cause: &Error) -> String {
     match cause {
-        Error::RequestTimedOut { node } => format!(
+        Error::Cluster(ClusterError::RequestTimedOut { node }) => format!(
             "the write timed out; check that both the in-sync followers and the leader (node {node}) are running and \
              reachable"
         ),
@@ -1520,16 +899,22 @@ impl Error {
         Self::Io { operation, path: path.into(), source: Arc::new(source) }
     }
 
+    /// Creates an [`Error::InvalidRecord`].
+    #[must_use]
+    pub const fn invalid_record(reason: &'static str) -> Self {
+        Self::InvalidRecord { reason }
+    }
+
     /// Creates an [`Error::InvalidLogDir`], with which a custom metadata quorum can stop its node.
     #[must_use]
     pub fn invalid_log_dir(path: impl Into<PathBuf>, reason: LogDirProblem) -> Self {
         Self::InvalidLogDir { path: path.into(), reason }
     }
 
-    /// Creates an [`Error::QuorumStopped`], with which a custom metadata quorum reports an internal error.
+    /// Creates a [`ClusterError::QuorumStopped`], with which a custom metadata quorum reports an internal error.
     #[must_use]
     pub fn quorum_stopped(reason: impl Into<String>) -> Self {
-        Self::QuorumStopped { reason: reason.into() }
+        Self::Cluster(ClusterError::QuorumStopped { reason: reason.into() })
     }
 
     #[cold]
@@ -1538,7 +923,7 @@ impl Error {
     }
 
     pub(crate) fn invalid_request(reason: impl Into<String>) -> Self {
-        Self::InvalidRequest { reason: reason.into() }
+        Self::Cluster(ClusterError::InvalidRequest { reason: reason.into() })
     }
 
     /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's
@@ -1589,119 +974,45 @@ impl Error {
     /// assert_eq!(error.kind(), ErrorKind::Retriable);
     /// ```
     #[must_use]
-    #[expect(clippy::too_many_lines, reason = "one line per variant")]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Io { source, .. } => classify_io_error(source),
-            Self::Corrupt { .. }
-            | Self::CorruptFile { .. }
-            | Self::PartitionOffline { .. }
-            | Self::UnacknowledgedLoss { .. }
-            | Self::CorruptMetadataLog { .. }
-            | Self::CorruptCoordinatorState { .. } => ErrorKind::Corruption,
+            Self::Corrupt { .. } | Self::CorruptFile { .. } | Self::PartitionOffline { .. } => ErrorKind::Corruption,
             Self::LogEndOffsetMismatch { .. }
             | Self::LogChanged { .. }
-            | Self::OffsetPinned { .. }
             | Self::Locked { .. }
             | Self::BufferExhausted { .. }
-            | Self::ConcurrentTransactions
-            | Self::StaleMemberEpoch { .. }
-            | Self::UnstableOffsetCommit { .. }
-            | Self::CoordinatorLoading { .. }
-            | Self::NotLeader { .. }
-            | Self::LeaderNotAvailable { .. }
-            | Self::FencedLeaderEpoch { .. }
-            | Self::UnknownLeaderEpoch { .. }
-            | Self::NotEnoughReplicas { .. }
             | Self::DeliveryTimedOut { is_outcome_unknown: false, .. }
-            | Self::OffsetNotAvailable { .. }
-            | Self::ReplicaUnderRepair { .. }
-            | Self::UnknownTopicId { .. }
-            | Self::NotCoordinator { .. }
-            | Self::NotController { .. }
-            | Self::QuorumUnavailable
-            | Self::QuorumStopped { .. }
-            | Self::NodeUnavailable { .. }
-            | Self::RequestTimedOut { .. }
-            | Self::StaleNodeEpoch { .. }
-            | Self::StalePartitionEpoch { .. }
-            | Self::IneligibleReplica { .. }
-            | Self::InvalidFetchSession
-            | Self::WaitTimedOut { .. }
             | Self::TimedOut => ErrorKind::Retriable,
             Self::DeliveryUnknown { .. }
             | Self::DeliveryTimedOut { is_outcome_unknown: true, .. }
-            | Self::CommitOutcomeUnknown { .. }
-            | Self::LeadershipLost { .. }
-            | Self::NotEnoughReplicasAfterAppend { .. } => ErrorKind::OutcomeUnknown,
+            | Self::CommitOutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::Remote { kind, .. } => *kind,
             Self::InvalidBatch { .. }
-            | Self::UnsupportedVersion { .. }
-            | Self::LegacyFormat { .. }
-            | Self::CodecDisabled { .. }
-            | Self::DecompressedSizeExceeded { .. }
             | Self::OffsetOutOfRange { .. }
-            | Self::BelowHighWatermark { .. }
-            | Self::AboveHighWatermark { .. }
             | Self::BatchTooLarge { .. }
             | Self::RecordTooLarge { .. }
-            | Self::NullKey { .. }
-            | Self::InvalidTimestamp { .. }
-            | Self::InvalidRecord(_)
+            | Self::InvalidRecord { .. }
             | Self::InvalidConfig { .. }
-            | Self::UnknownSetting { .. }
             | Self::InvalidName { .. }
             | Self::UnknownTopic { .. }
             | Self::UnknownPartition { .. }
-            | Self::InvalidProducerIdMapping { .. }
-            | Self::TransactionTimedOut { .. }
             | Self::TransactionAbortable { .. }
-            | Self::TransactionAborted
-            | Self::UnknownMemberId { .. }
-            | Self::UnknownInstanceId { .. }
-            | Self::FencedMemberEpoch { .. }
-            | Self::RevokedBeforeCommit { .. }
-            | Self::FencedInstanceId { .. }
             | Self::UnknownGroup { .. }
-            | Self::GroupNotEmpty { .. }
-            | Self::GroupMaxSizeReached { .. }
-            | Self::InconsistentGroupProtocol { .. }
-            | Self::IllegalGeneration { .. }
-            | Self::RebalanceInProgress { .. }
-            | Self::InvalidSessionTimeout { .. }
-            | Self::GroupSubscribedToTopic { .. }
-            | Self::NoCommittedOffset { .. }
-            | Self::OffsetMetadataTooLarge { .. }
-            | Self::InvalidPattern { .. }
-            | Self::NotAssigned { .. }
             | Self::TopicExists { .. }
-            | Self::TopicNameCollision { .. }
-            | Self::DuplicateTopicId { .. }
-            | Self::InvalidPartitions { .. }
             | Self::LogTruncation { .. }
-            | Self::InconsistentClusterId { .. }
-            | Self::InconsistentTopicId { .. }
             | Self::InvalidLogDir { .. }
-            | Self::CleanupPolicyMismatch { .. }
-            | Self::ManagedPartition { .. }
-            | Self::InvalidLeaderEpoch { .. }
-            | Self::ReplicationViolation { .. }
             | Self::Forked
             | Self::Closed { .. }
             | Self::ProducerFenced { .. }
-            | Self::OutOfOrderSequence { .. }
-            | Self::InvalidTransactionState(_)
-            | Self::CoordinatorFenced { .. }
-            | Self::ProducerIdsExhausted
-            | Self::InvalidVoterChange { .. }
-            | Self::DuplicateNodeId { .. }
-            | Self::InvalidReassignment { .. }
-            | Self::InvalidReplicationFactor { .. }
-            | Self::UnsupportedProtocol { .. }
-            | Self::RequestTooLarge { .. }
-            | Self::InvalidRequest { .. }
-            | Self::Internal(_) => ErrorKind::NonRetriable,
+            | Self::Internal { .. } => ErrorKind::NonRetriable,
+            Self::Data(error) => error.kind(),
+            Self::Request(error) => error.kind(),
+            Self::Group(error) => error.kind(),
+            Self::Transaction(error) => error.kind(),
+            Self::Cluster(error) => error.kind(),
+            Self::Protocol(error) => error.kind(),
         }
     }
 }
@@ -1754,20 +1065,11 @@ fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
     }
 }
 
-fn describe_topic_id(id: Option<TopicId>) -> String {
-    match id {
-        Some(id) => format!("topic id {id}"),
-        None => "no topic id".to_owned(),
-    }
-}
-
-fn describe_member(member: &str) -> String {
-    if member.is_empty() { "this consumer".to_owned() } else { format!("member {member}") }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const _: () = assert!(size_of::<Error>() <= 88, "every `Result` in the crate grows with `Error`");
 
     #[test]
     fn long_names_are_abbreviated() {
@@ -1788,18 +1090,16 @@ mod tests {
             timeout(true),
             Error::TimedOut.after_append(partition()),
             Error::CommitOutcomeUnknown { cause: cause() },
-            Error::LeadershipLost { partition: partition() },
-            Error::NotEnoughReplicasAfterAppend { partition: partition(), in_sync: 1, required: 2 },
+            Error::Cluster(ClusterError::LeadershipLost { partition: partition() }),
+            Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend {
+                partition: partition(),
+                in_sync: 1,
+                required: 2,
+            }),
         ];
         for error in errors {
             assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
         }
         assert_eq!(timeout(false).kind(), ErrorKind::Retriable);
-    }
-
-    #[test]
-    fn empty_member_id_is_explained() {
-        assert_eq!(describe_member("a-1"), "member a-1");
-        assert_eq!(describe_member(""), "this consumer");
     }
 }
