@@ -689,6 +689,14 @@ pub enum Error {
         /// The error of the last attempt.
         cause: Arc<Error>,
     },
+    /// A flush or sync failed for a transient reason. Some or all of its records may be in the log, so writing them
+    /// again can duplicate them.
+    #[error("not all records were flushed, and writing them again may duplicate some; last error: {cause}")]
+    #[non_exhaustive]
+    FlushIncomplete {
+        /// The error of the sync, or of one batch.
+        cause: Arc<Error>,
+    },
     /// Stored data cannot be used, because it is incomplete, has an unsupported format or belongs elsewhere.
     #[error(transparent)]
     Data(DataError),
@@ -802,6 +810,7 @@ impl Clone for Error {
             }
             Self::Remote { code, kind, message } => Self::Remote { code: *code, kind: *kind, message: message.clone() },
             Self::Internal { reason } => Self::Internal { reason },
+            Self::FlushIncomplete { cause } => Self::FlushIncomplete { cause: Arc::clone(cause) },
             Self::Data(error) => Self::Data(error.clone()),
             Self::Request(error) => Self::Request(error.clone()),
             Self::Group(error) => Self::Group(error.clone()),
@@ -928,13 +937,14 @@ impl Error {
 
     /// Returns `true` if the operation failed because the disk is full, or because it would exceed the log's
     /// [`DiskQuota`](crate::config::DiskQuota) or a quota of the file system.
-    /// For a failed delivery or transaction, this examines the cause.
+    /// For a failed delivery, flush or transaction, this examines the cause.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Io { source, .. } => is_out_of_space(source),
             Self::DeliveryTimedOut { cause, .. }
             | Self::DeliveryUnknown { cause, .. }
+            | Self::FlushIncomplete { cause }
             | Self::CommitOutcomeUnknown { cause }
             | Self::TransactionAbortable { cause } => cause.is_disk_full(),
             _ => false,
@@ -953,6 +963,16 @@ impl Error {
     pub(crate) fn after_append(self, partition: TopicPartition) -> Self {
         match self.kind() {
             ErrorKind::Retriable => Self::DeliveryUnknown { partition, cause: Arc::new(self) },
+            _ => self,
+        }
+    }
+
+    /// Returns the error to report to the application for a failed flush or sync. The result is never retriable,
+    /// because a loop that writes and then flushes would write its records a second time.
+    #[cold]
+    pub(crate) fn during_flush(self) -> Self {
+        match self.kind() {
+            ErrorKind::Retriable => Self::FlushIncomplete { cause: Arc::new(self) },
             _ => self,
         }
     }
@@ -986,6 +1006,7 @@ impl Error {
             | Self::TimedOut => ErrorKind::Retriable,
             Self::DeliveryUnknown { .. }
             | Self::DeliveryTimedOut { is_outcome_unknown: true, .. }
+            | Self::FlushIncomplete { .. }
             | Self::CommitOutcomeUnknown { .. } => ErrorKind::OutcomeUnknown,
             Self::Poisoned { .. } => ErrorKind::Poisoned,
             Self::Remote { kind, .. } => *kind,
@@ -1088,6 +1109,7 @@ mod tests {
             |is_outcome_unknown| Error::DeliveryTimedOut { partition: partition(), is_outcome_unknown, cause: cause() };
         let errors = [
             timeout(true),
+            timeout(false).during_flush(),
             Error::TimedOut.after_append(partition()),
             Error::CommitOutcomeUnknown { cause: cause() },
             Error::Cluster(ClusterError::LeadershipLost { partition: partition() }),

@@ -144,7 +144,11 @@ impl ProducerContext {
             && self.config.acks != Acks::None
             && let Some(last) = &failures.last
         {
-            return Err(last.clone());
+            if self.txn_manager.is_some() {
+                // The transaction will be aborted, so none of its records are in doubt.
+                return Err(last.clone());
+            }
+            return Err(last.clone().during_flush());
         }
         Ok(())
     }

@@ -294,8 +294,9 @@ impl Producer {
     /// error. If several batches failed, returns the latest error. See [`Delivery::wait`] for the possible errors. The
     /// other batches are still flushed. With [`Acks::None`](crate::Acks::None), no failures are reported.
     ///
-    /// The error describes only one batch, and other records may have been written. Even if it is retriable, send again
-    /// only the records whose own deliveries failed.
+    /// The error describes only one batch, and other records may have been written, so it is never retriable. A
+    /// retriable error of the batch becomes [`Error::FlushIncomplete`]. Use each record's delivery to decide whether to
+    /// send that record again.
     ///
     /// A failure is reported to the next flush on any thread. If several threads flush, use a record's delivery to
     /// learn its result.

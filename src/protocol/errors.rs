@@ -209,6 +209,7 @@ error_codes! {
         CommitOutcomeUnknown { cause } = 122,
         DeliveryTimedOut { partition, is_outcome_unknown, cause } = 123,
         DeliveryUnknown { partition, cause } = 124,
+        FlushIncomplete { cause } = 206,
         WaitTimedOut { condition } in Cluster(ClusterError) = 125;
     BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Protocol(ProtocolError) = 126;
     REPLICA_NOT_AVAILABLE = 9: ReplicaUnderRepair { partition } in Cluster(ClusterError) = 127;

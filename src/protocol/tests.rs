@@ -252,7 +252,7 @@ fn variant_codes_are_stable() {
          FencedLeaderEpoch UnknownLeaderEpoch CodecDisabled StaleNodeEpoch OffsetNotAvailable GroupMaxSizeReached
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
-         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern",
+         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete",
     );
 }
 

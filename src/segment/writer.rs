@@ -288,9 +288,10 @@ impl Segment {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if either sync fails.
+    /// Returns [`Error::FlushIncomplete`] if either sync fails, or [`Error::Io`] for a path or permission error. The
+    /// records may or may not be durable.
     pub fn sync(&self) -> Result<()> {
-        self.reader.sync()
+        self.reader.sync().map_err(Error::during_flush)
     }
 
     /// Seals the segment: removes the preallocated space, adds the final time index entry, and moves the indexes from
@@ -317,9 +318,9 @@ impl Segment {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if a file operation fails.
+    /// Fails like [`Segment::sync`] if a file operation fails.
     pub fn close(mut self) -> Result<()> {
-        self.seal()?;
+        self.seal().map_err(Error::during_flush)?;
         self.sync()
     }
 

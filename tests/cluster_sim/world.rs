@@ -111,7 +111,7 @@ impl World {
 /// Returns `true` for errors that indicate a bug, because no injected fault can explain them.
 fn is_unexpected(error: &Error) -> bool {
     match error {
-        Error::TransactionAbortable { cause, .. } => is_unexpected(cause),
+        Error::TransactionAbortable { cause, .. } | Error::FlushIncomplete { cause, .. } => is_unexpected(cause),
         Error::Corrupt { .. }
         | Error::Data(DataError::CorruptCoordinatorState { .. })
         | Error::CorruptFile { .. }

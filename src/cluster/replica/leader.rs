@@ -63,7 +63,7 @@ impl Leader {
         // No record will show that this epoch committed the existing ones. Store the epoch, so that this log outranks
         // an old copy of another replica.
         if log.durable < start {
-            partition.sync_to(start)?;
+            partition.sync_log_to(start)?;
         }
         let mut leader = Self::new(start, Some(epoch));
         let is_stored = skip_if_disk_full(partition.record_catch_up(CatchUpPoint { epoch, offset: start }))?;

@@ -222,7 +222,7 @@ impl MetadataLog {
         if !batch.is_empty() {
             self.append_records(&batch)?;
         }
-        self.partition.sync()
+        self.partition.sync_log()
     }
 
     /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.

@@ -147,7 +147,7 @@ impl CleanedSegmentWriter {
         let next = segment_swap::create(&self.dir, base, &self.config, &[self.current.reader().path()])?;
         let mut previous = std::mem::replace(&mut self.current, next);
         previous.seal()?;
-        previous.sync()?;
+        previous.reader().sync()?;
         self.unsynced_bytes = 0;
         self.sealed.push(previous);
         Ok(())
@@ -167,7 +167,7 @@ impl CleanedSegmentWriter {
         self.unsynced_bytes += written;
         if self.unsynced_bytes >= MAX_UNSYNCED_BYTES {
             self.unsynced_bytes = 0;
-            self.current.sync()?;
+            self.current.reader().sync()?;
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl CleanedSegmentWriter {
             self.current.append_aborted_transaction(*entry)?;
         }
         self.current.seal()?;
-        self.current.sync()?;
+        self.current.reader().sync()?;
         self.sealed.push(self.current);
         Ok(self.sealed)
     }

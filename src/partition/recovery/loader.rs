@@ -682,7 +682,7 @@ impl LogLoader<'_> {
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
             segment.rewrite(from.first_byte_in(index))?;
             if requires_sync {
-                segment.sync()?;
+                segment.reader().sync()?;
             }
         }
         // Remove `sync-failed.taffrail` before the directory is synced, so that a power loss cannot restore it.

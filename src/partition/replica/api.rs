@@ -233,7 +233,7 @@ impl Partition {
     /// Durably keeps the segments that have records at or after `offset` under a second name, which is
     /// `<segment>.epoch-<epoch>.kept`. Truncating the log afterwards does not change those files.
     pub(crate) fn keep_segments_from(&self, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
-        self.sync()?;
+        self.sync_log()?;
         let dir = &self.inner.dir;
         let _writer = self.inner.lock_writer()?;
         let view = self.inner.published.view();

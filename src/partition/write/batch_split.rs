@@ -75,7 +75,7 @@ impl BatchSplit {
         let mut segment = segment_swap::create(dir, original.start, config, &[source.path()])?;
         segment.append_unchecked(bytes, &[header])?;
         segment.seal()?;
-        segment.sync()?;
+        segment.reader().sync()?;
         Ok(Self { original, segment })
     }
 }
@@ -94,7 +94,7 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> 
         segment.truncate(base, &ReadBounds::default())?;
         segment.seal()?;
     }
-    segment.sync()
+    segment.reader().sync()
 }
 
 /// Returns whether the bytes at `position` are, as far as they go, those of a batch with the base offset `base`.

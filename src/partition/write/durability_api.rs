@@ -13,9 +13,15 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
-    /// - [`Error::Io`] if the disk is too full to update the partition's metadata. The call can be retried.
+    /// - [`Error::FlushIncomplete`] if the disk is too full to update the partition's metadata. The records stay in the
+    ///   log, so sync again instead of appending them again.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     pub fn sync(&self) -> Result<()> {
+        self.sync_log().map_err(Error::during_flush)
+    }
+
+    /// Like [`Self::sync`], but returns a transient error unchanged.
+    pub(crate) fn sync_log(&self) -> Result<()> {
         self.inner.health.check_writable()?;
         self.inner.flusher.flush()
     }
@@ -24,9 +30,17 @@ impl Partition {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::LogEndOffsetMismatch`] if `offset` is beyond the log end offset, or [`Error::LogChanged`] if
-    /// the log is truncated or reopened during the call. Otherwise fails like [`Partition::sync`].
+    /// Returns [`Error::LogEndOffsetMismatch`] if `offset` is beyond the log end offset, or [`Error::FlushIncomplete`]
+    /// if the log is truncated or reopened during the call. Otherwise fails like [`Partition::sync`].
     pub fn sync_to(&self, offset: Offset) -> Result<()> {
+        match self.sync_log_to(offset) {
+            Err(error @ Error::LogEndOffsetMismatch { .. }) => Err(error),
+            result => result.map_err(Error::during_flush),
+        }
+    }
+
+    /// Like [`Self::sync_to`], but returns a transient error unchanged.
+    pub(crate) fn sync_log_to(&self, offset: Offset) -> Result<()> {
         self.inner.health.check_writable()?;
         self.inner.flusher.sync_to(offset, self.inner.flusher.state().generation())
     }

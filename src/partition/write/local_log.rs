@@ -395,7 +395,7 @@ impl LocalLog {
         self.published.update_view_and_lower_all(new_end, |view| view.segments.clone_from(&segments));
         if keeps_previous {
             previous.seal()?;
-            previous.sync()?;
+            previous.reader().sync()?;
         } else {
             self.mark_segments_deleted(std::slice::from_ref(previous.reader()))?;
         }

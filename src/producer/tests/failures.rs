@@ -2,7 +2,7 @@
 
 use super::{Fixture, HOUR, unsynced_config};
 use crate::config::{CleanupPolicy, PartitionConfig};
-use crate::error::{Error, RequestError};
+use crate::error::{Error, ErrorKind, RequestError};
 use crate::producer::{Delivery, Partitioner, PartitionerContext, Producer};
 use crate::record::builder::Record;
 use crate::storage::{Fault, OperationKind};
@@ -91,7 +91,8 @@ fn write_failure_affects_only_its_batch() {
             .then_some(Fault::NoSpace)
     });
     let result = producer.flush();
-    assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
+    let Err(Error::FlushIncomplete { cause }) = &result else { panic!("{result:?}") };
+    assert!(matches!(**cause, Error::Io { .. }), "{result:?}");
     fixture.storage.clear_faults();
     producer.flush().expect("the failure should be reported only once");
     let after = producer.send("orders", Record::new("d").partition(0)).unwrap();
@@ -104,6 +105,26 @@ fn write_failure_affects_only_its_batch() {
     values.sort_unstable();
     assert_eq!(values, ["before", "c", "d"]);
     assert_eq!(producer.accumulator.memory_used(), 0);
+}
+
+#[test]
+fn partly_failed_flush_is_not_retriable() {
+    let flushes: [fn(Producer) -> crate::error::Result<()>; 3] =
+        [|producer| producer.flush(), |producer| producer.flush_timeout(HOUR).unwrap(), Producer::close];
+    for flush in flushes {
+        let fixture = Fixture::unsynced(1);
+        let producer = fixture.lingering_producer();
+        send(&producer, "written");
+        producer.accumulator.flush_open_batches();
+        let failed = send(&producer, "failed");
+        fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
+
+        let error = flush(producer).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        assert!(error.is_disk_full(), "{error}");
+        assert_eq!(failed.wait().unwrap_err().kind(), ErrorKind::Retriable);
+        assert_eq!(fixture.values(0), ["written"]);
+    }
 }
 
 #[test]
@@ -129,8 +150,14 @@ fn full_disk_after_append_is_not_retriable() {
     producer.accumulator.flush_open_batches();
     fixture.storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
     let error = delivery.wait().unwrap_err();
-    assert_eq!(error.kind(), crate::error::ErrorKind::OutcomeUnknown, "{error}");
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     assert!(error.is_disk_full(), "{error}");
+    let partition = fixture.partition(0);
+    for result in [producer.flush(), partition.sync(), partition.sync_to(partition.log_end_offset())] {
+        let error = result.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        assert!(error.is_disk_full(), "{error}");
+    }
 
     fixture.storage.clear_faults();
     producer.flush().unwrap();

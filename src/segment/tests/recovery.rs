@@ -328,7 +328,8 @@ fn rewritten_bytes_are_covered_by_the_next_sync() {
     segment.sync().unwrap();
     append_all(&mut segment, &batches[10..]);
     storage.fail_at(storage.operation_count(), Fault::SyncFailure);
-    assert!(matches!(segment.sync(), Err(Error::Io { operation: "sync", .. })));
+    let Err(Error::FlushIncomplete { cause }) = segment.sync() else { panic!("the sync should be incomplete") };
+    assert!(matches!(*cause, Error::Io { operation: "sync", .. }));
     segment.rewrite(1000).unwrap();
     segment.sync().unwrap();
     assert_eq!(storage.crash(1).contents("/00000000000000000000.log").unwrap(), batches.concat());

@@ -38,5 +38,11 @@ fn close_reports_failure(mode: Mode) {
     for storage in fixture.replica_storages("orders", 0) {
         storage.fail_when(|operation| (operation.kind == OperationKind::Write).then_some(Fault::NoSpace));
     }
-    fixture.assert_disk_full(&producer.close().unwrap_err());
+    let error = producer.close().unwrap_err();
+    assert_eq!(error.kind(), taffrail::ErrorKind::OutcomeUnknown, "{error}");
+    match &error {
+        taffrail::Error::FlushIncomplete { cause, .. } => fixture.assert_disk_full(cause),
+        // The batch itself is in doubt.
+        _ => fixture.assert_disk_full(&error),
+    }
 }
