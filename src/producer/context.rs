@@ -2,9 +2,11 @@
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
+use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::node::Node;
@@ -28,6 +30,8 @@ pub(super) struct ProducerContext {
     batch_sender: Option<Box<dyn BatchSender>>,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
+    /// In a standalone log, set by the first wait with a timeout that needs the disk.
+    sync_thread: OnceLock<SyncThread>,
     /// The task that flushes batches when their linger time expires.
     pub(super) linger_task: OnceLock<Weak<dyn ScheduledTask>>,
     failures: Mutex<Failures>,
@@ -66,6 +70,7 @@ impl ProducerContext {
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
             thread: OnceLock::new(),
+            sync_thread: OnceLock::new(),
             linger_task: OnceLock::new(),
             failures: Mutex::default(),
             producer_id,
@@ -84,6 +89,19 @@ impl ProducerContext {
     #[inline]
     pub(super) fn is_async(&self) -> bool {
         self.append_thread().is_some()
+    }
+
+    /// Runs `job`, which may block on the disk, and returns its result. Returns `None` after `timeout`, in which case
+    /// the job may or may not run. If no thread can be started, the caller runs the job without a timeout.
+    pub(super) fn run_with_timeout(&self, timeout: Duration, job: SyncJob) -> Option<Result<()>> {
+        if let Some(thread) = self.sync_thread.get() {
+            return thread.run(timeout, job);
+        }
+        match SyncThread::start(self.node.scheduler()) {
+            Ok(thread) => self.sync_thread.get_or_init(|| thread).run(timeout, job),
+            // Usually, the log is closed or has no background threads. The caller still needs the job's result.
+            Err(_) => Some(job()),
+        }
     }
 
     /// Runs `work` on the calling thread, or queues it for the producer's thread if the producer is async.

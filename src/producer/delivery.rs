@@ -74,30 +74,40 @@ impl Delivery {
     /// If the error is [retriable](crate::ErrorKind::Retriable), the record was not written and can be sent again.
     pub fn wait(self) -> Result<RecordMetadata> {
         let appended = self.batch.wait()?;
-        self.wait_for_sync(appended)
-    }
-
-    /// Like [`Self::wait`], but returns `None` if the cluster has not acknowledged the record within `timeout`.
-    ///
-    /// `None` is not a failure. The producer keeps trying to deliver the record, so sending it again would duplicate
-    /// it. Wait on this delivery again instead.
-    ///
-    /// The timeout does not interrupt a write or sync on the local disk. A standalone log waits for nothing else, and
-    /// therefore never returns `None`. To avoid blocking on the disk, use
-    /// [`send_with_callback`](crate::Producer::send_with_callback).
-    #[must_use = "the record may have failed, or may still be in flight"]
-    pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<RecordMetadata>> {
-        match self.batch.wait_timeout(timeout)? {
-            Ok(appended) => Some(self.wait_for_sync(appended)),
-            Err(error) => Some(Err(error)),
-        }
-    }
-
-    fn wait_for_sync(&self, appended: BatchMetadata) -> Result<RecordMetadata> {
         if let Some((sender, ticket)) = self.required_sync(appended) {
             sender.wait_durable(ticket)?;
         }
         Ok(self.metadata(appended))
+    }
+
+    /// Like [`Self::wait`], but returns `None` if the record is not acknowledged within `timeout`.
+    ///
+    /// `None` is not a failure. The producer keeps trying to deliver the record, so sending it again would duplicate
+    /// it. Wait on this delivery again instead.
+    ///
+    /// In a standalone log, a thread of the producer appends and syncs for all such calls, one at a time. If the log
+    /// has no [background threads](crate::LogBuilder::background_threads), or the thread cannot be started, the caller
+    /// does that work and the timeout has no effect.
+    #[must_use = "the record may have failed, or may still be in flight"]
+    pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<RecordMetadata>> {
+        if let Some(result) = self.try_wait() {
+            return Some(result);
+        }
+        let queue = &self.batch.queue;
+        if queue.standalone_sender().is_some() {
+            let delivery = Self::new(Arc::clone(&self.batch), self.index, self.timestamp);
+            let wait = move || {
+                delivery.wait()?;
+                Ok(())
+            };
+            let result = queue.context.run_with_timeout(timeout, Box::new(wait))?;
+            if let Err(error) = result {
+                return Some(Err(error));
+            }
+        }
+        // Only a cluster can still be working on the batch.
+        let result = self.batch.wait_timeout(timeout)?;
+        Some(result.map(|appended| self.metadata(appended)))
     }
 
     /// Returns the result of [`Self::wait`] if it is available without appending, syncing or blocking.

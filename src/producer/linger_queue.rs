@@ -62,6 +62,12 @@ impl<Q> LingerQueue<Q> {
         self.is_closed.load(Ordering::Acquire)
     }
 
+    /// Returns `true` if no batch is open or in flight.
+    pub(super) fn is_empty(&self) -> bool {
+        let state = self.state.lock();
+        state.open.is_empty() && state.in_flight.is_empty()
+    }
+
     /// Inserts a batch opened at `now`. Returns its id, and whether the deadline moved earlier.
     ///
     /// Returns `None` if the queue is closed.

@@ -12,8 +12,9 @@
 //! of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
 //! time](ProducerBuilder::linger) expires.
 //!
-//! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback) and, with the `async`
-//! feature, for [futures](crate::guide::async_services).
+//! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback), for
+//! [waits with a timeout](Delivery::wait_timeout) in a standalone log and, with the `async` feature, for
+//! [futures](crate::guide::async_services).
 //!
 //! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
 //! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
@@ -49,6 +50,7 @@ mod sequencer;
 mod settings;
 mod standalone_sender;
 mod sticky;
+mod sync_thread;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -307,7 +309,7 @@ impl Producer {
             let completion = scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all());
             scheduler.block_on(completion)
         } else {
-            self.append_and_sync()
+            append_and_sync(&self.accumulator, &self.metadata)
         };
         if let Some(thread) = self.context.thread.get() {
             thread.jobs.wait_for_jobs();
@@ -316,8 +318,8 @@ impl Producer {
         result
     }
 
-    /// Like [`Self::flush`], but returns `None` if it is still waiting for the cluster or for callbacks after
-    /// `timeout`. The timeout does not interrupt a write or sync on the local disk.
+    /// Like [`Self::flush`], but returns `None` if it is still waiting for acknowledgements or callbacks after
+    /// `timeout`. A standalone log needs background threads for that, as described for [`Delivery::wait_timeout`].
     ///
     /// `None` is not a failure. The producer keeps trying to deliver the records, so sending them again would duplicate
     /// them. Flush again instead, which also reports any batches that have failed. A failed sync is returned even if
@@ -331,12 +333,17 @@ impl Producer {
         let result = if self.is_in_cluster() {
             let completion = executor.call_then_poll_tasks(|| self.accumulator.send_all());
             scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
+        } else if self.is_idle() {
+            Ok(())
         } else {
-            self.append_and_sync()
+            // A clone of the producer would keep it open after the application has dropped it.
+            let accumulator = Arc::clone(&self.accumulator);
+            let metadata = Arc::clone(&self.metadata);
+            self.context.run_with_timeout(timeout, Box::new(move || append_and_sync(&accumulator, &metadata)))?
         };
         if let Some(thread) = self.context.thread.get() {
             let has_timed_out = thread.jobs.wait_for_jobs_timeout(deadline.since(executor.now()));
-            // The next flush would not report a failed sync again.
+            // The next flush may not report a failed sync again.
             if has_timed_out && result.is_ok() {
                 return None;
             }
@@ -347,24 +354,19 @@ impl Producer {
         Some(result)
     }
 
-    /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
-    /// errors are recorded in the context, for `report_failures`.
-    fn append_and_sync(&self) -> Result<()> {
-        self.accumulator.flush_open_batches();
-        let queues = self.metadata.queues();
-        for queue in &queues {
-            // This also waits for appends on other threads. The context records any failure.
-            let _ = queue.flush_batch(None);
+    /// In a standalone log, returns `true` if there is nothing to append or sync.
+    fn is_idle(&self) -> bool {
+        if !self.accumulator.linger_queue.is_empty() {
+            return false;
         }
-        // Wait for every partition, even after an error, and return the first error.
-        let mut result = Ok(());
-        for sender in queues.iter().filter_map(|queue| queue.standalone_sender()) {
-            let durable = sender.wait_all_durable();
-            if result.is_ok() {
-                result = durable;
+        for queue in self.metadata.queues() {
+            if let Some(sender) = queue.standalone_sender()
+                && !sender.is_idle()
+            {
+                return false;
             }
         }
-        result
+        true
     }
 
     /// Flushes the producer, and closes it unless it has other clones. Existing deliveries remain valid.
@@ -453,6 +455,26 @@ impl Producer {
         }
         Ok(delivery)
     }
+}
+
+/// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
+/// errors are recorded in the context, for `report_failures`.
+fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata) -> Result<()> {
+    accumulator.flush_open_batches();
+    let queues = metadata.queues();
+    for queue in &queues {
+        // This also waits for appends on other threads. The context records any failure.
+        let _ = queue.flush_batch(None);
+    }
+    // Wait for every partition, even after an error, and return the first error.
+    let mut result = Ok(());
+    for sender in queues.iter().filter_map(|queue| queue.standalone_sender()) {
+        let durable = sender.wait_all_durable();
+        if result.is_ok() {
+            result = durable;
+        }
+    }
+    result
 }
 
 /// Closes the producer when its last clone is dropped.

@@ -46,7 +46,7 @@ use crate::util::trace;
 
 /// A producer's state for one partition.
 pub(super) struct PartitionQueue {
-    context: Arc<ProducerContext>,
+    pub(super) context: Arc<ProducerContext>,
     linger_queue: Arc<LingerQueue<Self>>,
     topic: Arc<str>,
     index: u32,

@@ -228,7 +228,7 @@ impl StandaloneSender {
             let durable = self.wait_durable(ticket);
             let is_final = durable.is_ok() || self.try_wait_durable(ticket).is_some();
             if is_final {
-                self.send_state.lock().remove_ticket(ticket);
+                self.finish_ticket(ticket, &durable);
             }
             // Keep the first error.
             if result.is_ok() {
@@ -236,6 +236,24 @@ impl StandaloneSender {
             }
         }
         result
+    }
+
+    /// Forgets an append whose outcome is known. A failure is recorded first, because the flush that found it may have
+    /// timed out, and the next flush must then report it.
+    fn finish_ticket(&self, ticket: AppendTicket, outcome: &Result<()>) {
+        let mut state = self.send_state.lock();
+        if let Err(error) = outcome
+            && state.tickets().contains(&ticket)
+        {
+            self.context.record_failure(error);
+        }
+        state.remove_ticket(ticket);
+    }
+
+    /// Returns `true` if [`Self::wait_all_durable`] has nothing to wait for or to report. Never blocks.
+    pub(super) fn is_idle(&self) -> bool {
+        let Some(state) = self.send_state.try_lock() else { return false };
+        self.context.config.acks != Acks::All || state.tickets().is_empty()
     }
 
     /// Fails all appends that are not yet durable. Called after the topic is deleted.

@@ -10,4 +10,5 @@ mod model;
 mod partitioning;
 mod shutdown;
 mod snapshots;
+mod timeouts;
 mod topics;
