@@ -8,20 +8,18 @@ use super::clients::reads::ReadClient;
 use super::rpc::handlers;
 use super::rpc::handlers::produce::ProduceHandler;
 use super::rpc::router::Router;
-use super::transaction::client::CoordinatorClient;
+use super::transaction::routing::ClusterTransactions;
 use crate::log::fetch::partition_client::RemoteReads;
 use crate::log::fetch::read_service::ReadService;
 use crate::log::group::client::RemoteGroups;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::peers::Peers;
 use crate::log::produce::{BatchSender, LeaderAppender};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::{NetworkPoller, Scheduler};
-use crate::log::transaction::coordinator::ClusterTransactions;
+use crate::log::transaction::coordinator::TransactionMode;
 use crate::types::Acks;
 
 /// Registers the handlers of each component, and creates its client.
@@ -50,20 +48,13 @@ impl Peers for ClusterPeers {
         Arc::clone(&self.router) as _
     }
 
-    fn transaction_coordinator(
-        &self,
-        controller: &Arc<ControllerClient>,
-        producer_ids: &Arc<ProducerIdManager>,
-        groups: &Arc<GroupCoordinator>,
-    ) -> Box<dyn ClusterTransactions> {
-        Box::new(CoordinatorClient::new(
+    fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode> {
+        Box::new(ClusterTransactions::new(
             Arc::clone(&self.env),
-            Arc::clone(&self.scheduler),
+            Arc::clone(self.scheduler.executor()),
             Arc::clone(&self.router),
             Arc::clone(&self.metadata),
             Arc::clone(&self.topics),
-            Arc::clone(controller),
-            Arc::clone(producer_ids),
             Arc::clone(groups),
         ))
     }

@@ -22,7 +22,8 @@
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
 //! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
-//! | [`TransactionClient`] | requests to transaction coordinators, and this node's coordinator |
+//! | [`TransactionCoordinator`] | transactions and their markers, on a `CoordinatorRuntime` |
+//! | [`TransactionClient`] | requests to transaction coordinators on any node |
 //! | [`LeaderAppender`] | appends for producers in a cluster, and the verification of their transactions |
 //! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
 //! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
@@ -90,9 +91,12 @@ use crate::types::{Acks, TopicPartition};
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::util::trace;
 
+use super::coordinator::runtime::CoordinatorRuntime;
 use super::fetch::partition_client::PartitionClient;
 use super::group::client::GroupClient;
-use super::transaction::coordinator::{Coordinator, StandaloneCoordinator, TransactionClient};
+use super::transaction::client::TransactionClient;
+use super::transaction::coordinator::TransactionCoordinator;
+use super::transaction::standalone::StandaloneTransactions;
 
 /// The components shared by a log and all its clients.
 pub(crate) struct Node {
@@ -182,18 +186,22 @@ impl Node {
             Arc::clone(&controller),
             group_config,
         ));
-        let coordinator = match &peers {
-            Some(peers) => Coordinator::Cluster(peers.transaction_coordinator(&controller, &producer_ids, &groups)),
-            None => Coordinator::Standalone(StandaloneCoordinator::new(
+        let transaction_mode = match &peers {
+            Some(peers) => peers.connect_transactions(&groups),
+            None => Box::new(StandaloneTransactions::new(&env, &metadata, topics, &groups)),
+        };
+        let coordinator = TransactionCoordinator::new(
+            Arc::clone(&env),
+            Arc::clone(scheduler.executor()),
+            Arc::clone(&producer_ids),
+            CoordinatorRuntime::new(
                 Arc::clone(&env),
                 Arc::clone(&scheduler),
-                Arc::clone(&metadata),
                 Arc::clone(topics),
                 Arc::clone(&controller),
-                Arc::clone(&producer_ids),
-                Arc::clone(&groups),
-            )),
-        };
+            ),
+            transaction_mode,
+        );
         let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
         let remote_groups = peers.as_ref().map(|peers| peers.connect_groups(&groups));
         let groups = GroupClient::new(
@@ -250,9 +258,7 @@ impl Node {
         self.log_manager.reserve().refill()?;
         self.groups.local_coordinator().start();
         self.transactions.start();
-        if self.peers.is_some() {
-            self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
-        }
+        self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
         self.log_manager.metrics().report_recoveries();
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
@@ -508,11 +514,6 @@ impl Node {
     }
 
     #[cfg(not(loom))]
-    pub(crate) fn transactions(&self) -> &StandaloneCoordinator {
-        self.transactions.standalone()
-    }
-
-    #[cfg(not(loom))]
     /// Makes later calls return `Error::Closed`, without performing the rest of [`Self::close`].
     pub(crate) fn mark_closed(&self) {
         self.env.mark_closed(CloseReason::LogClosed);
@@ -549,7 +550,7 @@ mod tests {
             };
             let node = Node::open(options).unwrap();
             node.groups().ensure_offsets_topic().unwrap();
-            node.transactions().wait_for_markers("id").unwrap();
+            node.txn_client().wait_for_markers("id").unwrap();
             drop(node);
             assert_eq!(Arc::strong_count(&clock), 1);
         }

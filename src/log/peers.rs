@@ -7,11 +7,9 @@ use crate::log::fetch::partition_client::RemoteReads;
 use crate::log::fetch::read_service::ReadService;
 use crate::log::group::client::RemoteGroups;
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::produce::{BatchSender, LeaderAppender};
 use crate::log::runtime::scheduler::NetworkPoller;
-use crate::log::transaction::coordinator::ClusterTransactions;
+use crate::log::transaction::coordinator::TransactionMode;
 use crate::types::Acks;
 
 /// Connects each component, as the node creates it, to its counterparts on other nodes. A standalone log has no peers.
@@ -22,13 +20,8 @@ pub(crate) trait Peers: Any + Send + Sync {
     /// Serves `groups` to the other nodes, and returns the client of their coordinators.
     fn connect_groups(&self, groups: &Arc<GroupCoordinator>) -> Arc<dyn RemoteGroups>;
 
-    /// Creates this node's transaction coordinator.
-    fn transaction_coordinator(
-        &self,
-        controller: &Arc<ControllerClient>,
-        producer_ids: &Arc<ProducerIdManager>,
-        groups: &Arc<GroupCoordinator>,
-    ) -> Box<dyn ClusterTransactions>;
+    /// Returns the route of transaction requests and markers to the other nodes.
+    fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode>;
 
     /// Passes the batches of producers on other nodes to `appender`.
     fn serve_appends(&self, appender: LeaderAppender);

@@ -164,8 +164,7 @@ impl StandaloneSender {
     }
 
     pub(super) fn txn_partition(&self) -> TxnPartition {
-        let name = TopicPartition { topic: self.topic.to_string(), partition: self.partition_index };
-        TxnPartition { topic_id: self.topic_id, name, leader: Some(self.leader.clone()) }
+        TxnPartition { topic_id: self.topic_id, index: self.partition_index, leader: self.leader.clone() }
     }
 
     /// Fails if the topic was deleted, even if it has since been recreated.

@@ -18,11 +18,11 @@ use std::time::Duration;
 use super::builder::ProducerBuilder;
 use super::delivery::{Delivery, RecordMetadata};
 use super::partitioner::Partitioner;
-use super::transaction_manager::{TransactionManager, TxnPartition, abortable_error};
+use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
 #[cfg(doc)]
 use crate::error::{ClusterError, DataError};
-use crate::error::{Error, ErrorKind, GroupError, Result, TransactionError};
+use crate::error::{Error, GroupError, Result, TransactionError};
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
@@ -274,11 +274,8 @@ impl TransactionalProducer {
     /// transaction.
     fn end_transaction(&mut self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         self.state = SessionState::EndInDoubt(outcome);
-        let response = match self.request_end(outcome) {
-            // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
-            Err(error) if is_storage_failure(&error) => self.request_end(outcome),
-            other => other,
-        };
+        let producer = self.txn_manager.producer();
+        let response = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome);
         self.state = match &response {
             Ok(_) => SessionState::Ready,
             Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
@@ -288,18 +285,7 @@ impl TransactionalProducer {
             ) => SessionState::Fenced(error.clone()),
             Err(_) => SessionState::EndInDoubt(outcome),
         };
-        match response {
-            // The commit may be in the coordinator's log. If it is not, the next `begin` completes it.
-            Err(error) if outcome == TransactionResult::Committed && leaves_commit_in_doubt(&error) => {
-                Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) })
-            }
-            other => other,
-        }
-    }
-
-    fn request_end(&self, outcome: TransactionResult) -> Result<ProducerIdentity> {
-        let producer = self.txn_manager.producer();
-        self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome)
+        response
     }
 
     fn reinitialize(&mut self) -> Result<ProducerIdentity> {
@@ -392,7 +378,8 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        let identity = self.add_offsets_partition(&group)?;
+        // The group coordinator adds its partition to the transaction.
+        let identity = self.txn_manager.prepare_implicit_add()?;
         let groups = self.node().groups();
         let transactional_id = &self.txn_manager.id;
         let deadline = self.node().env().api_deadline();
@@ -425,17 +412,6 @@ impl TransactionalProducer {
         result
     }
 
-    /// Makes the group's partition of the offsets topic part of the transaction. Returns the transaction's producer id
-    /// and epoch.
-    fn add_offsets_partition(&self, group: &str) -> Result<ProducerIdentity> {
-        if self.node().env().cluster().is_some() {
-            // The group coordinator adds its partition to the transaction.
-            return self.txn_manager.prepare_implicit_add();
-        }
-        let (topic_id, name) = self.node().groups().offsets_partition_for(group)?;
-        self.txn_manager.maybe_add_partition(self.node(), None, || TxnPartition { topic_id, name, leader: None })
-    }
-
     /// Discards the unwritten records. Returns `true` if the coordinator has to abort the transaction.
     fn prepare_abort(&mut self) -> Result<bool> {
         self.txn_manager.end();
@@ -457,7 +433,7 @@ impl TransactionalProducer {
     /// Aborts without waiting for another node. In a cluster, the abort runs in the background, and the next `begin`
     /// reinitializes the producer to get a new epoch.
     fn abort_dropped(&mut self) -> Result<()> {
-        if self.node().env().cluster().is_none() {
+        if !self.node().txn_client().waits_for_peers() {
             return self.abort();
         }
         let needs_abort = self.prepare_abort()?;
@@ -695,19 +671,6 @@ const fn has_ended_differently(error: &Error) -> bool {
 /// Returns `true` if a partition reports that the transaction has ended. Only the coordinator knows why.
 const fn is_fenced_or_aborted(error: &Error) -> bool {
     matches!(error, Error::ProducerFenced { .. } | Error::Transaction(TransactionError::TransactionAborted))
-}
-
-/// Returns `true` if a standalone log's coordinator has neither accepted nor rejected a commit.
-fn leaves_commit_in_doubt(error: &Error) -> bool {
-    is_storage_failure(error) || error.kind() == ErrorKind::Retriable
-}
-
-/// Returns `true` if the coordinator failed to write its state.
-fn is_storage_failure(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Io { .. } | Error::LogChanged { .. } | Error::Poisoned { .. } | Error::LogEndOffsetMismatch { .. }
-    )
 }
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,7 +4,8 @@
 //! transaction at the coordinator. After a failed send, the transaction can only be aborted. A commit or abort returns
 //! the manager to idle, with a new producer epoch.
 //!
-//! In a cluster, the partition's leader adds the partition when it receives the batch (KIP-890).
+//! In a cluster, the partition's leader adds the partition when it receives the batch (KIP-890). The group
+//! coordinator always adds its own partition when it receives offsets.
 //!
 //! Invariants:
 //!
@@ -21,7 +22,7 @@ use crate::error::{Error, Result, TransactionError};
 use crate::log::node::Node;
 use crate::log::produce::StandaloneLeader;
 use crate::log::state_machine::ProducerIdentity;
-use crate::types::{TopicId, TopicPartition};
+use crate::types::TopicId;
 use crate::util::collections::SortedSet;
 use crate::util::sync::Mutex;
 
@@ -40,20 +41,19 @@ struct State {
     partitions: SortedSet<(TopicId, u32)>,
     /// Set if a request to add partitions failed, but may still have taken effect.
     has_unconfirmed_partitions: bool,
-    /// Set once a produce or offset commit request was sent in a cluster. The node that receives such a request adds
-    /// the partition being written to the transaction, without a separate request from the producer.
+    /// Set once an offset commit or a produce request was sent. Its receiver adds the partition being written to the
+    /// transaction, without a separate request from the producer.
     has_implicit_add: bool,
     /// The error that prevents the open transaction from committing.
     failure: Option<Error>,
 }
 
-/// A partition to add to the transaction.
+/// A partition of a standalone log to add to the transaction.
 #[derive(Debug)]
 pub(super) struct TxnPartition {
     pub(super) topic_id: TopicId,
-    pub(super) name: TopicPartition,
-    /// The partition's local leader, which must verify the transaction. `None` for a partition of the offsets topic.
-    pub(super) leader: Option<StandaloneLeader>,
+    pub(super) index: u32,
+    pub(super) leader: StandaloneLeader,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,16 +157,18 @@ impl TransactionManager {
         producer: ProducerIdentity,
         entries: &[TxnPartition],
     ) -> Result<()> {
-        let partitions: Vec<_> = entries.iter().map(|entry| (entry.topic_id, entry.name.clone())).collect();
-        let leaders = entries.iter().filter_map(|entry| entry.leader.as_ref());
-        let add = || node.txn_client().add_partitions(&self.id, producer, &partitions);
-        let result = StandaloneLeader::verify(leaders, producer, add);
+        let mut leaders = Vec::with_capacity(entries.len());
+        for entry in entries {
+            leaders.push((entry.topic_id, &entry.leader));
+        }
+        let verify =
+            StandaloneLeader::verify(&leaders, node.txn_client(), &self.id, producer, node.env().api_deadline());
+        let result = node.scheduler().block_on(verify).unwrap_or_else(Err);
         let mut state = self.state.lock();
         match &result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),
-            // A failed request may still have added the partitions. The only exception is `ConcurrentTransactions` in a
-            // standalone log. In a cluster, even that error can follow an earlier attempt that succeeded.
-            Err(Error::Transaction(TransactionError::ConcurrentTransactions)) if node.env().cluster().is_none() => {}
+            Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
+            // After any other error, the request may still have added the partitions.
             Err(_) => state.has_unconfirmed_partitions = true,
         }
         result
@@ -199,7 +201,7 @@ impl State {
 
 impl TxnPartition {
     const fn key(&self) -> (TopicId, u32) {
-        (self.topic_id, self.name.partition)
+        (self.topic_id, self.index)
     }
 }
 

@@ -9,7 +9,7 @@ use super::security::{Operation, Resource};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::is_internal;
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::TxnRequest;
+use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
 use crate::protocol::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,

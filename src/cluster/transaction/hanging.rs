@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::coordinator::ClusterCoordinator;
+use super::marker_channel::MarkerChannel;
 use crate::cluster::replica::PartitionId;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result, TransactionError};
@@ -38,7 +38,7 @@ pub(super) struct HangingTransactions {
     pub(super) router: Arc<Router>,
     pub(super) metadata: Arc<MetadataCache>,
     pub(super) topics: Arc<LocalTopics>,
-    pub(super) coordinator: Arc<ClusterCoordinator>,
+    pub(super) markers: Arc<MarkerChannel>,
 }
 
 /// The transactions that may be hanging in one partition.
@@ -189,7 +189,7 @@ impl HangingTransactions {
     }
 
     async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {
-        let write = self.coordinator.markers().write(marker, vec![(topic_id, partition.name().clone())]);
+        let write = self.markers.write(marker, vec![(topic_id, partition.name().clone())]);
         let results = self.executor.timeout_at(self.env.request_deadline(), write).await.ok_or(Error::TimedOut)?;
         for (_, result) in results {
             result?;

@@ -10,17 +10,18 @@ use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, ProtocolError, Result, TransactionError};
 use crate::log::coordinator::shard_driver::check_can_commit;
-use crate::log::coordinator::txn_marker::{MarkerResponder, TxnMarkerEntry};
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::group::state_machine::OFFSETS_TOPIC;
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
-use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, race};
+use crate::log::transaction::coordinator::wait_limit;
+use crate::log::transaction::marker_write::MarkerWrite;
+use crate::log::transaction::request::TxnRequest;
 use crate::protocol::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest, group_by_topic};
 use crate::record::control::{TransactionResult, TransactionVersion};
-use crate::types::{LeaderEpoch, NodeId, TopicId, TopicPartition};
+use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::{mutants, trace};
 
@@ -47,6 +48,17 @@ impl MarkerChannel {
         groups: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
         Arc::new(Self { env, executor, topics, router, groups })
+    }
+
+    /// Waits briefly until this node knows the partitions that another node's request adds, and fails if it does not.
+    ///
+    /// A partition that is not in the metadata counts as deleted, and gets no marker. Once this node knows a partition,
+    /// so does any later coordinator, because that coordinator's election comes later in the metadata log.
+    pub(crate) async fn wait_for_partitions(&self, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<()> {
+        let check_partitions = || request.check_partitions(&self.topics.snapshot());
+        let all_known = self.topics.changed().until(|| check_partitions().ok());
+        self.executor.timeout_at(wait_limit(self.executor.now(), deadline), all_known).await;
+        check_partitions()
     }
 
     /// Retries until the marker is committed in every partition that still exists. Fails only with
@@ -184,42 +196,12 @@ impl MarkerChannel {
         if topic.id != topic_id {
             return Err(Error::Protocol(ProtocolError::UnknownTopicId { id: topic_id }));
         }
-        let replica = Arc::clone(topic.replica(name.partition)?);
+        let replica = topic.replica(name.partition)?;
         let epoch = topic.route(name.partition)?.state.leader_epoch;
-        check_can_commit(&replica, epoch)?;
-        let delegated = if name.topic == OFFSETS_TOPIC {
-            let responder = self.groups.submit_marker(name, marker, now);
-            Some(responder.ok_or_else(|| Error::Protocol(ProtocolError::NotCoordinator { partition: name.clone() }))?)
-        } else {
-            marker.write(replica.partition(), Some(epoch), now, |_, _| {})?;
-            replica.partition().request_flush();
-            None
-        };
-        Ok(MarkerWrite { replica, epoch, delegated })
-    }
-}
-
-/// A marker that was given to a local leader.
-struct MarkerWrite {
-    replica: Arc<Replica>,
-    epoch: LeaderEpoch,
-    /// The result of the append, if the group coordinator performs it.
-    delegated: Option<MarkerResponder>,
-}
-
-impl MarkerWrite {
-    /// Waits until the partition is committed up to its current log end offset. This is necessary even if nothing was
-    /// appended because the partition already has this marker or a newer producer epoch: that earlier batch may not be
-    /// committed yet.
-    async fn committed(self) -> Result<()> {
-        if let Some(responder) = &self.delegated {
-            responder.wait_async().await?;
-        }
-        let ticket = self.replica.partition().log_end_ticket();
-        // Check that the leader epoch is unchanged. If it has changed, the log may have been truncated since the
-        // append.
-        self.replica.check_leader(Some(self.epoch))?;
-        self.replica.committed(ticket).await
+        check_can_commit(replica, epoch)?;
+        let write = MarkerWrite::start(&self.groups, marker, replica, Some(epoch), now)?;
+        write.request_flush();
+        Ok(write)
     }
 }
 

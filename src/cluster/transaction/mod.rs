@@ -1,9 +1,8 @@
-//! The transaction coordinator of a cluster, and the requests to it.
+//! Connects the transaction coordinator to the other nodes of a cluster.
 //!
-//! The `coordinator` sends a transaction's markers to the partitions' leaders in the background, through
-//! `marker_channel`. After an unclean election, `hanging` replaces the markers that were lost.
+//! `routing` carries each request to its coordinator, and `marker_channel` carries a transaction's markers to the
+//! partitions' leaders in the background. After an unclean election, `hanging` replaces the markers that were lost.
 
-pub(crate) mod client;
-pub(crate) mod coordinator;
 mod hanging;
-mod marker_channel;
+pub(crate) mod marker_channel;
+pub(crate) mod routing;

@@ -9,14 +9,11 @@ use crate::config::{Durability, TopicConfig};
 use crate::consumer::{Consumer, ConsumerBuilder, RebalanceContext, RebalanceListener, StartOffset};
 use crate::error::{Error, GroupError, Result};
 use crate::log::group::state_machine::{
-    Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OFFSETS_PARTITIONS,
-    OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+    Command as GroupCommand, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::log::metadata::state_machine::Command as ControllerCommand;
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::state_machine::partition_for::partition_for;
-use crate::log::transaction::state_machine::{Command, Reply as TxnResponse};
 use crate::record::control::TransactionResult;
 use crate::storage::MemoryStorage;
 use crate::types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
@@ -52,17 +49,9 @@ impl GroupFixture {
 
     /// Begins a transaction with a pending offset commit for `t-0`.
     fn begin_offset_transaction(&self, offset: u64) -> ProducerIdentity {
-        let timeout = Duration::from_secs(60);
-        let init =
-            |new_producer_id| Command::InitProducerId { id: "x".to_owned(), timeout, expected: None, new_producer_id };
-        let TxnResponse::Identity(producer) = self.node.transactions().call("x", init).unwrap() else {
-            panic!("expected a producer identity")
-        };
-        let partition = partition_for("g", OFFSETS_PARTITIONS);
-        let partitions = vec![TopicPartition::from((OFFSETS_TOPIC, partition))];
-        let add = |_| Command::AddPartitions { id: "x".to_owned(), producer, partitions: partitions.clone() };
-        self.node.groups().ensure_offsets_topic().unwrap();
-        self.node.transactions().call("x", add).unwrap();
+        let producer = self.node.txn_client().init_producer_id("x", Duration::from_secs(60)).unwrap();
+        let partition = self.node.groups().offsets_partition_for("g").unwrap();
+        self.node.txn_client().add_partitions("x", producer, &[partition]).unwrap();
         self.commit(offset, Some(producer));
         producer
     }
@@ -96,9 +85,8 @@ impl GroupFixture {
     }
 
     fn end_transaction(&self, producer: ProducerIdentity, outcome: TransactionResult) {
-        let end = |new_producer_id| Command::EndTxn { id: "x".to_owned(), producer, outcome, new_producer_id };
-        self.node.transactions().call("x", end).unwrap();
-        self.node.transactions().wait_for_markers("x").unwrap();
+        self.node.txn_client().end_transaction("x", producer, outcome).unwrap();
+        self.node.txn_client().wait_for_markers("x").unwrap();
     }
 }
 

@@ -218,7 +218,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     }
 
     /// Waits until it is certain that no other node was the shard's coordinator at `time`, which must be in the past.
-    /// Only for a cluster.
+    /// A standalone log does not wait.
     pub(crate) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
         let executor = self.scheduler.executor();
         let load_count = context.lock().inner_mut().driver.load_count();

@@ -18,7 +18,7 @@ use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
-    MemberIdentity, MemberReport, OFFSETS_TOPIC, OffsetAndMetadata, Reply,
+    MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::{LocalTopics, Topic};
@@ -95,10 +95,11 @@ impl GroupClient {
 
     /// Returns the topic id and name of the `__consumer_offsets` partition that stores a group, creating the topic if
     /// necessary.
+    #[cfg(all(test, not(loom)))]
     pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
         let topic = self.coordinator.runtime().ensure_state_topic()?;
         let index = shard_index(group, topic.routes.len());
-        Ok((topic.id, TopicPartition::from((OFFSETS_TOPIC, index))))
+        Ok((topic.id, TopicPartition::from((&*topic.name, index))))
     }
 }
 

@@ -89,9 +89,9 @@ impl ProducerIdManager {
         }
     }
 
-    /// Like [`Self::allocate`], but for tasks. In a standalone log it completes on the first poll.
+    /// Like [`Self::allocate_unused`], but for tasks. In a standalone log it completes on the first poll.
     pub(crate) async fn allocate_async(&self, deadline: MonotonicTime) -> Result<ProducerId> {
-        let Some(member) = self.controller.cluster() else { return self.allocate() };
+        let Some(member) = self.controller.cluster() else { return self.allocate_unused() };
         if let Some(id) = self.try_allocate() {
             return Ok(id);
         }

@@ -10,7 +10,7 @@ use crate::error::{Error, RequestError, Result, TransactionError};
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::TransactionClient;
+use crate::log::transaction::client::TransactionClient;
 use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
@@ -196,19 +196,15 @@ impl LeaderAppender {
         let Some(UnverifiedBatch { start, options, .. }) = batches.first() else { return Vec::new() };
         let producer = start.producer;
         let id = options.transactional_id.as_deref().unwrap_or_default();
-        let _guards: Vec<_> =
-            batches.iter().map(|batch| VerificationGuard::set(batch.replica.partition(), producer)).collect();
-        let partitions: Vec<_> =
-            batches.iter().map(|batch| (batch.options.topic_id, batch.replica.partition().name().clone())).collect();
-        let verified = if version == TransactionVersion::V1 {
-            self.transactions.verify_partitions(id, producer, &partitions, options.deadline).await
-        } else {
-            self.transactions.add_partitions_async(id, producer, &partitions, options.deadline).await
-        };
+        let mut partitions = Vec::with_capacity(batches.len());
+        for batch in &batches {
+            partitions.push((batch.options.topic_id, batch.replica.partition()));
+        }
+        let verified = self.transactions.verify_for_append(id, producer, &partitions, version, options.deadline).await;
         let mut results = Vec::with_capacity(batches.len());
         for batch in &batches {
             let result = match &verified {
-                Ok(()) => batch.append(self, version),
+                Ok(_guard) => batch.append(self, version),
                 Err(error) => Err(error.clone()),
             };
             results.push(result);
@@ -300,24 +296,5 @@ impl TransactionStart {
             return None;
         }
         Some(Self { producer: ProducerIdentity { id, epoch }, sequence })
-    }
-}
-
-/// Lets a producer start a transaction in a partition, until a marker arrives or the guard is dropped.
-struct VerificationGuard<'a> {
-    partition: &'a Partition,
-    producer: ProducerIdentity,
-}
-
-impl<'a> VerificationGuard<'a> {
-    fn set(partition: &'a Partition, producer: ProducerIdentity) -> Self {
-        partition.begin_txn_verification(producer.id, producer.epoch);
-        Self { partition, producer }
-    }
-}
-
-impl Drop for VerificationGuard<'_> {
-    fn drop(&mut self) {
-        self.partition.cancel_txn_verification(self.producer.id, self.producer.epoch);
     }
 }

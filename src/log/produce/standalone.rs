@@ -1,11 +1,14 @@
 //! A producer's route to a partition of a standalone log.
 
+use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::log::manager::local_topics::Route;
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::client::TransactionClient;
 use crate::partition::{AppendInfo, AppendTicket, BatchLimits, Partition};
 use crate::record::builder::BatchBuilder;
-use crate::types::{Offset, ProducerId};
+use crate::record::control::TransactionVersion;
+use crate::types::{Offset, ProducerId, TopicId};
 
 /// A leader that is local and never changes, and whose records are committed once they are durable.
 #[derive(Clone, Debug)]
@@ -31,26 +34,21 @@ impl StandaloneLeader {
         self.0.append_verified(batch)
     }
 
-    /// Lets `producer` start a transaction in each partition, if `add_partitions` succeeds at the coordinator. A
-    /// partition records this permission as a *verification guard* (KIP-890), which the transaction's marker clears.
-    ///
-    /// The guards are set before the coordinator is called. If they were set afterwards, the marker could arrive in
-    /// between, and a guard would remain for a transaction that has ended.
-    pub(crate) fn verify<'a>(
-        leaders: impl Iterator<Item = &'a Self> + Clone,
+    /// Adds the partitions to the producer's transaction. They then accept its batches until its marker arrives.
+    pub(crate) async fn verify(
+        leaders: &[(TopicId, &Self)],
+        transactions: &TransactionClient,
+        id: &str,
         producer: ProducerIdentity,
-        add_partitions: impl FnOnce() -> Result<()>,
+        deadline: MonotonicTime,
     ) -> Result<()> {
-        for leader in leaders.clone() {
-            leader.0.begin_txn_verification(producer.id, producer.epoch);
+        let mut partitions = Vec::with_capacity(leaders.len());
+        for (topic_id, leader) in leaders {
+            partitions.push((*topic_id, &leader.0));
         }
-        let result = add_partitions();
-        if result.is_err() {
-            for leader in leaders {
-                leader.0.cancel_txn_verification(producer.id, producer.epoch);
-            }
-        }
-        result
+        let guard = transactions.verify_for_append(id, producer, &partitions, TransactionVersion::V2, deadline).await?;
+        guard.keep_until_marker();
+        Ok(())
     }
 
     /// Blocks until an append is durable. The calling thread performs the sync or shares one.

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use crate::cluster::rpc::router::{RequestContext, Router};
-use crate::cluster::transaction::coordinator::ClusterCoordinator;
+use crate::cluster::transaction::marker_channel::MarkerChannel;
 use crate::error::{Error, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::{TxnRequest, expect_identity};
+use crate::log::transaction::client::expect_identity;
+use crate::log::transaction::coordinator::TransactionCoordinator;
+use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, EndTxnRequest, EndTxnResponse, InitProducerIdRequest,
@@ -20,21 +22,22 @@ use crate::types::{TopicId, TopicPartition, check_topic_name};
 /// The maximum number of partitions in one request.
 const MAX_PARTITIONS: usize = 1 << 20;
 
-pub(crate) fn register(router: &Router, coordinator: &Arc<ClusterCoordinator>) {
+pub(crate) fn register(router: &Router, coordinator: &Arc<TransactionCoordinator>, markers: &Arc<MarkerChannel>) {
     let this = Arc::clone(coordinator);
     router.register(move |context, request| init_producer_id(Arc::clone(&this), context, request));
     let this = Arc::clone(coordinator);
-    router.register(move |context, request| add_partitions(Arc::clone(&this), context, request));
+    let channel = Arc::clone(markers);
+    router.register(move |context, request| add_partitions(Arc::clone(&this), Arc::clone(&channel), context, request));
     let this = Arc::clone(coordinator);
     router.register(move |context, request| end_txn(Arc::clone(&this), context, request));
-    let this = Arc::clone(coordinator);
-    router.register(move |_, request| write_markers(Arc::clone(&this), request));
+    let channel = Arc::clone(markers);
+    router.register(move |_, request| write_markers(Arc::clone(&channel), request));
     let this = Arc::clone(coordinator);
     router.register(move |_, request| resolve(Arc::clone(&this), request));
 }
 
 async fn init_producer_id(
-    coordinator: Arc<ClusterCoordinator>,
+    coordinator: Arc<TransactionCoordinator>,
     context: RequestContext,
     message: InitProducerIdRequest,
 ) -> Result<InitProducerIdResponse> {
@@ -51,7 +54,8 @@ async fn init_producer_id(
 }
 
 async fn add_partitions(
-    coordinator: Arc<ClusterCoordinator>,
+    coordinator: Arc<TransactionCoordinator>,
+    markers: Arc<MarkerChannel>,
     context: RequestContext,
     message: AddPartitionsToTxnRequest,
 ) -> Result<AddPartitionsToTxnResponse> {
@@ -68,12 +72,13 @@ async fn add_partitions(
     } else {
         TxnRequest::AddPartitions { producer, partitions: &partitions }
     };
+    markers.wait_for_partitions(request, context.deadline).await?;
     coordinator.handle(&transaction.transactional_id, request, None, context.deadline).await?;
     Ok(AddPartitionsToTxnResponse::default())
 }
 
 async fn end_txn(
-    coordinator: Arc<ClusterCoordinator>,
+    coordinator: Arc<TransactionCoordinator>,
     context: RequestContext,
     message: EndTxnRequest,
 ) -> Result<EndTxnResponse> {
@@ -85,7 +90,7 @@ async fn end_txn(
 }
 
 async fn write_markers(
-    coordinator: Arc<ClusterCoordinator>,
+    markers: Arc<MarkerChannel>,
     message: WriteTxnMarkersRequest,
 ) -> Result<WriteTxnMarkersResponse> {
     let [marker] = &message.markers[..] else { return Err(Error::invalid_request("expected exactly one marker")) };
@@ -99,7 +104,7 @@ async fn write_markers(
         version: if marker.keeps_epoch { TransactionVersion::V1 } else { TransactionVersion::V2 },
         coordinator_epoch: marker.coordinator_epoch,
     };
-    let results = coordinator.markers().write(entry, partitions).await.into_iter();
+    let results = markers.write(entry, partitions).await.into_iter();
     let mut errors =
         results.map(|(name, result)| PartitionError { partition_index: name.partition, error: result.err() });
     // The results are in the order of the request, so each topic takes the next ones.
@@ -113,7 +118,7 @@ async fn write_markers(
 }
 
 async fn resolve(
-    coordinator: Arc<ClusterCoordinator>,
+    coordinator: Arc<TransactionCoordinator>,
     message: ResolveTransactionRequest,
 ) -> Result<ResolveTransactionResponse> {
     let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };

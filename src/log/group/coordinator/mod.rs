@@ -54,8 +54,7 @@ pub(crate) struct GroupCoordinator {
     members: LocalMembers,
     /// Fires when a join or sync of a classic group may have stopped waiting.
     classic_progress: Notify,
-    /// Verifies transactional offset commits. It is set only in a cluster, where a commit can arrive long after its
-    /// transaction has ended.
+    /// Verifies transactional offset commits. It is set when the node starts.
     txn_verifier: OnceLock<Weak<dyn TransactionVerifier>>,
 }
 
@@ -157,12 +156,12 @@ impl GroupCoordinator {
     /// transaction ends before the offsets are written, its marker bumps the producer epoch and the write is rejected.
     async fn verify_transaction(&self, request: &GroupRequest) -> Result<()> {
         let Command::CommitOffsets { group, producer: Some(producer), .. } = &request.command else { return Ok(()) };
+        let Some(transactional_id) = &request.transactional_id else { return Ok(()) };
         let Some(verifier) = self.txn_verifier.get().and_then(Weak::upgrade) else { return Ok(()) };
         let deadline = self.env.api_deadline();
         let topic = self.runtime.state_topic(deadline).await?;
         let index = shard_index(group, topic.routes.len());
         let partition = (topic.id, TopicPartition::from((OFFSETS_TOPIC, index)));
-        let transactional_id = request.transactional_id.as_deref().unwrap_or_default();
         verifier.verify(transactional_id, *producer, &[partition], deadline).await
     }
 

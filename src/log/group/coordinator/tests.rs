@@ -14,7 +14,6 @@ use crate::log::node::Node;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::state_machine::partition_for::partition_for;
-use crate::log::transaction::state_machine::{Command as TransactionCommand, Reply as TransactionReply};
 use crate::partition::AppendOrigin;
 use crate::record::builder::{BatchBuilder, Record};
 use crate::record::control::TransactionResult;
@@ -270,29 +269,16 @@ fn rebalance_does_not_wait_for_heartbeat_interval() {
 
 /// Initializes a transactional producer directly through the coordinator.
 fn init_producer(fixture: &Fixture, id: &str) -> ProducerIdentity {
-    let timeout = Duration::from_secs(60);
-    let init = |new_producer_id| TransactionCommand::InitProducerId {
-        id: id.to_owned(),
-        timeout,
-        expected: None,
-        new_producer_id,
-    };
-    loop {
-        match fixture.node.transactions().call(id, init).unwrap() {
-            TransactionReply::Identity(identity) => return identity,
-            _ => fixture.node.transactions().wait_for_markers(id).unwrap(),
-        }
-    }
+    fixture.node.txn_client().init_producer_id(id, Duration::from_secs(60)).unwrap()
+}
+
+fn add_offsets_partition(fixture: &Fixture, id: &str, producer: ProducerIdentity, group: &str) {
+    let partition = fixture.node.groups().offsets_partition_for(group).unwrap();
+    fixture.node.txn_client().add_partitions(id, producer, &[partition]).unwrap();
 }
 
 fn commit_in_transaction(fixture: &Fixture, id: &str, producer: ProducerIdentity, group: &str, offset: u64) {
-    let index = partition_for(group, OFFSETS_PARTITIONS);
-    let partitions = vec![topic_partition(OFFSETS_TOPIC, index)];
-    fixture
-        .node
-        .transactions()
-        .call(id, |_| TransactionCommand::AddPartitions { id: id.to_owned(), producer, partitions: partitions.clone() })
-        .unwrap();
+    add_offsets_partition(fixture, id, producer, group);
     fixture
         .node
         .groups()
@@ -306,10 +292,8 @@ fn end_transaction(
     producer: ProducerIdentity,
     outcome: TransactionResult,
 ) -> ProducerIdentity {
-    let command =
-        |new_producer_id| TransactionCommand::EndTxn { id: id.to_owned(), producer, outcome, new_producer_id };
-    let TransactionReply::Identity(next) = fixture.node.transactions().call(id, command).unwrap() else { panic!() };
-    fixture.node.transactions().wait_for_markers(id).unwrap();
+    let next = fixture.node.txn_client().end_transaction(id, producer, outcome).unwrap();
+    fixture.node.txn_client().wait_for_markers(id).unwrap();
     next
 }
 
@@ -525,13 +509,7 @@ fn corrupt_marker_aborts_transaction() {
         let marker = batch_positions(&fixture.storage.contents(&segment_path).unwrap()).pop().unwrap();
         if has_next_txn {
             let offsets = (vec![(topic_partition("orders", 1), offset_entry(7))], &[][..]);
-            let partitions = vec![topic_partition(OFFSETS_TOPIC, partition_for("g", OFFSETS_PARTITIONS))];
-            let add = |_| TransactionCommand::AddPartitions {
-                id: "t".to_owned(),
-                producer: next,
-                partitions: partitions.clone(),
-            };
-            fixture.node.transactions().call("t", add).unwrap();
+            add_offsets_partition(&fixture, "t", next, "g");
             fixture.node.groups().commit_offsets("g", None, offsets, Some(next)).unwrap();
             end_transaction(&fixture, "t", next, TransactionResult::Committed);
         } else {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use super::coordinator::TransactionCoordinator;
 use super::request::TxnRequest;
-use super::standalone::StandaloneCoordinator;
+use super::verification::VerificationGuard;
 use crate::clock::{ClockReading, MonotonicTime};
 #[cfg(doc)]
 use crate::error::ProtocolError;
@@ -21,7 +22,8 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
-use crate::record::control::TransactionResult;
+use crate::partition::Partition;
+use crate::record::control::{TransactionResult, TransactionVersion};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::Notify;
 use crate::util::trace;
@@ -34,75 +36,43 @@ use crate::util::trace;
 pub(crate) struct TransactionClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
-    coordinator: Coordinator,
+    coordinator: Arc<TransactionCoordinator>,
     /// The number of unfinished calls to [`Self::abort_in_background`].
     pending_aborts: AtomicUsize,
     abort_finished: Notify,
 }
 
-/// This node's transaction coordinator.
-pub(crate) enum Coordinator {
-    Standalone(StandaloneCoordinator),
-    Cluster(Box<dyn ClusterTransactions>),
-}
-
-/// This node's coordinator in a cluster, and its access to those on the other nodes.
-pub(crate) trait ClusterTransactions: ScheduledTask {
-    /// Starts to load the shards that this node leads, and to serve other nodes.
-    fn start(&self);
-
-    /// Runs a request on the coordinator of `id`, and counts in `attempts` how often it was sent.
-    fn call<'a>(
-        &'a self,
-        id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-        attempts: &'a mut u64,
-    ) -> BoxFuture<'a, Result<Reply>>;
-
-    /// Runs a request on this node's coordinator, without retries.
-    #[cfg(feature = "wire")]
-    fn call_local<'a>(
-        &'a self,
-        id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-    ) -> BoxFuture<'a, Result<Reply>>;
-
-    /// Returns the state topic, which is created if necessary.
-    #[cfg(feature = "wire")]
-    fn state_topic(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Arc<Topic>>>;
-}
-
 impl TransactionClient {
-    pub(crate) fn new(env: Arc<Environment>, scheduler: Arc<Scheduler>, coordinator: Coordinator) -> Self {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        scheduler: Arc<Scheduler>,
+        coordinator: Arc<TransactionCoordinator>,
+    ) -> Self {
         Self { env, scheduler, coordinator, pending_aborts: AtomicUsize::new(0), abort_finished: Notify::default() }
     }
 
     pub(crate) fn start(&self) {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.start(),
-            Coordinator::Cluster(coordinator) => coordinator.start(),
-        }
+        self.coordinator.mode().start(&self.coordinator);
     }
 
-    const fn is_in_cluster(&self) -> bool {
-        matches!(self.coordinator, Coordinator::Cluster(_))
+    /// Returns `true` if a call may wait for another node.
+    pub(crate) fn waits_for_peers(&self) -> bool {
+        self.coordinator.mode().waits_for_peers()
     }
 
+    /// Waits for the markers of the prepared transaction of `id`, which this node must coordinate.
     #[cfg(all(test, not(loom)))]
-    pub(crate) fn standalone(&self) -> &StandaloneCoordinator {
-        let Coordinator::Standalone(coordinator) = &self.coordinator else { panic!("the node is in a cluster") };
-        coordinator
+    pub(crate) fn wait_for_markers(&self, id: &str) -> Result<()> {
+        let mode = self.coordinator.mode();
+        let context = mode.prepare_context(&self.coordinator, id)?;
+        self.scheduler.block_on(mode.wait_for_markers(&self.coordinator, context, id))
     }
 
     /// Acquires a transactional id, after fencing its previous producer and aborting that producer's transaction.
     pub(crate) fn init_producer_id(&self, id: &str, timeout: Duration) -> Result<ProducerIdentity> {
-        if self.is_in_cluster() {
-            // Validate before sending, because some invalid values cannot be encoded in a request.
-            validate_id(id)?;
-            validate_timeout(timeout)?;
-        }
+        // Validate before sending, because some invalid values cannot be encoded in a request.
+        validate_id(id)?;
+        validate_timeout(timeout)?;
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
     }
 
@@ -114,14 +84,12 @@ impl TransactionClient {
         timeout: Duration,
         producer: ProducerIdentity,
     ) -> Result<ProducerIdentity> {
-        // In a cluster, try an abort first, because it also bumps the epoch and is safe to retry. A new coordinator can
-        // recognize a retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a
-        // fenced producer.
-        if self.is_in_cluster() {
-            match self.end_transaction(id, producer, TransactionResult::Aborted) {
-                Err(error) if is_rejection(&error) => {}
-                result => return result,
-            }
+        // Try an abort first, because it also bumps the epoch and is safe to retry. A reloaded shard can recognize a
+        // retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a fenced
+        // producer.
+        match self.end_transaction(id, producer, TransactionResult::Aborted) {
+            Err(error) if is_rejection(&error) => {}
+            result => return result,
         }
         expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: Some(producer) })?)
     }
@@ -154,22 +122,40 @@ impl TransactionClient {
         Ok(())
     }
 
+    /// Confirms that partitions which this node leads are part of the producer's transaction, and lets the producer
+    /// start the transaction in them (KIP-890). With [`TransactionVersion::V2`], adds them to the transaction.
+    pub(crate) async fn verify_for_append<'a>(
+        &self,
+        id: &str,
+        producer: ProducerIdentity,
+        partitions: &'a [(TopicId, &'a Partition)],
+        version: TransactionVersion,
+        deadline: MonotonicTime,
+    ) -> Result<VerificationGuard<'a>> {
+        // Set the guard before the coordinator is called. If it were set afterwards, the marker could arrive in
+        // between, and the guard would remain for a transaction that has ended.
+        let guard = VerificationGuard::set(partitions, producer);
+        let mut names = Vec::with_capacity(partitions.len());
+        for (topic_id, partition) in partitions {
+            names.push((*topic_id, partition.name().clone()));
+        }
+        match version {
+            TransactionVersion::V1 => self.verify_partitions(id, producer, &names, deadline).await?,
+            TransactionVersion::V2 => self.add_partitions_async(id, producer, &names, deadline).await?,
+        }
+        Ok(guard)
+    }
+
     /// Runs a request on this node's coordinator, without retries. Fails if another node coordinates `id`.
     #[cfg(feature = "wire")]
     pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.handle(id, request),
-            Coordinator::Cluster(coordinator) => coordinator.call_local(id, request, deadline).await,
-        }
+        self.coordinator.handle(id, request, None, deadline).await
     }
 
     /// Returns the state topic, which is created if necessary, and the index of the partition that stores `id`.
     #[cfg(feature = "wire")]
     pub(crate) async fn state_partition(&self, id: &str, deadline: MonotonicTime) -> Result<(Arc<Topic>, u32)> {
-        let topic = match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.runtime().state_topic(deadline).await?,
-            Coordinator::Cluster(coordinator) => coordinator.state_topic(deadline).await?,
-        };
+        let topic = self.coordinator.runtime().state_topic(deadline).await?;
         let index = shard_index(id, topic.routes.len());
         Ok((topic, index))
     }
@@ -186,7 +172,7 @@ impl TransactionClient {
 
     /// Commits or aborts the producer's transaction, and returns its identity for the next one.
     ///
-    /// In a cluster, a commit that may have taken effect fails only with [`Error::CommitOutcomeUnknown`].
+    /// A commit that may have taken effect fails only with [`Error::CommitOutcomeUnknown`].
     pub(crate) fn end_transaction(
         &self,
         id: &str,
@@ -194,9 +180,17 @@ impl TransactionClient {
         outcome: TransactionResult,
     ) -> Result<ProducerIdentity> {
         let mut attempts = 0;
-        let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, self.env.api_deadline(), &mut attempts);
-        let result = self.scheduler.block_on(call).and_then(|reply| expect_identity(reply?));
-        if !self.is_in_cluster() || outcome == TransactionResult::Aborted {
+        let deadline = self.env.api_deadline();
+        let mut send = || {
+            let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, deadline, &mut attempts);
+            expect_identity(self.scheduler.block_on(call)??)
+        };
+        let result = match send() {
+            // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
+            Err(error) if is_storage_failure(&error) => send(),
+            other => other,
+        };
+        if outcome == TransactionResult::Aborted {
             return result;
         }
         let Err(error) = result else { return result };
@@ -235,7 +229,7 @@ impl TransactionClient {
         self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), /* attempts */ &mut 0))?
     }
 
-    /// Runs a request. In a cluster, counts in `attempts` how often it was sent.
+    /// Runs a request, and counts in `attempts` how often it was sent.
     async fn call(
         &self,
         id: &str,
@@ -243,10 +237,7 @@ impl TransactionClient {
         deadline: MonotonicTime,
         attempts: &mut u64,
     ) -> Result<Reply> {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.handle(id, request),
-            Coordinator::Cluster(coordinator) => coordinator.call(id, request, deadline, attempts).await,
-        }
+        self.coordinator.mode().call(&self.coordinator, id, request, deadline, attempts).await
     }
 }
 
@@ -264,24 +255,15 @@ impl TransactionVerifier for TransactionClient {
 
 impl ScheduledTask for TransactionClient {
     fn deadline(&self) -> Option<MonotonicTime> {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.deadline(),
-            Coordinator::Cluster(coordinator) => coordinator.deadline(),
-        }
+        self.coordinator.runtime().deadline()
     }
 
     fn run(&self, now: ClockReading) {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.run(now),
-            Coordinator::Cluster(coordinator) => coordinator.run(now),
-        }
+        self.coordinator.run_timers(now);
     }
 
     fn fail(&self, error: &Error) {
-        match &self.coordinator {
-            Coordinator::Standalone(coordinator) => coordinator.fail(error),
-            Coordinator::Cluster(coordinator) => coordinator.fail(error),
-        }
+        self.coordinator.runtime().fail_all(error);
     }
 
     /// Waits for the aborts of dropped transactions, which would otherwise block `read_committed` consumers until the
@@ -302,6 +284,14 @@ const fn is_rejection(error: &Error) -> bool {
                     | TransactionError::TransactionAborted
                     | TransactionError::InvalidTransactionState { .. }
             )
+    )
+}
+
+/// Returns `true` if the coordinator failed to write its state.
+fn is_storage_failure(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Io { .. } | Error::LogChanged { .. } | Error::Poisoned { .. } | Error::LogEndOffsetMismatch { .. }
     )
 }
 

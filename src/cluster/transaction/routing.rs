@@ -1,97 +1,76 @@
 //! Routes transaction requests to their coordinator, on this node or another.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::coordinator::ClusterCoordinator;
 use super::hanging::HangingTransactions;
 use super::marker_channel::MarkerChannel;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::cluster::rpc::handlers::transactions as handlers;
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result, TransactionError};
-use crate::log::coordinator::runtime::{CoordinatorRuntime, shard_index};
+use crate::log::coordinator::runtime::shard_index;
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::leader::Leader;
 use crate::log::manager::local_topics::LocalTopics;
-#[cfg(feature = "wire")]
-use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::cache::MetadataCache;
-use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::BoxFuture;
-use crate::log::runtime::scheduled_task::ScheduledTask;
-use crate::log::runtime::scheduler::Scheduler;
+use crate::log::runtime::executor::{BoxFuture, Executor, Task};
 use crate::log::state_machine::ProducerIdentity;
-use crate::log::transaction::coordinator::{ClusterTransactions, TxnRequest};
+use crate::log::transaction::context::{PendingMarkers, TransactionContext};
+use crate::log::transaction::coordinator::{TransactionCoordinator, TransactionMode};
+use crate::log::transaction::marker_write::MarkerWrite;
+use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::Reply;
 use crate::protocol::{
     AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction, EndTxnRequest,
     InitProducerIdRequest, group_by_topic,
 };
 use crate::record::control::TransactionResult;
-use crate::types::{ProducerEpoch, ProducerId};
+use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
+use crate::util::sync::Mutex;
+use crate::util::trace;
 
-/// Owns this node's coordinator, and retries each request until it reaches the right one.
-pub(crate) struct CoordinatorClient {
-    scheduler: Arc<Scheduler>,
+/// The mode of a node in a cluster. It retries each request until it reaches the right coordinator.
+pub(crate) struct ClusterTransactions {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
     router: Arc<Router>,
+    metadata: Arc<MetadataCache>,
     topics: Arc<LocalTopics>,
-    coordinator: Arc<ClusterCoordinator>,
+    markers: Arc<MarkerChannel>,
 }
 
-impl CoordinatorClient {
-    #[expect(clippy::too_many_arguments, reason = "each argument is a component of the node")]
+impl ClusterTransactions {
     pub(crate) fn new(
         env: Arc<Environment>,
-        scheduler: Arc<Scheduler>,
+        executor: Arc<Executor>,
         router: Arc<Router>,
         metadata: Arc<MetadataCache>,
         topics: Arc<LocalTopics>,
-        controller: Arc<ControllerClient>,
-        producer_ids: Arc<ProducerIdManager>,
         groups: Arc<GroupCoordinator>,
     ) -> Self {
-        let executor = scheduler.executor();
         let markers = MarkerChannel::new(
             Arc::clone(&env),
-            Arc::clone(executor),
+            Arc::clone(&executor),
             Arc::clone(&topics),
             Arc::clone(&router),
             groups,
         );
-        let runtime =
-            CoordinatorRuntime::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(&topics), controller);
-        let coordinator = ClusterCoordinator::new(
-            Arc::clone(&env),
-            Arc::clone(executor),
-            Arc::clone(&topics),
-            producer_ids,
-            markers,
-            runtime,
-        );
-        let hanging = HangingTransactions {
-            env,
-            executor: Arc::clone(executor),
-            router: Arc::clone(&router),
-            metadata,
-            topics: Arc::clone(&topics),
-            coordinator: Arc::clone(&coordinator),
-        };
-        executor.spawn(hanging.run()).detach();
-        Self { scheduler, router, topics, coordinator }
+        Self { env, executor, router, metadata, topics, markers }
     }
 
     async fn call_with_retries(
         &self,
+        coordinator: &Arc<TransactionCoordinator>,
         id: &str,
         request: TxnRequest<'_>,
         deadline: MonotonicTime,
         attempts: &mut u64,
     ) -> Result<Reply> {
-        let coordinator = &self.coordinator;
         let runtime = coordinator.runtime();
-        let executor = self.scheduler.executor();
+        let executor = &self.executor;
         let mut backoff = self.router.backoff();
         let topic = runtime.state_topic(deadline).await?;
         let index = shard_index(id, topic.routes.len());
@@ -181,49 +160,103 @@ impl CoordinatorClient {
     }
 }
 
-impl ClusterTransactions for CoordinatorClient {
-    fn start(&self) {
-        self.coordinator.start();
-        handlers::register(&self.router, &self.coordinator);
+impl TransactionMode for ClusterTransactions {
+    fn start(&self, coordinator: &Arc<TransactionCoordinator>) {
+        let hanging = HangingTransactions {
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(&self.executor),
+            router: Arc::clone(&self.router),
+            metadata: Arc::clone(&self.metadata),
+            topics: Arc::clone(&self.topics),
+            markers: Arc::clone(&self.markers),
+        };
+        self.executor.spawn(hanging.run()).detach();
+        let listener = Arc::clone(coordinator);
+        coordinator.runtime().start_shards(move |context| listener.advance(context));
+        handlers::register(&self.router, coordinator, &self.markers);
+    }
+
+    fn waits_for_peers(&self) -> bool {
+        true
     }
 
     fn call<'a>(
         &'a self,
+        coordinator: &'a Arc<TransactionCoordinator>,
         id: &'a str,
         request: TxnRequest<'a>,
         deadline: MonotonicTime,
         attempts: &'a mut u64,
     ) -> BoxFuture<'a, Result<Reply>> {
-        Box::pin(self.call_with_retries(id, request, deadline, attempts))
+        Box::pin(self.call_with_retries(coordinator, id, request, deadline, attempts))
     }
 
-    #[cfg(feature = "wire")]
-    fn call_local<'a>(
+    fn prepare_context<'a>(
+        &self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        id: &str,
+    ) -> Result<&'a Mutex<TransactionContext>> {
+        coordinator.runtime().local_context(id)
+    }
+
+    fn send_markers(
+        &self,
+        coordinator: &Arc<TransactionCoordinator>,
+        id: &str,
+        marker: TxnMarkerEntry,
+        partitions: Vec<TopicPartition>,
+    ) -> Box<dyn PendingMarkers> {
+        let env = Arc::clone(&self.env);
+        let channel = Arc::clone(&self.markers);
+        let coordinator = Arc::clone(coordinator);
+        let id = id.to_owned();
+        let is_committed = Arc::new(AtomicBool::new(false));
+        let task_is_committed = Arc::clone(&is_committed);
+        let task = self.executor.spawn(async move {
+            if let Err(error) = channel.send(marker, partitions).await {
+                // The markers stay pending, so they are not sent again.
+                trace::warn(env.directory(), || format!("leaving transaction {id} to a newer coordinator: {error}"));
+                return;
+            }
+            task_is_committed.store(true, Ordering::Release);
+            if let Some(context) = coordinator.runtime().context_for(&id) {
+                coordinator.advance(context);
+                coordinator.runtime().schedule_context(context);
+            }
+        });
+        Box::new(MarkerTask { is_committed, _task: task })
+    }
+
+    fn wait_for_markers<'a>(
         &'a self,
+        _coordinator: &'a Arc<TransactionCoordinator>,
+        context: &'a Mutex<TransactionContext>,
         id: &'a str,
-        request: TxnRequest<'a>,
-        deadline: MonotonicTime,
-    ) -> BoxFuture<'a, Result<Reply>> {
-        Box::pin(self.coordinator.handle(id, request, None, deadline))
-    }
-
-    #[cfg(feature = "wire")]
-    fn state_topic(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Arc<Topic>>> {
-        Box::pin(self.coordinator.runtime().state_topic(deadline))
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let completed = context.lock().completed().clone();
+            completed.until(|| if context.lock().is_prepared(id) { None } else { Some(()) }).await;
+        })
     }
 }
 
-impl ScheduledTask for CoordinatorClient {
+/// The task that sends the markers of one transaction.
+struct MarkerTask {
+    is_committed: Arc<AtomicBool>,
+    _task: Task<()>,
+}
+
+impl PendingMarkers for MarkerTask {
+    fn poll(&mut self, _now: ClockReading) -> bool {
+        self.is_committed.load(Ordering::Acquire)
+    }
+
     fn deadline(&self) -> Option<MonotonicTime> {
-        self.coordinator.runtime().deadline()
+        None
     }
 
-    fn run(&self, now: ClockReading) {
-        self.coordinator.run_timers(now);
-    }
-
-    fn fail(&self, error: &Error) {
-        self.coordinator.runtime().fail_all(error);
+    fn unsynced_writes(&self) -> &[MarkerWrite] {
+        &[]
     }
 }
 

@@ -1,0 +1,234 @@
+//! The transaction coordinator of a node. It serves the shards whose partitions this node leads.
+//!
+//! A *shard* is the coordinator state for one partition of `__transaction_state`.
+//!
+//! A producer gets its reply once the decision to commit or abort is committed. The coordinator then sends the markers,
+//! and completes the transaction. If it stops before that, whichever node loads the shard next sends them again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::context::{PendingMarkers, TransactionContext};
+use super::request::TxnRequest;
+use super::state_machine::Reply;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Error, Result, TransactionError};
+use crate::log::coordinator::runtime::CoordinatorRuntime;
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::metadata::producer_ids::ProducerIdManager;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{BoxFuture, Executor};
+use crate::log::state_machine::ProducerIdentity;
+use crate::record::control::TransactionResult;
+use crate::types::{LeaderEpoch, TopicPartition};
+use crate::util::sync::Mutex;
+
+/// The longest that a request waits for metadata or for the previous transaction. The client must then retry it.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The number of times that a request waits for the markers of the previous transaction.
+const MAX_MARKER_WAITS: usize = 3;
+
+/// Handles requests, and performs the actions that the loaded shards request: writing markers, timing out transactions
+/// and expiring transactional ids.
+pub(crate) struct TransactionCoordinator {
+    env: Arc<Environment>,
+    executor: Arc<Executor>,
+    producer_ids: Arc<ProducerIdManager>,
+    runtime: Arc<CoordinatorRuntime<TransactionContext>>,
+    mode: Box<dyn TransactionMode>,
+}
+
+impl TransactionCoordinator {
+    pub(crate) fn new(
+        env: Arc<Environment>,
+        executor: Arc<Executor>,
+        producer_ids: Arc<ProducerIdManager>,
+        runtime: Arc<CoordinatorRuntime<TransactionContext>>,
+        mode: Box<dyn TransactionMode>,
+    ) -> Arc<Self> {
+        Arc::new(Self { env, executor, producer_ids, runtime, mode })
+    }
+
+    pub(crate) const fn runtime(&self) -> &Arc<CoordinatorRuntime<TransactionContext>> {
+        &self.runtime
+    }
+
+    pub(super) fn mode(&self) -> &dyn TransactionMode {
+        &*self.mode
+    }
+
+    pub(super) fn producer_ids(&self) -> &ProducerIdManager {
+        &self.producer_ids
+    }
+
+    /// Runs a request for transactional id `id`, and waits until its reply is committed. If `epoch` is given, fails
+    /// unless it is the current coordinator epoch.
+    ///
+    /// The partitions that the request adds must have been in this node's metadata. A coordinator treats any other
+    /// partition as deleted, and sends it no marker.
+    pub(crate) async fn handle(
+        self: &Arc<Self>,
+        id: &str,
+        request: TxnRequest<'_>,
+        epoch: Option<LeaderEpoch>,
+        deadline: MonotonicTime,
+    ) -> Result<Reply> {
+        let received_at = self.executor.now();
+        let wait_until = wait_limit(received_at, deadline);
+        let mut new_producer_id = None;
+        let mut marker_waits = 0;
+        loop {
+            let context = self.mode.prepare_context(self, id)?;
+            let responder = {
+                let mut context = context.lock();
+                let driver = &context.inner.driver;
+                if epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
+                    return Err(driver.unavailable_error());
+                }
+                context.submit(self.env.now(), id, request.to_command(id, new_producer_id))
+            };
+            match self.runtime.complete(context, &responder).await {
+                Ok(Reply::NeedsProducerId) => {
+                    let producer_id = self.producer_ids.allocate_async(deadline).await?;
+                    new_producer_id = Some(producer_id);
+                }
+                Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {
+                    if marker_waits == MAX_MARKER_WAITS {
+                        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+                    }
+                    marker_waits += 1;
+                    let markers = self.mode.wait_for_markers(self, context, id);
+                    let finished = self.executor.timeout_at(wait_until, markers).await;
+                    if finished.is_none() {
+                        return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
+                    }
+                }
+                // Start the markers on this thread, so that consumers need not wait for another one.
+                Ok(reply) if matches!(request, TxnRequest::EndTxn { .. } | TxnRequest::EndTxnInEpoch { .. }) => {
+                    self.advance(context);
+                    self.runtime.schedule_context(context);
+                    return Ok(reply);
+                }
+                Err(error) if may_be_outdated(&error) => {
+                    self.runtime.confirm_leadership(context, received_at).await?;
+                    return Err(error);
+                }
+                // A verification writes nothing, so a replaced coordinator could confirm a transaction that has ended.
+                Ok(reply) if matches!(request, TxnRequest::VerifyPartitions { .. }) => {
+                    self.runtime.confirm_leadership(context, received_at).await?;
+                    return Ok(reply);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the result of the transaction that `producer` has open in `partition`, or `None` if shard `index` has yet
+    /// to end it. A transaction that the shard does not know counts as aborted.
+    pub(crate) async fn resolve(
+        &self,
+        index: u32,
+        producer: ProducerIdentity,
+        partition: &TopicPartition,
+    ) -> Result<Option<TransactionResult>> {
+        let context = self.runtime.context_at(index)?;
+        // Confirm the leadership, because a replaced coordinator would not know the transactions that its successor has
+        // begun.
+        self.runtime.confirm_leadership(context, self.executor.now()).await?;
+        let driver = &context.lock().inner.driver;
+        // Uncommitted state is safe to use, because a transaction completes only after its result is committed.
+        let shard = driver.shard().ok_or_else(|| driver.unavailable_error())?;
+        let mut transactions = shard.transactions().map(|(_, transaction)| &transaction.metadata);
+        let owner = transactions
+            .find(|owner| owner.producer_id == producer.id || owner.previous_producer_id == Some(producer.id));
+        match owner {
+            Some(owner) => Ok(owner.resolve_hanging_txn(producer, partition)),
+            None => Ok(Some(TransactionResult::Aborted)),
+        }
+    }
+
+    /// Advances every context if the earliest deadline has passed.
+    pub(super) fn run_timers(self: &Arc<Self>, now: ClockReading) {
+        if self.env.check_open().is_err() {
+            return;
+        }
+        let deadline_expired = self.runtime.clear_expired_deadline(now.monotonic);
+        if deadline_expired {
+            for context in self.runtime.contexts_if_initialized() {
+                self.advance(context);
+                self.runtime.schedule_context(context);
+            }
+            self.mode.after_timers(self);
+        }
+    }
+
+    /// Does all work of `context` that needs no waiting. The caller must schedule the context afterwards.
+    pub(crate) fn advance(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
+        let send_markers = |id: &str, marker, partitions| self.mode.send_markers(self, id, marker, partitions);
+        context.lock().advance(self.env.now(), &send_markers);
+    }
+}
+
+/// Carries requests to their coordinator, and markers to their partitions. In each method, `coordinator` is this
+/// node's coordinator, and `id` is a transactional id.
+pub(crate) trait TransactionMode: Send + Sync {
+    /// Starts to load the shards that this node leads, and to end hanging transactions.
+    fn start(&self, coordinator: &Arc<TransactionCoordinator>);
+
+    /// Returns `true` if a request may wait for another node. Otherwise, every future is ready on the first poll.
+    fn waits_for_peers(&self) -> bool;
+
+    /// Runs a request on the coordinator of `id`, and counts in `attempts` how often it was sent.
+    fn call<'a>(
+        &'a self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        id: &'a str,
+        request: TxnRequest<'a>,
+        deadline: MonotonicTime,
+        attempts: &'a mut u64,
+    ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Returns the context that owns `id`, ready for a command.
+    fn prepare_context<'a>(
+        &self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        id: &str,
+    ) -> Result<&'a Mutex<TransactionContext>>;
+
+    /// Starts to deliver the markers of a prepared transaction. The caller holds the lock of its context.
+    fn send_markers(
+        &self,
+        coordinator: &Arc<TransactionCoordinator>,
+        id: &str,
+        marker: TxnMarkerEntry,
+        partitions: Vec<TopicPartition>,
+    ) -> Box<dyn PendingMarkers>;
+
+    /// Waits for the markers of the prepared transaction of `id`, if there is one. May return early if one fails.
+    fn wait_for_markers<'a>(
+        &'a self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        context: &'a Mutex<TransactionContext>,
+        id: &'a str,
+    ) -> BoxFuture<'a, ()>;
+
+    /// Called after the timer has serviced every context, which may have loaded shards.
+    fn after_timers(&self, _coordinator: &TransactionCoordinator) {}
+}
+
+/// Returns the time until which a request may wait at the coordinator, so that its reply arrives before `deadline`.
+pub(crate) fn wait_limit(now: MonotonicTime, deadline: MonotonicTime) -> MonotonicTime {
+    now.after(MAX_WAIT.min(deadline.since(now) / 2))
+}
+
+/// Returns `true` if `error` could be caused by the stale state of a coordinator that has been replaced. A rejection
+/// appends no records, so the coordinator must confirm its leadership separately before it returns such an error.
+fn may_be_outdated(error: &Error) -> bool {
+    match error {
+        Error::ProducerFenced { epoch, current, .. } => epoch > current,
+        Error::Transaction(
+            TransactionError::InvalidProducerIdMapping { .. } | TransactionError::InvalidTransactionState { .. },
+        ) => true,
+        _ => false,
+    }
+}

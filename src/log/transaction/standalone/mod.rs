@@ -1,0 +1,166 @@
+//! Runs the transaction coordinator on the threads of its callers, for a standalone log.
+//!
+//! The thread that ends a transaction appends its markers, but does not sync them. They are synced in the background,
+//! or by the next request for the same transactional id. No request waits for a timer or a background thread.
+
+mod local_markers;
+mod startup_check;
+
+use std::sync::Arc;
+
+use self::local_markers::{LocalMarkers, MarkerTargets};
+use self::startup_check::{StartupCheck, wait_for_hanging_markers};
+use super::context::{PendingMarkers, TransactionContext};
+use super::coordinator::{TransactionCoordinator, TransactionMode};
+use super::marker_write::WriteState;
+use super::request::TxnRequest;
+use super::state_machine::Reply;
+use crate::clock::MonotonicTime;
+use crate::error::Result;
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::group::coordinator::GroupCoordinator;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::BoxFuture;
+use crate::types::{ProducerId, TopicPartition};
+use crate::util::sync::Mutex;
+
+/// The mode of a log that has every shard and every partition.
+pub(crate) struct StandaloneTransactions {
+    targets: Arc<MarkerTargets>,
+    startup_check: StartupCheck,
+}
+
+impl StandaloneTransactions {
+    pub(crate) fn new(
+        env: &Arc<Environment>,
+        metadata: &Arc<MetadataCache>,
+        topics: &Arc<LocalTopics>,
+        groups: &Arc<GroupCoordinator>,
+    ) -> Self {
+        let targets =
+            Arc::new(MarkerTargets { env: Arc::clone(env), topics: Arc::clone(topics), groups: Arc::clone(groups) });
+        let startup_check = StartupCheck::new(Arc::clone(&targets), Arc::clone(metadata));
+        Self { targets, startup_check }
+    }
+
+    /// Loads a shard unless it is empty. Also prevents its producer ids from being allocated again, because the state
+    /// topic may have been imported from a broker.
+    fn load(&self, coordinator: &TransactionCoordinator, context: &mut TransactionContext) {
+        context.inner.reload(self.targets.env.now());
+        let Some(shard) = context.inner.driver.committed_shard() else { return };
+        for (_, transaction) in shard.transactions() {
+            let next_id = transaction.metadata.producer_id.0.saturating_add(1);
+            coordinator.producer_ids().skip_below(ProducerId(next_id));
+        }
+    }
+
+    /// Writes and syncs the markers of the prepared transaction of `id`. Failed markers are retried later.
+    ///
+    /// The next command for `id` then completes the transaction, in the same append as its own events.
+    fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
+        sync_shard(coordinator, context);
+        coordinator.advance(context);
+        let writes = context.lock().unsynced_writes(id);
+        for write in &writes {
+            if let WriteState::Delegated(responder) = &write.state {
+                self.targets.groups.wait_for_marker(write.replica.partition().name(), responder);
+            }
+        }
+        coordinator.advance(context);
+        let writes = context.lock().unsynced_writes(id);
+        for write in &writes {
+            if let WriteState::Appended(ticket) = write.state {
+                // If the sync fails, the next poll sees the error and writes the marker again.
+                let _ = write.replica.partition().wait_synced(ticket);
+            }
+        }
+        coordinator.runtime().schedule_context(context);
+    }
+}
+
+impl TransactionMode for StandaloneTransactions {
+    fn start(&self, coordinator: &Arc<TransactionCoordinator>) {
+        let runtime = coordinator.runtime();
+        self.startup_check.create_state_topic_for_pending_offsets(runtime);
+        let contexts = runtime.contexts_if_topic_exists();
+        if contexts.is_empty() {
+            return;
+        }
+        for context in contexts {
+            self.load(coordinator, &mut context.lock());
+        }
+        self.startup_check.list_open_transactions();
+        self.startup_check.resolve(runtime);
+        for context in contexts {
+            coordinator.advance(context);
+            wait_for_hanging_markers(context);
+            runtime.schedule_context(context);
+        }
+    }
+
+    fn waits_for_peers(&self) -> bool {
+        false
+    }
+
+    fn call<'a>(
+        &'a self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        id: &'a str,
+        request: TxnRequest<'a>,
+        deadline: MonotonicTime,
+        attempts: &'a mut u64,
+    ) -> BoxFuture<'a, Result<Reply>> {
+        *attempts += 1;
+        Box::pin(coordinator.handle(id, request, None, deadline))
+    }
+
+    fn prepare_context<'a>(
+        &self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        id: &str,
+    ) -> Result<&'a Mutex<TransactionContext>> {
+        let context = coordinator.runtime().ensure_context_for(id)?;
+        if !self.startup_check.is_finished() {
+            // Resolve the transactions that were open at startup first. The shard remembers only the latest result for
+            // each transactional id, and the command may overwrite it.
+            sync_shard(coordinator, context);
+            self.startup_check.resolve(coordinator.runtime());
+        }
+        Ok(context)
+    }
+
+    fn send_markers(
+        &self,
+        _coordinator: &Arc<TransactionCoordinator>,
+        _id: &str,
+        marker: TxnMarkerEntry,
+        partitions: Vec<TopicPartition>,
+    ) -> Box<dyn PendingMarkers> {
+        Box::new(LocalMarkers::new(&self.targets, marker, partitions))
+    }
+
+    fn wait_for_markers<'a>(
+        &'a self,
+        coordinator: &'a Arc<TransactionCoordinator>,
+        context: &'a Mutex<TransactionContext>,
+        id: &'a str,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if self.targets.env.check_open().is_ok() {
+                self.sync_markers(coordinator, context, id);
+            }
+        })
+    }
+
+    fn after_timers(&self, coordinator: &TransactionCoordinator) {
+        self.startup_check.resolve(coordinator.runtime());
+    }
+}
+
+/// Loads the shard if necessary, and syncs its pending writes.
+fn sync_shard(coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>) {
+    coordinator.advance(context);
+    while coordinator.runtime().drive_one_write(context) {}
+}

@@ -1,0 +1,148 @@
+//! Ends *hanging* transactions: those that are open in a partition at startup, but that no shard will end.
+//!
+//! This happens when a power loss drops a marker from an unsynced topic after the coordinator has completed the
+//! transaction. The coordinator's decision is used if it is still known; otherwise the transaction is aborted.
+
+use std::sync::Arc;
+
+use super::local_markers::{LocalMarkers, MarkerTargets};
+use crate::log::coordinator::runtime::CoordinatorRuntime;
+use crate::log::coordinator::txn_marker::TxnMarkerEntry;
+use crate::log::group::state_machine::OFFSETS_TOPIC;
+use crate::log::manager::local_topics::Topic;
+use crate::log::metadata::cache::MetadataCache;
+use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::context::TransactionContext;
+use crate::log::transaction::marker_write::WriteState;
+use crate::partition::{OpenTransaction, Partition};
+use crate::record::control::{TransactionResult, TransactionVersion};
+use crate::types::{ProducerEpoch, TopicPartition};
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+use crate::util::trace;
+
+/// Compares the transactions that are open at startup with the state of the shards.
+pub(super) struct StartupCheck {
+    targets: Arc<MarkerTargets>,
+    metadata: Arc<MetadataCache>,
+    /// The transactions that were open at startup and have not been compared with their shard's state yet.
+    unchecked: Mutex<Vec<(TopicPartition, OpenTransaction)>>,
+}
+
+impl StartupCheck {
+    pub(super) fn new(targets: Arc<MarkerTargets>, metadata: Arc<MetadataCache>) -> Self {
+        Self { targets, metadata, unchecked: Mutex::default() }
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.unchecked.lock().is_empty()
+    }
+
+    /// Creates `__transaction_state` if it is missing although `__consumer_offsets` has open transactions. This happens
+    /// if only the offsets topic was imported from a Kafka broker. A coordinator must abort those transactions, or the
+    /// affected groups could never fetch their offsets.
+    pub(super) fn create_state_topic_for_pending_offsets(&self, runtime: &CoordinatorRuntime<TransactionContext>) {
+        let Ok(offsets) = self.targets.topics.get(OFFSETS_TOPIC) else { return };
+        let has_state_topic = !runtime.contexts_if_topic_exists().is_empty();
+        if has_state_topic || offsets.local_partitions().all(|partition| partition.open_transactions().is_empty()) {
+            return;
+        }
+        if let Err(error) = runtime.ensure_contexts() {
+            trace::warn(self.targets.env.directory(), || {
+                format!("failed to abort the transactions in {OFFSETS_TOPIC}: {error}")
+            });
+        }
+    }
+
+    /// Lists the transactions that are open in any partition as unchecked.
+    ///
+    /// Skips topics that were found on disk and have not been configured since (`imported`), because their directories
+    /// may still be copied back to a Kafka broker. Except in `__consumer_offsets`, also skips producer ids that this
+    /// log did not allocate, because the application ends those transactions itself.
+    pub(super) fn list_open_transactions(&self) {
+        let topics = self.targets.topics.snapshot();
+        let image = self.metadata.image();
+        let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
+        let mut open_transactions = Vec::new();
+        for topic in topics.values().filter(is_managed) {
+            for (index, partition) in (0..).zip(topic.local_partitions()) {
+                for transaction in partition.open_transactions() {
+                    if transaction.producer_id < image.next_producer_id() || &*topic.name == OFFSETS_TOPIC {
+                        let name = TopicPartition { topic: topic.name.to_string(), partition: index };
+                        open_transactions.push((name, transaction));
+                    }
+                }
+            }
+        }
+        *self.unchecked.lock() = open_transactions;
+    }
+
+    /// Queues markers for the unchecked transactions that no shard will end.
+    ///
+    /// A transaction that may belong to a shard that is not loaded is left for a later call.
+    pub(super) fn resolve(&self, runtime: &CoordinatorRuntime<TransactionContext>) {
+        let mut unchecked = self.unchecked.lock();
+        let contexts = runtime.contexts_if_initialized();
+        if unchecked.is_empty() {
+            return;
+        }
+        let is_empty = |partition: &Partition| partition.log_end_offset() == partition.log_start_offset();
+        let mut by_producer = SortedMap::new();
+        let mut has_all_shards = true;
+        for context in contexts {
+            let context = context.lock();
+            match context.inner.driver.committed_shard() {
+                Some(shard) => {
+                    for (_, transaction) in shard.transactions() {
+                        let metadata = &transaction.metadata;
+                        by_producer.insert(metadata.producer_id, metadata.clone());
+                        if let Some(previous_id) = metadata.previous_producer_id {
+                            by_producer.insert(previous_id, metadata.clone());
+                        }
+                    }
+                }
+                None if context.inner.driver.partition().is_some_and(is_empty) => {}
+                None => has_all_shards = false,
+            }
+        }
+        let Some(context) = contexts.first() else { return };
+        for (name, transaction) in std::mem::take(&mut *unchecked) {
+            let OpenTransaction { producer_id, epoch } = transaction;
+            if !has_all_shards && !by_producer.contains_key(&producer_id) {
+                unchecked.push((name, transaction));
+                continue;
+            }
+            let identity = ProducerIdentity { id: producer_id, epoch };
+            let result = match by_producer.get(&producer_id) {
+                Some(metadata) => metadata.resolve_hanging_txn(identity, &name),
+                None => Some(TransactionResult::Aborted),
+            };
+            let Some(result) = result else { continue };
+            trace::warn(self.targets.env.directory(), || {
+                format!("ending hanging transaction of producer {} in {name} with result {result:?}", producer_id.0)
+            });
+            let version = if epoch.0 < i16::MAX { TransactionVersion::V2 } else { TransactionVersion::V1 };
+            let producer = ProducerIdentity { epoch: ProducerEpoch(epoch.0.saturating_add(1)), ..identity };
+            let coordinator_epoch = context.lock().inner.driver.coordinator_epoch();
+            let marker = TxnMarkerEntry { producer, result, version, coordinator_epoch };
+            let markers = LocalMarkers::new(&self.targets, marker, vec![name]);
+            context.lock().hanging_markers.push(Box::new(markers));
+            runtime.schedule_context(context);
+        }
+    }
+}
+
+/// Waits until the markers of hanging transactions are durable. Until then, a partition's last stable offset is lower
+/// than it was before the original marker was lost.
+pub(super) fn wait_for_hanging_markers(context: &Mutex<TransactionContext>) {
+    let mut writes = Vec::new();
+    for markers in &context.lock().hanging_markers {
+        writes.extend_from_slice(markers.unsynced_writes());
+    }
+    for write in writes {
+        if let WriteState::Appended(ticket) = write.state {
+            // If the sync fails, the next poll sees the error and writes the marker again.
+            let _ = write.replica.partition().wait_durable(ticket);
+        }
+    }
+}

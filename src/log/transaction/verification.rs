@@ -1,0 +1,34 @@
+//! The permission to start a transaction in a partition (KIP-890).
+
+use crate::log::state_machine::ProducerIdentity;
+use crate::partition::Partition;
+use crate::types::TopicId;
+
+/// Lets a producer start a transaction in some partitions, until a marker arrives or the guard is dropped.
+#[must_use = "dropping the guard withdraws the permission"]
+pub(crate) struct VerificationGuard<'a> {
+    partitions: &'a [(TopicId, &'a Partition)],
+    producer: ProducerIdentity,
+}
+
+impl<'a> VerificationGuard<'a> {
+    pub(super) fn set(partitions: &'a [(TopicId, &'a Partition)], producer: ProducerIdentity) -> Self {
+        for (_, partition) in partitions {
+            partition.begin_txn_verification(producer.id, producer.epoch);
+        }
+        Self { partitions, producer }
+    }
+
+    /// Leaves the permission in place, for batches that are appended later.
+    pub(crate) fn keep_until_marker(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for VerificationGuard<'_> {
+    fn drop(&mut self) {
+        for (_, partition) in self.partitions {
+            partition.cancel_txn_verification(self.producer.id, self.producer.epoch);
+        }
+    }
+}
