@@ -439,10 +439,15 @@ impl InFlightCommit {
     /// Returns the offsets of this commit, overwritten by `later`.
     fn merge(self, later: OffsetsWithTopicIds) -> OffsetsWithTopicIds {
         let mut latest = SortedMap::new();
-        let earlier_entries = self.requests.into_iter().flat_map(|request| request.contents.into_entries());
-        for entry in earlier_entries.chain(later.into_entries()) {
-            latest.insert(entry.partition, (entry.offset, entry.topic_id));
+        let mut record = |offsets: OffsetsWithTopicIds| {
+            for entry in offsets.into_entries() {
+                latest.insert(entry.partition, (entry.offset, entry.topic_id));
+            }
+        };
+        for request in self.requests {
+            record(request.contents);
         }
+        record(later);
         let mut merged = OffsetsWithTopicIds::default();
         for (partition, (offset, topic_id)) in latest {
             merged.push(OffsetEntry { partition, offset, topic_id });

@@ -315,12 +315,15 @@ impl Fetcher {
     /// position changes.
     pub(super) fn seek_to(&mut self, selector: PartitionSelector<'_>, target: StartOffset) -> Result<()> {
         let indexes = self.select_existing(selector)?;
-        let positions = match target.lookup() {
-            Some(spec) => self.look_up(&indexes, spec)?.into_iter().map(FetchPosition::At).collect(),
-            None => vec![FetchPosition::Earliest; indexes.len()],
-        };
-        for (index, position) in indexes.into_iter().zip(positions) {
-            self.assignment.seek(index, position);
+        if let Some(spec) = target.lookup() {
+            let offsets = self.look_up(&indexes, spec)?;
+            for (index, offset) in indexes.into_iter().zip(offsets) {
+                self.assignment.seek(index, FetchPosition::At(offset));
+            }
+        } else {
+            for index in indexes {
+                self.assignment.seek(index, FetchPosition::Earliest);
+            }
         }
         Ok(())
     }
@@ -371,7 +374,13 @@ impl Fetcher {
     }
 
     pub(super) fn paused(&self) -> Vec<TopicPartition> {
-        self.assignment.states().iter().filter(|state| state.paused).map(TopicPartitionState::topic_partition).collect()
+        let mut paused = Vec::new();
+        for state in self.assignment.states() {
+            if state.paused {
+                paused.push(state.topic_partition());
+            }
+        }
+        paused
     }
 
     pub(super) fn last_error_partition(&self) -> Option<&TopicPartition> {

@@ -134,7 +134,10 @@ impl MembershipManager {
     /// Processes the responses to the heartbeats in flight. In a standalone log, first waits for all those responses.
     /// In a cluster, processes only the responses that have already arrived.
     pub(crate) fn wait_for_responses(&self) {
-        let replies: Vec<_> = self.in_flight.lock().iter().map(|heartbeat| Arc::clone(&heartbeat.reply)).collect();
+        let mut replies = Vec::new();
+        for heartbeat in self.in_flight.lock().iter() {
+            replies.push(Arc::clone(&heartbeat.reply));
+        }
         for reply in replies {
             reply.drive();
         }

@@ -12,7 +12,6 @@ use std::time::Duration;
 use super::committed_offset::CommittedOffset;
 use super::fetcher::Fetcher;
 use super::position::{FetchPosition, StartOffset};
-use super::subscription_state::TopicPartitionState;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, GroupError, Result};
 use crate::log::group::client::PendingReply;
@@ -91,13 +90,12 @@ impl PositionInitializer {
     /// Initializes all missing positions except those with a pending transactional commit. Errors of paused partitions
     /// are suppressed. Unless `blocking` is set, does not wait for other nodes.
     pub(super) fn initialize(&mut self, fetcher: &mut Fetcher, group: &str, blocking: bool) -> Result<()> {
-        let uninitialized: Vec<_> = fetcher
-            .assignment()
-            .states()
-            .iter()
-            .filter(|state| state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted())
-            .map(TopicPartitionState::topic_partition)
-            .collect();
+        let mut uninitialized = Vec::new();
+        for state in fetcher.assignment().states() {
+            if state.fetch_position == FetchPosition::Uninitialized && !state.is_deleted() {
+                uninitialized.push(state.topic_partition());
+            }
+        }
         self.next_attempt = None;
         if uninitialized.is_empty() {
             self.lookup = None;

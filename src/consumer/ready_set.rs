@@ -28,7 +28,11 @@ impl ReadySet {
         let changed = signal.take_tokens();
         if self.revision == Some(assignment.revision()) {
             // A listener may have reported an index from an earlier revision, which can be out of range by now.
-            self.indexes.extend(changed.into_iter().filter(|index| *index < assignment.len()));
+            for index in changed {
+                if index < assignment.len() {
+                    self.indexes.insert(index);
+                }
+            }
         } else {
             self.revision = Some(assignment.revision());
             self.indexes = (0..assignment.len()).collect();

@@ -14,7 +14,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::core::ConsumerCore;
 use super::position::Position;
-use super::subscription_state::TopicPartitionState;
 #[cfg(doc)]
 use crate::error::GroupError;
 use crate::error::Result;
@@ -272,9 +271,12 @@ impl Rebalancer {
 
     /// Unassigns everything after the membership has ended. Partitions in `revoked` are not reported again.
     fn lose_all_partitions(&mut self, core: &mut ConsumerCore, revoked: &PartitionSet) -> Result<()> {
-        let states = core.fetcher.assignment().states().iter();
-        let partitions: Vec<_> =
-            states.filter(|state| !state.is_in(revoked)).map(TopicPartitionState::topic_partition).collect();
+        let mut partitions = Vec::new();
+        for state in core.fetcher.assignment().states() {
+            if !state.is_in(revoked) {
+                partitions.push(state.topic_partition());
+            }
+        }
         self.handle_lost_partitions(core, &partitions, ConsumerCore::unassign_all)
     }
 

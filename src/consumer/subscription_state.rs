@@ -451,18 +451,18 @@ impl SubscriptionState {
     /// Assigns one partition without a position, replacing any entry with the same topic name and index.
     pub(super) fn assign_uninitialized(&mut self, topic: &Topic, partition_index: u32) -> Result<TopicPartition> {
         let route = topic.route(partition_index)?;
-        self.retain(|state| state.key() != (&topic.name, partition_index));
+        self.retain(&|state| state.key() != (&topic.name, partition_index));
         let index = self.states.partition_point(|state| state.key() < (&topic.name, partition_index));
         self.insert(index, topic, partition_index, route, FetchPosition::Uninitialized);
         Ok(self.states[index].topic_partition())
     }
 
     pub(super) fn remove(&mut self, partitions: &PartitionSet) {
-        self.retain(|state| !state.is_in(partitions));
+        self.retain(&|state| !state.is_in(partitions));
     }
 
     pub(super) fn clear(&mut self) {
-        self.retain(|_| false);
+        self.retain(&|_| false);
     }
 
     pub(super) fn states_in(&self, partitions: &PartitionSet) -> impl Iterator<Item = &TopicPartitionState> {
@@ -483,7 +483,12 @@ impl SubscriptionState {
             state.apply_metadata(topics);
         }
         self.remove_missing_partitions();
-        let assigned_topics: Vec<_> = self.assigned_topics.iter().filter_map(|name| topics.get(name)).collect();
+        let mut assigned_topics = Vec::new();
+        for name in &self.assigned_topics {
+            if let Some(topic) = topics.get(name) {
+                assigned_topics.push(topic);
+            }
+        }
         for topic in assigned_topics {
             self.assign_topic(topic);
         }
@@ -503,7 +508,7 @@ impl SubscriptionState {
     /// Removes the partitions that a recreated topic lacks, if the topic is assigned as a whole.
     fn remove_missing_partitions(&mut self) {
         let assigned_topics = std::mem::take(&mut self.assigned_topics);
-        self.retain(|state| {
+        self.retain(&|state| {
             let is_missing = matches!(state.source, PartitionSource::PartitionMissing { .. });
             let should_remove = is_missing && assigned_topics.contains(&state.topic);
             !should_remove
@@ -511,7 +516,7 @@ impl SubscriptionState {
         self.assigned_topics = assigned_topics;
     }
 
-    fn retain(&mut self, keep: impl Fn(&TopicPartitionState) -> bool) {
+    fn retain(&mut self, keep: &dyn Fn(&TopicPartitionState) -> bool) {
         let removed_before_next = self.states.iter().take(self.next_fetch_index).filter(|state| !keep(state)).count();
         self.states.retain(keep);
         // Keep pointing at the same partition.
@@ -563,7 +568,13 @@ impl SubscriptionState {
 
     /// Returns the indexes of the entries that match `selector`.
     pub(super) fn select(&self, selector: PartitionSelector<'_>) -> Vec<usize> {
-        (0..self.states.len()).filter(|&index| selector.matches(&self.states[index])).collect()
+        let mut indexes = Vec::new();
+        for (index, state) in self.states.iter().enumerate() {
+            if selector.matches(state) {
+                indexes.push(index);
+            }
+        }
+        indexes
     }
 
     /// Returns `Ok` with the entry's index, or `Err` with the index at which to insert it.

@@ -131,7 +131,10 @@ impl LagCheck {
         let holds = fetch_holds(&node, &targets).await;
 
         // There is one query for each target, followed by one for each partition. The responses have the same order.
-        let mut queries: Vec<_> = targets.iter().map(|target| target.query(&cache.timestamps)).collect();
+        let mut queries = Vec::new();
+        for target in &targets {
+            queries.push(target.query(&cache.timestamps));
+        }
         let mut user_partitions = Vec::new();
         for topic in user_topics(&topics) {
             for index in 0..topic.partition_count() {

@@ -126,8 +126,12 @@ pub(super) async fn collect(node: &Node, targets: &[LagTarget<'_>]) -> Result<Ve
 
 /// Fetches the offsets of the groups that have a retention hold on the targets' topics.
 pub(super) async fn fetch_holds(node: &Node, targets: &[LagTarget<'_>]) -> HeldGroupOffsets {
-    let groups =
-        targets.iter().flat_map(|target| &target.topic.config.partition.retention.held_groups).cloned().collect();
+    let mut groups = SortedSet::new();
+    for target in targets {
+        for group in &target.topic.config.partition.retention.held_groups {
+            groups.insert(group.clone());
+        }
+    }
     fetch_offsets(node, &groups).await.into_iter().collect()
 }
 

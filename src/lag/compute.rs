@@ -133,7 +133,12 @@ impl RetentionHeadroom {
     /// reaches its byte limit later than that, returns the time until then instead. Returns `None` if the record is
     /// never deleted at the current produce rate.
     pub(super) fn time_to_deletion(&self) -> Option<Duration> {
-        let retention_time = self.age_and_size().filter_map(|headroom| headroom.time_to_limit).min()?;
+        let by_age = self.age.and_then(|headroom| headroom.time_to_limit);
+        let by_size = self.size.and_then(|headroom| headroom.time_to_limit);
+        let retention_time = match (by_age, by_size) {
+            (Some(by_age), Some(by_size)) => by_age.min(by_size),
+            _ => by_age.or(by_size)?,
+        };
         let Some(hold) = self.hold else { return Some(retention_time) };
         let hold_time = hold.time_to_limit?;
         Some(hold_time.max(retention_time))
@@ -248,25 +253,47 @@ fn time_at_rate(amount: f64, rate: f64) -> Option<Duration> {
 
 /// Aggregates the lag of a group's partitions.
 pub(crate) fn aggregate_group_lag(group: &str, partitions: Vec<PartitionLag>) -> GroupLag {
-    let lost = partitions.iter().filter_map(|lag| lag.lost.as_ref());
-    let total = TotalLag {
-        records: partitions.iter().map(|lag| lag.records).fold(0, u64::saturating_add),
-        bytes: partitions.iter().map(|lag| lag.bytes).fold(0, u64::saturating_add),
-        time: partitions.iter().filter_map(|lag| lag.time).max(),
-        produce_rate: partitions.iter().filter_map(|lag| lag.produce_rate).reduce(Rate::plus),
-        consume_rate: partitions.iter().filter_map(|lag| lag.consume_rate).reduce(Rate::plus),
+    let mut total = TotalLag {
+        records: 0,
+        bytes: 0,
+        time: None,
+        produce_rate: None,
+        consume_rate: None,
         time_to_catch_up: longest_time_to_catch_up(&partitions),
         time_to_deletion: partitions.iter().filter_map(|lag| lag.time_to_deletion).min(),
-        lost: lost.map(|lost| lost.end.0 - lost.start.0).fold(0, u64::saturating_add),
-        invalid_offsets: partitions.iter().filter(|lag| lag.invalid_offset.is_some()).count(),
+        lost: 0,
+        invalid_offsets: 0,
     };
+    for lag in &partitions {
+        total.records = total.records.saturating_add(lag.records);
+        total.bytes = total.bytes.saturating_add(lag.bytes);
+        total.time = total.time.max(lag.time);
+        total.produce_rate = add_rates(total.produce_rate, lag.produce_rate);
+        total.consume_rate = add_rates(total.consume_rate, lag.consume_rate);
+        if let Some(lost) = &lag.lost {
+            total.lost = total.lost.saturating_add(lost.end.0 - lost.start.0);
+        }
+        if lag.invalid_offset.is_some() {
+            total.invalid_offsets += 1;
+        }
+    }
     GroupLag { group: group.to_owned(), partitions, total }
+}
+
+/// Returns the sum of the rates that are known, or `None` if neither is.
+fn add_rates(left: Option<Rate>, right: Option<Rate>) -> Option<Rate> {
+    match (left, right) {
+        (Some(left), Some(right)) => Some(left.plus(right)),
+        _ => left.or(right),
+    }
 }
 
 /// Returns `None` if there are no partitions, or if any of them has no estimate.
 fn longest_time_to_catch_up(partitions: &[PartitionLag]) -> Option<Duration> {
-    if partitions.iter().any(|lag| lag.time_to_catch_up.is_none()) {
-        return None;
+    let mut longest = None;
+    for lag in partitions {
+        let time = lag.time_to_catch_up?;
+        longest = longest.max(Some(time));
     }
-    partitions.iter().filter_map(|lag| lag.time_to_catch_up).max()
+    longest
 }

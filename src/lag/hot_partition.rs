@@ -36,8 +36,13 @@ impl HotPartitionDetector {
         window: Duration,
         now: MonotonicTime,
     ) -> Vec<LagAlert> {
-        let known_rates: Vec<Rate> = rates.iter().copied().flatten().collect();
-        let total: f64 = known_rates.iter().map(|rate| rate.records).sum();
+        let mut known_rates = Vec::with_capacity(rates.len());
+        let mut total = 0.0;
+        for rate in rates {
+            let Some(rate) = rate else { continue };
+            known_rates.push(rate.records);
+            total += rate.records;
+        }
         let mean = total / to_f64(rates.len() as u64);
         let is_busy = known_rates.len() == rates.len() && total >= MIN_RECORDS_PER_SECOND;
         let mut alerts = Vec::new();
@@ -53,7 +58,7 @@ impl HotPartitionDetector {
             let state = self.states.entry(partition.clone()).or_insert(HotState { since: now, is_reported: false });
             if !state.is_reported && now >= state.since.after(window) {
                 state.is_reported = true;
-                let shares: Vec<f64> = known_rates.iter().map(|rate| rate.records / total).collect();
+                let shares: Vec<f64> = known_rates.iter().map(|records| records / total).collect();
                 alerts.push(LagAlert::HotPartition { partition, rate, share: rate.records / total, shares });
             }
         }

@@ -347,13 +347,22 @@ impl MonitorRegistry {
     }
 
     fn active(&self) -> Vec<Arc<MonitorTask>> {
-        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+        let mut tasks = Vec::new();
+        for registered in self.0.lock().iter() {
+            if let Some(task) = registered.upgrade() {
+                tasks.push(task);
+            }
+        }
+        tasks
     }
 
     /// Returns the produce and consume rates, each from the first monitor that has sampled it.
     pub(super) fn throughput(&self, group: &str, partition: &TopicPartition, now: MonotonicTime) -> Throughput {
-        let throughputs = self.active().into_iter().map(|task| task.samples.lock().throughput(group, partition, now));
-        throughputs.reduce(Throughput::or).unwrap_or_default()
+        let mut throughput = Throughput::default();
+        for task in self.active() {
+            throughput = throughput.or(task.samples.lock().throughput(group, partition, now));
+        }
+        throughput
     }
 
     /// Returns the combined produce rate of all partitions, if a monitor has sampled it.

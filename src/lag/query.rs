@@ -23,19 +23,25 @@ pub(crate) fn group_lag(node: &Node, monitors: &MonitorRegistry, group: &str) ->
     let topics = node.local_topics().snapshot();
     let assigned = match node.groups().describe(group) {
         Ok(description) => {
-            let members = description.members.iter();
-            let assigned = members.flat_map(|member| member.assigned.iter().chain(member.target.iter()));
-            TopicNames::new(&topics).resolve(assigned)
+            let names = TopicNames::new(&topics);
+            let mut assigned = SortedSet::new();
+            for member in &description.members {
+                assigned.extend(names.resolve(member.assigned.iter()));
+                assigned.extend(names.resolve(member.target.iter()));
+            }
+            assigned
         }
         // The group was deleted or became unavailable, but the offsets fetched above still give its lag.
         Err(_) if !offsets.is_empty() => SortedSet::new(),
         Err(error) => return Err(error),
     };
     let partitions: SortedSet<_> = offsets.keys().chain(&assigned).collect();
-    let targets: Vec<_> = partitions
-        .into_iter()
-        .filter_map(|partition| LagTarget::new(&topics, group, partition, offsets.get(partition)))
-        .collect();
+    let mut targets = Vec::with_capacity(partitions.len());
+    for partition in partitions {
+        if let Some(target) = LagTarget::new(&topics, group, partition, offsets.get(partition)) {
+            targets.push(target);
+        }
+    }
     let all_inputs = node.scheduler().block_on(collect(node, &targets))??;
     let now = node.clock().now();
     let mut lags = Vec::with_capacity(all_inputs.len());

@@ -467,9 +467,16 @@ impl Log {
     #[must_use]
     pub fn recovery_problems(&self) -> Vec<(TopicPartition, Arc<RecoveryReport>)> {
         let topics = self.node().local_topics().snapshot();
-        let partitions = topics.values().flat_map(|topic| topic.local_partitions());
-        let reports = partitions.map(|partition| (partition.name().clone(), partition.recovery()));
-        reports.filter(|(_, recovery)| !recovery.is_intact()).collect()
+        let mut problems = Vec::new();
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                let recovery = partition.recovery();
+                if !recovery.is_intact() {
+                    problems.push((partition.name().clone(), recovery));
+                }
+            }
+        }
+        problems
     }
 
     /// Returns the partitions that had no directory when [`Log::open`] imported their topic, that is, found the topic
@@ -576,7 +583,13 @@ impl Log {
 
     fn topic_names_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<String> {
         let image = self.node().metadata().image();
-        image.topics().map(|topic| &topic.name).filter(|name| predicate(name)).cloned().collect()
+        let mut names = Vec::new();
+        for topic in image.topics() {
+            if predicate(&topic.name) {
+                names.push(topic.name.clone());
+            }
+        }
+        names
     }
 
     /// Returns a handle for reading, inspecting and maintaining a partition.
@@ -639,8 +652,11 @@ impl Log {
     /// Returns [`Error::Closed`] if the log is closed, or a storage error if `__consumer_offsets` cannot be loaded.
     #[doc(alias = "listGroups")]
     pub fn list_groups(&self) -> Result<Vec<GroupListing>> {
-        let listings = self.node().groups().list()?.into_iter();
-        Ok(listings.map(|listing| GroupListing { name: listing.group, state: listing.state }).collect())
+        let mut listings = Vec::new();
+        for summary in self.node().groups().list()? {
+            listings.push(GroupListing { name: summary.group, state: summary.state });
+        }
+        Ok(listings)
     }
 
     /// Returns a group's state, members and committed offsets.

@@ -111,7 +111,10 @@ impl Partition {
     /// Returns the highest coordinator epoch among the latest markers of the producers, or 0 if there are none.
     pub(crate) fn max_coordinator_epoch(&self) -> LeaderEpoch {
         let producers = self.inner.producers.lock();
-        let max_epoch = producers.iter().filter_map(|(_, entry)| entry.coordinator_epoch).max();
+        let mut max_epoch = None;
+        for (_, entry) in producers.iter() {
+            max_epoch = max_epoch.max(entry.coordinator_epoch);
+        }
         LeaderEpoch(max_epoch.unwrap_or(0))
     }
 

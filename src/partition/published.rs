@@ -40,7 +40,7 @@ pub(crate) struct LogSegments {
 impl LogSegments {
     /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
     pub(super) fn segment_index(&self, offset: Offset) -> usize {
-        self.segments.partition_point(|base| base <= offset).saturating_sub(1)
+        self.segments.count_starting_up_to(offset).saturating_sub(1)
     }
 
     /// Fails if `offset` is below the log start offset.

@@ -85,8 +85,18 @@ impl SegmentList {
         self.iter().cloned().collect()
     }
 
+    /// Returns the number of segments whose base offset is below `offset`.
+    pub(super) fn count_starting_before(&self, offset: Offset) -> usize {
+        self.partition_point(|base| base < offset)
+    }
+
+    /// Returns the number of segments whose base offset is at or below `offset`.
+    pub(super) fn count_starting_up_to(&self, offset: Offset) -> usize {
+        self.partition_point(|base| base <= offset)
+    }
+
     /// Returns the number of leading segments whose base offset satisfies `predicate`, like [`slice::partition_point`].
-    pub(super) fn partition_point(&self, predicate: impl Fn(Offset) -> bool) -> usize {
+    fn partition_point(&self, predicate: impl Fn(Offset) -> bool) -> usize {
         let Some(last) = self.last() else { return self.len() };
         if predicate(last.base_offset()) {
             return self.len();
@@ -102,7 +112,7 @@ impl SegmentList {
 
     /// Returns the index of the segment that starts at `base`.
     pub(super) fn find(&self, base: Offset) -> Option<usize> {
-        let index = self.partition_point(|other| other < base);
+        let index = self.count_starting_before(base);
         let segment = self.get(index)?;
         if segment.base_offset() == base { Some(index) } else { None }
     }
@@ -116,10 +126,12 @@ impl SegmentList {
 
     /// Returns the base offset and size of each segment.
     pub(super) fn sizes(&self) -> Vec<(Offset, u64)> {
-        debug_assert!(self.entries().all(|entry| entry.bytes == entry.reader.size()), "a sealed segment has changed");
         let mut sizes = Vec::with_capacity(self.len());
         for block in &self.blocks {
-            sizes.extend(block.entries.iter().map(|entry| (entry.base_offset, entry.bytes)));
+            for entry in &block.entries {
+                debug_assert_eq!(entry.bytes, entry.reader.size(), "a sealed segment has changed");
+                sizes.push((entry.base_offset, entry.bytes));
+            }
         }
         if let Some(last) = self.last() {
             sizes.push((last.base_offset(), last.size()));
@@ -202,7 +214,7 @@ impl SegmentList {
     pub(super) fn push(&mut self, segment: Arc<SegmentReader>) {
         let previous = self.last.replace(segment);
         if let Some(sealed) = previous {
-            self.extend_sealed([Entry::new(sealed)]);
+            self.extend_sealed(vec![Entry::new(sealed)]);
         }
     }
 
@@ -219,7 +231,7 @@ impl SegmentList {
         }
         let last = count - 1;
         if last < self.sealed_count {
-            self.last = self.split_off_sealed(last).next().map(|entry| entry.reader);
+            self.last = self.split_off_sealed(last).first().map(|entry| Arc::clone(&entry.reader));
         }
     }
 
@@ -243,8 +255,10 @@ impl SegmentList {
     pub(super) fn replace(&mut self, range: Range<usize>, new: impl ExactSizeIterator<Item = Arc<SegmentReader>>) {
         let new = new.map(Entry::new);
         if new.len() != range.len() {
-            let later = self.split_off_sealed(range.start).skip(range.len());
-            self.extend_sealed(new.chain(later));
+            let removed = self.split_off_sealed(range.start);
+            let mut entries: Vec<_> = new.collect();
+            entries.extend_from_slice(removed.get(range.len()..).unwrap_or_default());
+            self.extend_sealed(entries);
             return;
         }
         // The later segments keep their positions in the list, so their blocks need not be rebuilt.
@@ -258,7 +272,7 @@ impl SegmentList {
     }
 
     /// Removes and returns the sealed segments from index `start` onwards, which must exist.
-    fn split_off_sealed(&mut self, start: usize) -> impl Iterator<Item = Entry> + use<> {
+    fn split_off_sealed(&mut self, start: usize) -> Vec<Entry> {
         let (block, position) = self.locate(start);
         self.sealed_bytes = self.bytes_before(start);
         self.sealed_count = start;
@@ -266,10 +280,14 @@ impl SegmentList {
         if position > 0 {
             self.blocks.push(Block::new(removed[0].entries[..position].to_vec()));
         }
-        removed.into_iter().flat_map(|block| block.entries.clone()).skip(position)
+        let mut entries = Vec::new();
+        for block in &removed {
+            entries.extend_from_slice(&block.entries);
+        }
+        entries.split_off(position)
     }
 
-    fn extend_sealed(&mut self, new: impl IntoIterator<Item = Entry>) {
+    fn extend_sealed(&mut self, new: Vec<Entry>) {
         let partial = self.blocks.pop_if(|block| block.entries.len() < BLOCK_LEN);
         let mut entries = partial.map(|block| block.entries.clone()).unwrap_or_default();
         for entry in new {
@@ -283,10 +301,6 @@ impl SegmentList {
         if !entries.is_empty() {
             self.blocks.push(Block::new(entries));
         }
-    }
-
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.blocks.iter().flat_map(|block| &block.entries)
     }
 
     fn entry(&self, index: usize) -> Option<&Entry> {
@@ -315,7 +329,11 @@ impl SegmentList {
 impl From<Vec<Arc<SegmentReader>>> for SegmentList {
     fn from(mut segments: Vec<Arc<SegmentReader>>) -> Self {
         let mut list = Self { last: segments.pop(), ..Self::default() };
-        list.extend_sealed(segments.into_iter().map(Entry::new));
+        let mut entries = Vec::with_capacity(segments.len());
+        for segment in segments {
+            entries.push(Entry::new(segment));
+        }
+        list.extend_sealed(entries);
         list
     }
 }
@@ -373,7 +391,7 @@ mod tests {
         assert_eq!(list.bytes_before(model.len()), sizes.iter().map(|(_, size)| size).sum::<u64>());
         for (index, segment) in model.iter().enumerate().rev() {
             assert_eq!(list.index_of(segment), Some(index));
-            assert_eq!(list.partition_point(|base| base <= segment.base_offset()), index + 1);
+            assert_eq!(list.count_starting_up_to(segment.base_offset()), index + 1);
             assert_eq!(list.bytes_before(index), sizes[..index].iter().map(|(_, size)| size).sum::<u64>());
             let first = |matches: &dyn Fn(&SegmentReader) -> bool| {
                 (index..model.len()).find(|other| matches(&model[*other])).unwrap_or(model.len() - 1)

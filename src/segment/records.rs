@@ -35,7 +35,11 @@ impl SegmentRecords {
         let read = self.reader.read(from, READ_BYTES, &ReadBounds::default())?;
         for batch in &read.batches {
             if !batch.header().is_control() {
-                self.buffered.extend(batch.owned_records().filter(|record| record.offset() >= from));
+                for record in batch.owned_records() {
+                    if record.offset() >= from {
+                        self.buffered.push_back(record);
+                    }
+                }
             }
         }
         if !read.end_of_segment && !read.batches.is_empty() {

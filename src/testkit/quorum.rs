@@ -249,7 +249,7 @@ impl<'a> Harness<'a> {
     }
 
     fn write_to_disk(&mut self, persist: &Persist) {
-        self.disk.extend(RaftRecord::from_persist(persist).map(|record| record.encode()));
+        self.disk.extend(RaftRecord::from_persist(persist).iter().map(RaftRecord::encode));
     }
 
     /// Returns the sequence number of the oldest pending write, or of the next write if none is pending.

@@ -112,13 +112,19 @@ async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: Mono
 /// Lists the groups in one partition of the offsets topic.
 async fn list(router: &Router, to: NodeId, partition: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
     let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
-    response.groups.into_iter().map(messages::decode_summary).collect()
+    let mut summaries = Vec::with_capacity(response.groups.len());
+    for group in response.groups {
+        summaries.push(messages::decode_summary(group)?);
+    }
+    Ok(summaries)
 }
 
 fn offset_fetch_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetFetchRequestTopic> {
-    indexes_by_topic(partitions)
-        .map(|(name, partition_indexes)| OffsetFetchRequestTopic { name, partition_indexes })
-        .collect()
+    let mut topics = Vec::new();
+    for (name, partition_indexes) in indexes_by_topic(partitions) {
+        topics.push(OffsetFetchRequestTopic { name, partition_indexes });
+    }
+    topics
 }
 
 fn offset_delete_topics(partitions: Vec<TopicPartition>) -> Vec<OffsetDeleteRequestTopic> {

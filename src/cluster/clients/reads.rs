@@ -142,9 +142,10 @@ fn fetch_results(queries: &[PartitionQuery<FetchSpec>], response: FetchResponse)
 }
 
 fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
-    let to_range = |AbortedTransaction { producer_id, first_offset, last_offset }| {
-        Some(AbortedRange { producer_id, first_offset, last_offset: last_offset? })
-    };
+    let mut aborted = Vec::new();
+    for AbortedTransaction { producer_id, first_offset, last_offset } in data.aborted_transactions? {
+        aborted.push(AbortedRange { producer_id, first_offset, last_offset: last_offset? });
+    }
     Some(RawFetch {
         records: data.records,
         next_offset: data.next_offset?,
@@ -152,7 +153,7 @@ fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
         high_watermark: data.high_watermark?,
         last_stable_offset: data.last_stable_offset?,
         log_start_offset: data.log_start_offset?,
-        aborted: data.aborted_transactions?.into_iter().map(to_range).collect::<Option<_>>()?,
+        aborted,
     })
 }
 
@@ -171,26 +172,35 @@ fn list_offsets_request(
         },
         is_search: matches!(query.spec, OffsetSpec::Time(_)),
     });
-    let name = |id| topics.get_by_id(id).map(|topic| topic.name.to_string()).unwrap_or_default();
-    let topics = partitions.map(|(id, partitions)| ListOffsetsTopic { name: name(id), partitions, topic_id: Some(id) });
-    ListOffsetsRequest { isolation_level, topics: topics.collect(), ..ListOffsetsRequest::default() }
+    let mut request = ListOffsetsRequest { isolation_level, ..ListOffsetsRequest::default() };
+    for (id, partitions) in partitions {
+        let name = topics.get_by_id(id).map(|topic| topic.name.to_string()).unwrap_or_default();
+        request.topics.push(ListOffsetsTopic { name, partitions, topic_id: Some(id) });
+    }
+    request
 }
 
 fn list_offsets_results(
     queries: &[PartitionQuery<OffsetSpec>],
     response: ListOffsetsResponse,
 ) -> Result<Vec<Result<Offset>>> {
-    let partitions: Vec<_> = response.topics.into_iter().flat_map(|topic| topic.partitions).collect();
-    let found_indexes = partitions.iter().map(|found| found.partition_index);
-    let expected_indexes = queries.iter().map(|query| query.partition);
-    if !found_indexes.eq(expected_indexes) {
+    let mut results = Vec::with_capacity(queries.len());
+    for topic in response.topics {
+        for found in topic.partitions {
+            let query = queries.get(results.len()).ok_or_else(mismatch)?;
+            if found.partition_index != query.partition {
+                return Err(mismatch());
+            }
+            results.push(match found.error {
+                Some(error) => Err(error),
+                None => found.offset.ok_or_else(mismatch),
+            });
+        }
+    }
+    if results.len() != queries.len() {
         return Err(mismatch());
     }
-    let results = partitions.into_iter().map(|found| match found.error {
-        Some(error) => Err(error),
-        None => found.offset.ok_or_else(mismatch),
-    });
-    Ok(results.collect())
+    Ok(results)
 }
 
 fn stats_request(queries: &[PartitionQuery<Option<LocateSpec>>]) -> PartitionStatsRequest {
@@ -209,7 +219,11 @@ fn stats_results(query_count: usize, response: PartitionStatsResponse) -> Result
     if response.partitions.len() != query_count {
         return Err(mismatch());
     }
-    Ok(response.partitions.into_iter().map(LeaderStats::try_from).collect())
+    let mut results = Vec::with_capacity(query_count);
+    for partition in response.partitions {
+        results.push(LeaderStats::try_from(partition));
+    }
+    Ok(results)
 }
 
 /// Groups adjacent queries for the same topic, which preserves their order.

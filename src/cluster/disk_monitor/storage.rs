@@ -50,15 +50,20 @@ impl Activity {
 
     #[inline]
     fn track<T>(&self, operation: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let running = &self.running[self.newer_group.load(Ordering::Relaxed)];
-        running.fetch_add(1, Ordering::Relaxed);
-        let guard = RunningGuard(running);
+        let guard = self.start_operation();
         let result = operation();
         drop(guard);
         if let Err(error) = &result {
             self.on_error(error);
         }
         result
+    }
+
+    /// Counts an operation as running until the guard is dropped.
+    fn start_operation(&self) -> RunningGuard<'_> {
+        let running = &self.running[self.newer_group.load(Ordering::Relaxed)];
+        running.fetch_add(1, Ordering::Relaxed);
+        RunningGuard(running)
     }
 
     /// Like [`Self::track`], for an operation whose target must exist. If it does not, the whole log directory may have

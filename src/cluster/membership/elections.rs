@@ -154,7 +154,11 @@ impl Elections {
         }
         let queries = requests.iter().map(|(&(node, node_epoch), request)| self.query(node, node_epoch, request));
         let logs_by_node = join_all(queries.collect()).await;
-        logs_by_node.into_iter().flatten().collect()
+        let mut logs = Vec::new();
+        for mut node_logs in logs_by_node {
+            logs.append(&mut node_logs);
+        }
+        logs
     }
 
     /// Asks one node about its logs. Gives up when the node is fenced or restarts, or after one session timeout.
@@ -173,7 +177,7 @@ impl Elections {
         let node_is_gone = async {
             let is_gone = |image: &MetadataImage| image.active_node_epoch(node) != Some(node_epoch);
             // A timeout has the same effect as a node that is gone.
-            let _ = self.publisher.wait_for(deadline, is_gone).await;
+            let _ = self.publisher.wait_for(deadline, &is_gone).await;
             Vec::new()
         };
         race(response, node_is_gone).await
@@ -182,12 +186,17 @@ impl Elections {
     /// Describes the local replicas of offline partitions.
     async fn describe_logs(self: Arc<Self>, request: ReplicaLogInfoRequest) -> Result<ReplicaLogInfoResponse> {
         let is_current = |image: &MetadataImage| image.version() >= request.metadata_version;
-        self.publisher.wait_for(self.connection.request_deadline(), is_current).await?;
+        self.publisher.wait_for(self.connection.request_deadline(), &is_current).await?;
         let Some(node_epoch) = self.publisher.node_epoch(&self.publisher.image()) else {
             return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id }));
         };
-        let logs = request.partitions.iter().filter_map(|partition| self.describe_log(partition, node_epoch));
-        Ok(ReplicaLogInfoResponse { logs: logs.collect() })
+        let mut logs = Vec::new();
+        for partition in &request.partitions {
+            if let Some(log) = self.describe_log(partition, node_epoch) {
+                logs.push(log);
+            }
+        }
+        Ok(ReplicaLogInfoResponse { logs })
     }
 
     /// Returns `None` if this node has no usable replica of the partition, or if the partition has a leader.

@@ -39,7 +39,7 @@ impl MetadataFetcher {
         let executor = self.connection.executor();
         let locator = self.connection.locator();
         loop {
-            locator.until(|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
+            locator.until(&|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
             let controller = locator.controller();
             let Err(error) = self.fetch(controller).await else { continue };
             if matches!(error, Error::InvalidLogDir { .. }) {
@@ -81,13 +81,13 @@ impl MetadataFetcher {
             self.feed.restore(last_included, image);
         } else {
             // Copy the payloads, because the feed retains them and would otherwise keep the transport's buffers alive.
-            let entries = (0..).zip(response.entries).map(|(position, entry)| Entry {
-                index: start.plus(position),
-                epoch: entry.epoch,
-                payload: Bytes::copy_from_slice(&entry.payload),
-                voter_set: None,
-            });
-            self.feed.append(&entries.collect::<Vec<_>>()).map_err(|(_, reason)| invalid_response(reason))?;
+            let mut entries = Vec::with_capacity(response.entries.len());
+            for entry in &response.entries {
+                let index = start.plus(entries.len() as u64);
+                let payload = Bytes::copy_from_slice(&entry.payload);
+                entries.push(Entry { index, epoch: entry.epoch, payload, voter_set: None });
+            }
+            self.feed.append(&entries).map_err(|(_, reason)| invalid_response(reason))?;
         }
         Ok(())
     }

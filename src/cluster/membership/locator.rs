@@ -118,13 +118,13 @@ impl ControllerLocator {
     }
 
     /// Waits until `condition` holds. It is checked when the controller, its availability or the members change.
-    pub(super) async fn until(&self, condition: impl Fn(&QuorumState) -> bool) {
+    pub(super) async fn until(&self, condition: &(dyn Fn(&QuorumState) -> bool + Sync)) {
         self.changed.until(|| condition(&self.state.lock().quorum).then_some(())).await;
     }
 
     /// Waits until a node other than `controller` is known to be the controller.
     pub(super) async fn until_replaced(&self, controller: NodeId) {
-        self.until(|quorum| quorum.controller != controller).await;
+        self.until(&|quorum| quorum.controller != controller).await;
     }
 
     /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
@@ -229,9 +229,13 @@ impl ControllerLocator {
         change(&mut state);
         let after = QuorumSummary::of(&state.quorum);
         drop(state);
-        if before == after {
-            return;
+        if before != after {
+            self.announce_change(&after);
         }
+    }
+
+    /// Wakes the waiting tasks, and reports the state of the quorum after a change.
+    fn announce_change(&self, after: &QuorumSummary) {
         self.changed.notify();
         if after.is_active {
             trace::info(self.env.directory(), || {
@@ -268,8 +272,8 @@ impl ControllerLocator {
     /// Searches for the controller whenever it is not known to be active.
     pub(super) async fn run(&self, executor: &Executor, router: &Router) {
         loop {
-            race(self.until(|quorum| quorum.is_active), self.search(executor, router)).await;
-            race(self.until(|quorum| !quorum.is_active), self.detect_silence(executor)).await;
+            race(self.until(&|quorum| quorum.is_active), self.search(executor, router)).await;
+            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(executor)).await;
         }
     }
 
@@ -327,12 +331,25 @@ impl ControllerLocator {
 
     /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
     fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
-        let mut nodes: SortedSet<_> = self.feed.image().nodes().map(|node| node.registration.id).collect();
-        nodes.extend(self.config.voters.iter().chain(&self.stored_nodes));
-        nodes.retain(|node| !voters.contains(node) && *node != self.env.node_id());
+        let mut known = SortedSet::new();
+        for node in self.feed.image().nodes() {
+            known.insert(node.registration.id);
+        }
+        known.extend(&self.config.voters);
+        known.extend(&self.stored_nodes);
+        let mut nodes = Vec::new();
+        for &node in &known {
+            if !voters.contains(&node) && node != self.env.node_id() {
+                nodes.push(node);
+            }
+        }
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
         let count = nodes.len().min(OTHER_NODES_PER_ROUND);
-        nodes.iter().cycle().skip(first).take(count).copied().collect()
+        let mut selected = Vec::with_capacity(count);
+        for index in first..first + count {
+            selected.push(nodes[index % nodes.len()]);
+        }
+        selected
     }
 }
 

@@ -349,7 +349,7 @@ impl ClusterMember {
                 Err(error) if is_unavailable(&error) => return Err(Error::TimedOut),
                 Err(error) => return Err(error),
             }
-            self.publisher.wait_for(deadline, |image| image.reassignment_count() == 0).await
+            self.publisher.wait_for(deadline, &|image| image.reassignment_count() == 0).await
         })?
     }
 
@@ -364,7 +364,7 @@ impl ClusterMember {
             image.active_node_epoch(self.env.node_id()).is_some()
                 && image.nodes().filter(|node| node.is_active()).count() >= count
         };
-        self.publisher.wait_for(deadline, is_ready).await
+        self.publisher.wait_for(deadline, &is_ready).await
     }
 
     /// Passes the default API deadline to `call`, and blocks until the returned future completes.
@@ -424,7 +424,7 @@ impl Membership for ClusterMember {
         Box::pin(async move {
             // Wait for the first image, which is applied only after this node has registered. Until then, the node
             // cannot be sure that it is talking to the right controller.
-            self.publisher.wait_for(deadline, MetadataImage::is_cluster).await?;
+            self.publisher.wait_for(deadline, &MetadataImage::is_cluster).await?;
             let broker_epoch = self.lifecycle.node_epoch().unwrap_or_default();
             let request = AllocateProducerIdsRequest { broker_id: self.env.node_id(), broker_epoch };
             let response = self.connection.call(&request, deadline).await?;
@@ -468,16 +468,22 @@ fn encode_isr_change(change: &IsrChange) -> AlterPartitionData {
 
 impl ControllerChannel for ClusterMember {
     fn alter_partition(&self, node_epoch: u64, changes: Vec<IsrChange>) -> BoxFuture<'_, Result<Vec<Result<()>>>> {
-        let topics = group_by_topic(changes.iter().map(|change| (change.topic_id, encode_isr_change(change))))
-            .map(|(topic_id, partitions)| AlterPartitionTopic { topic_id, partitions });
-        let request =
-            AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics: topics.collect() };
+        let encoded = changes.iter().map(|change| (change.topic_id, encode_isr_change(change)));
+        let mut topics = Vec::new();
+        for (topic_id, partitions) in group_by_topic(encoded) {
+            topics.push(AlterPartitionTopic { topic_id, partitions });
+        }
+        let request = AlterPartitionRequest { broker_id: self.env.node_id(), broker_epoch: node_epoch, topics };
         let connection = &self.connection;
         Box::pin(async move {
             let response = connection.call_once(&request, connection.request_deadline()).await?;
             check_error_field(response.error)?;
-            let results = response.topics.into_iter().flat_map(|topic| topic.partitions);
-            let results: Vec<_> = results.map(|result| check_error_field(result.error)).collect();
+            let mut results = Vec::with_capacity(changes.len());
+            for topic in response.topics {
+                for partition in topic.partitions {
+                    results.push(check_error_field(partition.error));
+                }
+            }
             if results.len() == changes.len() {
                 Ok(results)
             } else {
@@ -510,15 +516,15 @@ impl ControllerChannel for ClusterMember {
         partitions: Vec<(TopicId, u32)>,
         condition: ReplicaCondition,
     ) -> BoxFuture<'_, Result<()>> {
-        let reports: Vec<_> = partitions
-            .into_iter()
-            .map(|(topic_id, partition)| ReplicaReport { topic_id, partition, condition })
-            .collect();
+        let mut reports = Vec::with_capacity(partitions.len());
+        for (topic_id, partition) in partitions {
+            reports.push(ReplicaReport { topic_id, partition, condition });
+        }
         let publisher = &self.publisher;
         let deadline = self.connection.request_deadline();
         Box::pin(async move {
             let version = publisher.report(node_epoch, &reports).await?;
-            publisher.wait_for(deadline, |image| image.version() >= version).await
+            publisher.wait_for(deadline, &|image| image.version() >= version).await
         })
     }
 }

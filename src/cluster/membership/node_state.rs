@@ -165,7 +165,9 @@ impl NodeState {
 
 pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {
     into.extend_from_slice(&u32::try_from(ids.len()).unwrap_or(u32::MAX).to_be_bytes());
-    into.extend(ids.iter().flat_map(|id| id.0.to_be_bytes()));
+    for id in ids {
+        into.extend_from_slice(&id.0.to_be_bytes());
+    }
 }
 
 pub(super) fn read_node_ids(reader: &mut FieldReader<'_>) -> std::result::Result<Vec<NodeId>, String> {

@@ -93,7 +93,7 @@ impl MetadataPublisher {
     pub(super) async fn wait_for(
         &self,
         deadline: MonotonicTime,
-        condition: impl Fn(&MetadataImage) -> bool,
+        condition: &(dyn Fn(&MetadataImage) -> bool + Sync),
     ) -> Result<()> {
         let matching_version = || {
             let image = self.image();
@@ -111,7 +111,7 @@ impl MetadataPublisher {
     /// respond by `response_deadline`, and the version must be applied by `deadline`.
     pub(super) async fn sync(&self, response_deadline: MonotonicTime, deadline: MonotonicTime) -> Result<()> {
         let version = self.connection.call(&FetchMetadataRequest::default(), response_deadline).await?.metadata_version;
-        self.wait_for(deadline, |image| image.version() >= version).await
+        self.wait_for(deadline, &|image| image.version() >= version).await
     }
 
     /// Runs `operation` while no image is being applied.
@@ -167,7 +167,7 @@ impl MetadataPublisher {
                 let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
                 let has_other_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
-                let voters_changed = self.connection.locator().until(has_other_voters);
+                let voters_changed = self.connection.locator().until(&has_other_voters);
                 let changed = race(self.committed(version.saturating_add(1)), voters_changed);
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }

@@ -144,8 +144,12 @@ impl ReplicaLoader {
         let previous = cache.image();
         let current = self.log_manager.topics().snapshot();
         let reconfigure_all = std::mem::take(&mut self.has_stale_config);
-        let changed: Vec<_> =
-            image.topics().filter(|topic| reconfigure_all || self.needs_update(&previous, topic)).collect();
+        let mut changed = Vec::new();
+        for topic in image.topics() {
+            if reconfigure_all || self.needs_update(&previous, topic) {
+                changed.push(topic);
+            }
+        }
         self.open_assigned(&changed, &current);
         let mut updated = Vec::new();
         for metadata in &changed {
@@ -159,7 +163,9 @@ impl ReplicaLoader {
         cache.publish(sync::Arc::clone(image));
         if !updated.is_empty() {
             let mut topics = Topics::clone(&current);
-            topics.extend(updated.into_iter().map(|topic| (Arc::clone(&topic.name), Arc::new(topic))));
+            for topic in updated {
+                topics.insert(Arc::clone(&topic.name), Arc::new(topic));
+            }
             self.log_manager.topics().publish(topics);
         }
         report_changes(&self.env, &previous, image);
@@ -291,8 +297,12 @@ impl ReplicaLoader {
 
     /// Deletes the directories of deleted topics, and of unassigned replicas that are not in the routes.
     fn remove_strays(&mut self, image: &MetadataImage) {
-        let withheld: SortedSet<_> =
-            self.withheld.keys().copied().filter(|id| self.is_unassigned(image, *id)).collect();
+        let mut withheld = SortedSet::new();
+        for &id in self.withheld.keys() {
+            if self.is_unassigned(image, id) {
+                withheld.insert(id);
+            }
+        }
         self.close_withheld(CloseReason::ReplicaRemoved, |id| withheld.contains(id));
         if self.has_strays || !withheld.is_empty() {
             let result = self.log_manager.remove_strays(image, &|id, name| {
@@ -305,8 +315,9 @@ impl ReplicaLoader {
 
     /// Deletes any earlier copies of the replicas that were added since the stored position. Returns `true` on success.
     fn remove_earlier_copies(&mut self, image: &MetadataImage) -> bool {
-        let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
-        if !partitions.any(|partition| partition.was_added_after(self.env.node_id(), self.state.applied.version)) {
+        let node = self.env.node_id();
+        let added = image.count_partitions(&|partition| partition.was_added_after(node, self.state.applied.version));
+        if added == 0 {
             return true;
         }
         self.close_unassigned(image);
@@ -332,8 +343,12 @@ impl ReplicaLoader {
             }
         }
         // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
-        let suspect: SortedSet<_> =
-            requests.iter().filter(|request| self.log_manager.is_suspect(request)).map(PartitionToOpen::id).collect();
+        let mut suspect = SortedSet::new();
+        for request in &requests {
+            if self.log_manager.is_suspect(request) {
+                suspect.insert(request.id());
+            }
+        }
         let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
         if !self.succeeded("record lost replicas", result) {
             requests.retain(|request| !suspect.contains(&request.id()));

@@ -120,10 +120,12 @@ impl ControllerService {
         executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
 
         let start = available_start();
-        let entries = match start {
-            Some(start) => self.feed.read(start, MAX_RESPONSE_BYTES),
-            None => Vec::new(),
-        };
+        let mut entries = Vec::new();
+        if let Some(start) = start {
+            for entry in self.feed.read(start, MAX_RESPONSE_BYTES) {
+                entries.push(MetadataEntry { epoch: entry.epoch, payload: entry.payload });
+            }
+        }
         let image = self.feed.image();
         let quorum = locator.quorum();
         let snapshot_id = match start {
@@ -136,10 +138,7 @@ impl ControllerService {
             is_rolled_back: false,
             quorum: Some(quorum),
             snapshot_id,
-            entries: entries
-                .into_iter()
-                .map(|entry| MetadataEntry { epoch: entry.epoch, payload: entry.payload })
-                .collect(),
+            entries,
         })
     }
 

@@ -78,10 +78,11 @@ impl TopicAdmin<'_> {
             }
             Command::ElectPreferredLeaders => self.elect_preferred_leaders(None).await,
             Command::ElectPreferredLeadersOf { partitions } => {
-                let topics = partitions
-                    .into_iter()
-                    .map(|(topic, indexes)| ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
-                self.elect_preferred_leaders(Some(topics.collect())).await
+                let mut topics = Vec::with_capacity(partitions.len());
+                for (topic, indexes) in partitions {
+                    topics.push(ElectLeadersTopic { topic, partitions: indexes.into_iter().collect() });
+                }
+                self.elect_preferred_leaders(Some(topics)).await
             }
             _ => Err(Error::Internal { reason: "not an administrative command" }),
         }
@@ -161,10 +162,12 @@ impl TopicAdmin<'_> {
         let partitions = targets
             .into_iter()
             .map(|(name, replicas)| (name.topic, ReassignablePartition { partition_index: name.partition, replicas }));
+        let mut topics = Vec::new();
+        for (name, partitions) in group_by_topic(partitions) {
+            topics.push(ReassignableTopic { name, partitions });
+        }
         let request = AlterPartitionReassignmentsRequest {
-            topics: group_by_topic(partitions)
-                .map(|(name, partitions)| ReassignableTopic { name, partitions })
-                .collect(),
+            topics,
             throttle_bytes_per_second: throttle.map_or(0, NonZeroU64::get),
             ..Default::default()
         };

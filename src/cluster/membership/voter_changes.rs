@@ -47,7 +47,7 @@ pub(super) async fn replace_lost_identity(env: &Environment, connection: &Contro
         quorum.is_active && identities(quorum, node_id).count() > 0 && !identities(quorum, node_id).any(is_current)
     };
     loop {
-        connection.locator().until(is_lost).await;
+        connection.locator().until(&is_lost).await;
         trace::info(env.directory(), || "this voter has lost its metadata log, and rejoins the quorum as a learner");
         let change = ChangeVotersRequest { node_id, is_removal: false, only_if_member: true };
         if let Err(error) = request(connection, &change, connection.request_deadline()).await {

@@ -22,7 +22,7 @@ use crate::error::{Corruption, Error, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR, VOTER_FILE};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::MetadataLog;
-use crate::log::metadata::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum, VoterSet};
+use crate::log::metadata::quorum::{QuorumContext, QuorumFactory, RaftLog, ReplicaKey, SingleNodeQuorum};
 use crate::log::metadata::quorum_controller::QuorumController;
 use crate::log::metadata::state_machine::Command;
 use crate::partition::{OffsetCheckpoints, is_own_file};
@@ -263,9 +263,23 @@ fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> boo
 
 /// Returns `true` if `log` knows the node of `key`, but never with that directory id.
 fn has_other_identity(log: &RaftLog, key: ReplicaKey) -> bool {
-    let changes = log.entries().iter().filter_map(|entry| entry.voter_set.as_ref());
-    let voter_sets = log.voter_set_before(log.start_index()).into_iter().chain(changes);
-    let mut identities: Vec<_> = voter_sets.flat_map(VoterSet::members).collect();
-    identities.retain(|member| member.node_id == key.node_id);
-    !identities.is_empty() && !identities.contains(&key)
+    let mut voter_sets = Vec::new();
+    if let Some(initial) = log.voter_set_before(log.start_index()) {
+        voter_sets.push(initial);
+    }
+    for entry in log.entries() {
+        if let Some(changed) = &entry.voter_set {
+            voter_sets.push(changed);
+        }
+    }
+    let mut is_node_listed = false;
+    for voter_set in voter_sets {
+        for member in voter_set.members() {
+            if member == key {
+                return false;
+            }
+            is_node_listed |= member.node_id == key.node_id;
+        }
+    }
+    is_node_listed
 }

@@ -433,7 +433,11 @@ impl ClusterReplica {
         let assignment = state.assignment.as_ref()?;
         let mut nodes = assignment.state.replicas.clone();
         sort_by_key(&mut nodes, |node| !assignment.state.isr.contains(node));
-        Some(nodes.into_iter().map(|node| (node, assignment.active_nodes.contains_key(&node))).collect())
+        let mut sources = Vec::with_capacity(nodes.len());
+        for node in nodes {
+            sources.push((node, assignment.active_nodes.contains_key(&node)));
+        }
+        Some(sources)
     }
 
     /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.

@@ -179,8 +179,10 @@ impl Leader {
     pub(super) fn confirmed_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         let electable = self.state.isr.iter().chain(&self.state.eligible_leaders).chain(&self.proposed_members);
         let mut earliest = now;
-        for follower in electable.filter_map(|node| self.followers.get(node)) {
-            earliest = earliest.min(follower.confirmed_at()?);
+        for node in electable {
+            if let Some(follower) = self.followers.get(node) {
+                earliest = earliest.min(follower.confirmed_at()?);
+            }
         }
         Some(earliest)
     }

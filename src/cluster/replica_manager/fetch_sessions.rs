@@ -79,12 +79,11 @@ impl FetchSessions {
 
         let partitions =
             responses.into_iter().map(|((topic_id, index), response)| (topic_id, encode_response(index, response)));
-        let topics = group_by_topic(partitions).map(|(topic_id, partitions)| FetchableTopicResponse {
-            topic_id,
-            partitions,
-            ..Default::default()
-        });
-        Ok(FetchResponse { session_id: session.id, responses: topics.collect(), ..FetchResponse::default() })
+        let mut topics = Vec::new();
+        for (topic_id, partitions) in group_by_topic(partitions) {
+            topics.push(FetchableTopicResponse { topic_id, partitions, ..Default::default() });
+        }
+        Ok(FetchResponse { session_id: session.id, responses: topics, ..FetchResponse::default() })
     }
 
     /// Makes the fetch with this session id and epoch return without further waiting. This works even if the interrupt

@@ -96,18 +96,22 @@ impl Fetcher {
                 }
             }
         }
+        let mut topics = Vec::new();
+        for (topic_id, partitions) in group_by_topic(updated) {
+            topics.push(FetchTopic { topic_id, partitions, ..Default::default() });
+        }
+        let mut forgotten_topics_data = Vec::new();
+        for (topic_id, partitions) in group_by_topic(forgotten) {
+            forgotten_topics_data.push(ForgottenTopic { topic_id, partitions, ..Default::default() });
+        }
         FetchRequest {
             max_wait: self.config.max_fetch_wait,
             min_bytes: 1,
             max_bytes: MAX_RESPONSE_BYTES,
             session_id: session.id,
             session_epoch: session.epoch,
-            topics: group_by_topic(updated)
-                .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
-                .collect(),
-            forgotten_topics_data: group_by_topic(forgotten)
-                .map(|(topic_id, partitions)| ForgottenTopic { topic_id, partitions, ..Default::default() })
-                .collect(),
+            topics,
+            forgotten_topics_data,
             replica_state: Some(ReplicaState { replica_id: self.node_id, replica_epoch: session.node_epoch }),
             ..FetchRequest::default()
         }

@@ -157,9 +157,16 @@ impl ReplicaManager {
     /// `node_epoch` is `None` if the image lacks this node's current registration. All replicas then resign.
     pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
         self.registry.set_node_epoch(node_epoch);
-        self.sessions.set_node_epochs(image.nodes().map(|node| (node.registration.id, node.epoch)).collect());
-        let active_nodes = image.nodes().filter(|node| node.is_active()).map(|node| (node.registration.id, node.epoch));
-        let active_nodes = Arc::new(active_nodes.collect());
+        let mut node_epochs = SortedMap::new();
+        let mut active_nodes = BTreeMap::new();
+        for node in image.nodes() {
+            node_epochs.insert(node.registration.id, node.epoch);
+            if node.is_active() {
+                active_nodes.insert(node.registration.id, node.epoch);
+            }
+        }
+        self.sessions.set_node_epochs(node_epochs);
+        let active_nodes = Arc::new(active_nodes);
         let mut leaders = Vec::new();
         for replica in self.registry.replicas() {
             if node_epoch.is_none() {

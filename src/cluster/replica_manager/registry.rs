@@ -35,7 +35,12 @@ impl Registry {
     }
 
     pub(super) fn replicas(&self) -> Vec<Arc<ClusterReplica>> {
-        self.entries.lock().values().map(|entry| Arc::clone(&entry.replica)).collect()
+        let entries = self.entries.lock();
+        let mut replicas = Vec::with_capacity(entries.len());
+        for entry in entries.values() {
+            replicas.push(Arc::clone(&entry.replica));
+        }
+        replicas
     }
 
     pub(super) fn node_epoch(&self) -> Option<u64> {

@@ -108,7 +108,10 @@ impl Reporter {
             if changes.is_empty() {
                 continue;
             }
-            let request = changes.iter().map(|(id, change)| to_command(*id, change)).collect();
+            let mut request = Vec::with_capacity(changes.len());
+            for (id, change) in &changes {
+                request.push(to_command(*id, change));
+            }
             let results = self.controller.alter_partition(node_epoch, request).await.unwrap_or_default();
             for (index, (id, change)) in changes.iter().enumerate() {
                 if let Some(replica) = self.registry.get(*id) {
@@ -145,9 +148,13 @@ impl Reporter {
             if offline.is_empty() {
                 self.queues.failures.ready().await;
             }
-            let mut failed: Vec<_> = self.queues.failures.drain().collect();
-            // A replica may have been removed or have recovered since it was queued.
-            failed.retain(|id| self.registry.get(*id).is_some_and(|replica| replica.is_offline()));
+            let mut failed = Vec::new();
+            for id in self.queues.failures.drain() {
+                // A replica may have been removed or have recovered since it was queued.
+                if self.registry.get(id).is_some_and(|replica| replica.is_offline()) {
+                    failed.push(id);
+                }
+            }
             self.report(&failed, ReplicaCondition::Offline).await;
             offline.extend(&failed);
             let mut recovered = Vec::new();

@@ -271,13 +271,19 @@ impl Leader {
 
     /// Returns the earliest future time at which an awaited follower falls out of sync or the backoff ends.
     fn deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
-        let retry_time = match self.proposal {
-            Proposal::BackingOff { until } => Some(until),
-            Proposal::Idle | Proposal::Pending => None,
+        let mut earliest = match self.proposal {
+            Proposal::BackingOff { until } if until > now => Some(until),
+            Proposal::BackingOff { .. } | Proposal::Idle | Proposal::Pending => None,
         };
-        let awaited_followers = self.followers.iter().filter(|follower| follower.limits_high_watermark(now));
-        let lag_deadlines = awaited_followers.filter_map(|follower| follower.progress.deadline());
-        lag_deadlines.chain(retry_time).filter(|time| *time > now).min()
+        for follower in &self.followers {
+            if follower.limits_high_watermark(now)
+                && let Some(deadline) = follower.progress.deadline()
+                && deadline > now
+            {
+                earliest = Some(earliest.unwrap_or(deadline).min(deadline));
+            }
+        }
+        earliest
     }
 }
 

@@ -212,10 +212,13 @@ pub(crate) fn set<T>(field: &mut T, value: ParseResult<T>) -> ParseResult<()> {
 }
 
 pub(crate) fn parse_enum<T: Copy>(variants: &[(&'static str, T)], text: &str) -> ParseResult<T> {
-    if let Some((_, value)) = variants.iter().find(|(name, _)| *name == text) {
-        return Ok(*value);
+    let mut names = Vec::new();
+    for &(name, value) in variants {
+        if name == text {
+            return Ok(value);
+        }
+        names.push(name);
     }
-    let names: Vec<_> = variants.iter().map(|(name, _)| *name).collect();
     Err(format!("expected one of {names:?}, got {text:?}"))
 }
 

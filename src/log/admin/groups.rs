@@ -140,13 +140,16 @@ pub enum OffsetResetTarget {
 
 pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     let description = node.groups().describe(name)?;
-    let offsets = node.groups().fetch_offsets(name, None, /* require_stable */ false)?.into_iter();
+    let mut offsets = Vec::new();
+    for offset in node.groups().fetch_offsets(name, None, /* require_stable */ false)? {
+        offsets.push(group_offset(offset));
+    }
     let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
-    if description.members.iter().flat_map(|member| member.target.topics()).any(is_unknown) {
+    if description.members.iter().any(|member| member.target.topics().any(is_unknown)) {
         node.sync_metadata();
     }
     let topics = node.local_topics().snapshot();
-    Ok(group_description(description, &TopicNames::new(&topics), offsets.map(group_offset).collect()))
+    Ok(group_description(description, &TopicNames::new(&topics), offsets))
 }
 
 pub(crate) fn reset_offsets(
@@ -168,8 +171,12 @@ pub(crate) fn reset_offsets(
             current_offsets.keys().cloned().collect()
         }
         PartitionSelector::Topic(topic) => {
-            let count = node.find_topic(topic, None)?.routes.len();
-            (0..).take(count).map(|partition| TopicPartition { topic: topic.to_owned(), partition }).collect()
+            let count = node.find_topic(topic, None)?.partition_count();
+            let mut partitions = Vec::new();
+            for index in 0..count {
+                partitions.push(TopicPartition::from((topic, index)));
+            }
+            partitions
         }
         PartitionSelector::Partition(topic, partition) => {
             vec![TopicPartition { topic: topic.to_owned(), partition }]
@@ -192,10 +199,10 @@ pub(crate) fn reset_offsets(
         let offset = target.resolve(start, end, current_offset)?;
         new_offsets.push((partition, offset));
     }
-    let commits = new_offsets
-        .iter()
-        .map(|(partition, offset)| (partition.clone(), CommittedOffset::from(*offset).into()))
-        .collect();
+    let mut commits = Vec::with_capacity(new_offsets.len());
+    for (partition, offset) in &new_offsets {
+        commits.push((partition.clone(), CommittedOffset::from(*offset).into()));
+    }
     node.groups().reset_offsets(name, (commits, &topic_ids))?;
     Ok(new_offsets)
 }
@@ -221,13 +228,13 @@ impl OffsetResetTarget {
         }
         let offsets =
             node.scheduler().block_on(node.partitions().list_offsets(&queries, IsolationLevel::ReadCommitted))?;
-        let offsets = offsets.into_iter().collect::<Result<Vec<_>>>()?;
-        let ranges = offsets.chunks_exact(2).map(|pair| {
-            let start = pair[0];
-            let end = pair[1].max(start);
-            (start, end)
-        });
-        Ok(ranges.collect())
+        let mut ranges = Vec::with_capacity(partitions.len());
+        for pair in offsets.chunks_exact(2) {
+            let start = pair[0].clone()?;
+            let end = pair[1].clone()?;
+            ranges.push((start, end.max(start)));
+        }
+        Ok(ranges)
     }
 
     /// Returns the offset that this target refers to, given its allowed range.
@@ -254,6 +261,10 @@ pub(crate) fn group_description(
     offsets: Vec<GroupOffset>,
 ) -> GroupDescription {
     let GroupSnapshot { group, state, epoch, target_epoch, protocol, assignor, members } = description;
+    let mut described_members = Vec::with_capacity(members.len());
+    for member in members {
+        described_members.push(group_member(member, names));
+    }
     GroupDescription {
         name: group,
         state,
@@ -261,7 +272,7 @@ pub(crate) fn group_description(
         assignment_epoch: target_epoch.0,
         protocol,
         assignor,
-        members: members.into_iter().map(|member| group_member(member, names)).collect(),
+        members: described_members,
         offsets,
     }
 }

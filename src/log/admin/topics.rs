@@ -66,8 +66,10 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     let mut unavailable = BTreeMap::new();
     let mut uncleanable = BTreeMap::new();
     if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
-        let queries: Vec<_> =
-            (0..topic.partition_count()).map(|index| PartitionQuery::new(topic.id, index, None)).collect();
+        let mut queries = Vec::new();
+        for index in 0..topic.partition_count() {
+            queries.push(PartitionQuery::new(topic.id, index, None));
+        }
         let results = node.scheduler().block_on(node.partitions().stats(&queries, RetryPolicy::BestEffort))?;
         for (index, result) in (0..).zip(results) {
             match result {

@@ -237,7 +237,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             Err(_) => true,
         };
         // The caller's own deadline limits the wait.
-        self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), is_decided).await;
+        self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), &is_decided).await;
         // Fail if the shard was unloaded during the wait.
         confirmed_at()?;
         Ok(())

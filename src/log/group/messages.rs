@@ -132,9 +132,11 @@ pub(crate) fn encode_new_offsets(offsets: NewOffsets, topic_ids: Vec<TopicId>) -
         };
         ((name.topic, Some(id)), partition)
     });
-    group_by_topic(entries)
-        .map(|((name, topic_id), partitions)| OffsetCommitRequestTopic { name, partitions, topic_id })
-        .collect()
+    let mut topics = Vec::new();
+    for ((name, topic_id), partitions) in group_by_topic(entries) {
+        topics.push(OffsetCommitRequestTopic { name, partitions, topic_id });
+    }
+    topics
 }
 
 pub(crate) fn decode_new_offsets(topics: Vec<OffsetCommitRequestTopic>) -> Result<(NewOffsets, Vec<TopicId>)> {
@@ -168,9 +170,11 @@ pub(crate) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
         };
         ((name.topic, committed.topic_id), partition)
     });
-    group_by_topic(entries)
-        .map(|((name, topic_id), partitions)| OffsetFetchResponseTopic { name, partitions, topic_id })
-        .collect()
+    let mut topics = Vec::new();
+    for ((name, topic_id), partitions) in group_by_topic(entries) {
+        topics.push(OffsetFetchResponseTopic { name, partitions, topic_id });
+    }
+    topics
 }
 
 pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) -> Result<CommittedOffsets> {
@@ -322,10 +326,11 @@ pub(crate) fn only_group<T>(groups: Vec<T>) -> Result<T> {
 }
 
 fn encode_partitions(partitions: &PartitionSet) -> Vec<TopicPartitions> {
-    let topics = partitions.topics();
+    let mut topics = Vec::new();
+    for (topic_id, indexes) in partitions.topics() {
+        topics.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
+    }
     topics
-        .map(|(topic_id, indexes)| TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() })
-        .collect()
 }
 
 fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {

@@ -152,7 +152,13 @@ impl FileList {
     }
 
     fn partition_directories(&self) -> SortedSet<&str> {
-        self.files.iter().map(|file| file.directory.as_str()).filter(|name| !name.is_empty()).collect()
+        let mut directories = SortedSet::new();
+        for file in &self.files {
+            if !file.directory.is_empty() {
+                directories.insert(file.directory.as_str());
+            }
+        }
+        directories
     }
 }
 
@@ -299,7 +305,10 @@ impl BackupDir {
                 }
             }
         }
-        for name in changed_directories.into_iter().filter(|name| !name.is_empty()) {
+        for name in changed_directories {
+            if name.is_empty() {
+                continue;
+            }
             let directory = self.root.join(name);
             self.remove_obsolete_files(&directory, &wanted)?;
             if !directories.contains(name) {

@@ -65,7 +65,10 @@ fn for_each<T: Sync>(
         Some(scheduler) => scheduler.parallel_map(items, operation),
         None => items.iter().map(operation).collect(),
     };
-    results.into_iter().collect()
+    for result in results {
+        result?;
+    }
+    Ok(())
 }
 
 /// Records a failure as a failed sync. If it was an fsync that failed, bytes that are not in the journal may be lost

@@ -203,7 +203,12 @@ impl Route {
         {
             return Some(leader);
         }
-        let nearby: Vec<_> = self.state.isr.iter().copied().filter(|node| rack_of(*node) == Some(local_rack)).collect();
+        let mut nearby = Vec::new();
+        for &node in &self.state.isr {
+            if rack_of(node) == Some(local_rack) {
+                nearby.push(node);
+            }
+        }
         if nearby.is_empty() {
             return None;
         }

@@ -462,8 +462,18 @@ impl LogDir {
         };
         restrict_access(storage, &target, &source)?;
         sync_directory(storage, parent)?;
-        let own_files = list(storage, &source)?.into_iter().filter(is_own_file);
-        let (topic_id_files, other_files): (Vec<_>, Vec<_>) = own_files.partition(is_topic_id_file);
+        let mut topic_id_files = Vec::new();
+        let mut other_files = Vec::new();
+        for entry in list(storage, &source)? {
+            if !is_own_file(&entry) {
+                continue;
+            }
+            if is_topic_id_file(&entry) {
+                topic_id_files.push(entry);
+            } else {
+                other_files.push(entry);
+            }
+        }
         self.move_files(&other_files, &source, &target)?;
         self.move_files(&topic_id_files, &source, &target)?;
         Ok(target)

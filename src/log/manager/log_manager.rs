@@ -189,7 +189,7 @@ impl LogManager {
         for partition in self.all_partitions(&topics) {
             partition.stage_checkpoints()?;
         }
-        if !self.all_partitions(&topics).any(Partition::has_standalone_files) {
+        if !self.all_partitions(&topics).into_iter().any(Partition::has_standalone_files) {
             // Maintenance saves the checkpoints once there is space.
             skip_if_disk_full(self.checkpoints.save())?;
             return Ok(());
@@ -436,23 +436,21 @@ impl LogManager {
         if requests.is_empty() {
             return Vec::new();
         }
-        let results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
+        let mut results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
         let synced = self.log_dir.sync();
         let checkpointed = match &synced {
             Ok(()) => self.checkpoint_new_replicas(&results),
             Err(error) => Err(error.clone()),
         };
         // A new replica is usable once it is checkpointed. An existing one needs only the directory sync.
-        let check_usable = |opened: Result<Partition>| -> Result<Partition> {
-            let partition = opened?;
-            if is_new_replica(&partition) {
-                checkpointed.clone()?;
-            } else {
-                synced.clone()?;
+        for result in &mut results {
+            let Ok(partition) = result else { continue };
+            let required = if is_new_replica(partition) { &checkpointed } else { &synced };
+            if let Err(error) = required {
+                *result = Err(error.clone());
             }
-            Ok(partition)
-        };
-        results.into_iter().map(check_usable).collect()
+        }
+        results
     }
 
     /// Saves the checkpoints if any of the replicas that were opened is new.
@@ -516,7 +514,7 @@ impl LogManager {
     /// Closes every partition, even if some fail, and then the journal.
     fn close_partitions(&self, reason: CloseReason) -> Result<()> {
         let topics = self.topics.snapshot();
-        let partitions: Vec<_> = self.all_partitions(&topics).collect();
+        let partitions = self.all_partitions(&topics);
         let results = self.scheduler.parallel_map(&partitions, |partition| partition.close_with_reason(reason));
         let are_all_closed = results.iter().all(Result::is_ok);
         let journal_result = self.journal.close(are_all_closed);
@@ -526,8 +524,17 @@ impl LogManager {
         journal_result
     }
 
-    fn all_partitions<'a>(&'a self, topics: &'a Topics) -> impl Iterator<Item = &'a Partition> {
-        topics.values().flat_map(|topic| topic.local_partitions()).chain(self.metadata_partition())
+    fn all_partitions<'a>(&'a self, topics: &'a Topics) -> Vec<&'a Partition> {
+        let mut partitions = Vec::new();
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                partitions.push(partition);
+            }
+        }
+        if let Some(partition) = self.metadata_partition() {
+            partitions.push(partition);
+        }
+        partitions
     }
 
     /// Writes the clean-shutdown file, unless a partition may need recovery on the next open or a background task has
@@ -670,7 +677,9 @@ fn build_topics(
         } else if failures.contains_key(name) {
             continue;
         }
-        routes.extend(added.into_iter().map(Route::standalone));
+        for partition in added {
+            routes.push(Route::standalone(partition));
+        }
         let name: Arc<str> = Arc::from(name.as_str());
         let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), routes };
         topics.insert(name, Arc::new(topic));

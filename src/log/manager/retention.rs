@@ -261,8 +261,12 @@ impl RetentionManager {
         partition: &Partition,
         deleted: &[DeletedSegment],
     ) {
-        let unread = deleted.iter().filter(|deleted| deleted.is_unread() || deleted.reason == DeletionReason::Quota);
-        let losses: Vec<_> = unread.flat_map(|deleted| group_offsets.losses(topic, partition, deleted)).collect();
+        let mut losses = Vec::new();
+        for segment in deleted {
+            if segment.is_unread() || segment.reason == DeletionReason::Quota {
+                losses.extend(group_offsets.losses(topic, partition, segment));
+            }
+        }
         if losses.is_empty() {
             return;
         }
@@ -292,8 +296,13 @@ fn is_leader(route: &Route) -> bool {
 
 /// Returns the groups that have a hold on a partition that this node leads.
 fn held_groups(topics: &Topics) -> SortedSet<&String> {
-    let led = topics.values().filter(|topic| topic.routes.iter().any(is_leader));
-    led.flat_map(|topic| &topic.config.partition.retention.held_groups).collect()
+    let mut groups = SortedSet::new();
+    for topic in topics.values() {
+        if topic.routes.iter().any(is_leader) {
+            groups.extend(&topic.config.partition.retention.held_groups);
+        }
+    }
+    groups
 }
 
 /// The committed offsets of groups with retention holds. Omits the groups whose offsets could not be fetched.

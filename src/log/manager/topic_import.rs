@@ -39,12 +39,16 @@ pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Ve
     let is_in_metadata = |name: &TopicPartition| {
         image.topic(&name.topic).is_some_and(|existing| name.partition < existing.config.partitions)
     };
-    for name in log_dir.list_partitions()?.into_iter().filter(|name| !is_in_metadata(name)) {
-        if log_dir.is_partition(&name)? && !is_pending_deletion(log_dir, image, &name)? {
+    for name in log_dir.list_partitions()? {
+        if !is_in_metadata(&name) && log_dir.is_partition(&name)? && !is_pending_deletion(log_dir, image, &name)? {
             by_topic.entry(name.topic.clone()).or_default().push(name);
         }
     }
-    by_topic.into_iter().map(|(topic, names)| plan_import(log_dir, image, topic, &names)).collect()
+    let mut imports = Vec::new();
+    for (topic, names) in by_topic {
+        imports.push(plan_import(log_dir, image, topic, &names)?);
+    }
+    Ok(imports)
 }
 
 fn plan_import(
@@ -70,11 +74,15 @@ fn plan_import(
         }
         id = id.or(found);
     }
-    let mut partitions = names.iter().map(|name| name.partition.saturating_add(1)).max().unwrap_or(1);
+    let mut present = SortedSet::new();
+    for name in names {
+        present.insert(name.partition);
+    }
+    let highest_index = present.last().copied().unwrap_or(0);
+    let mut partitions = highest_index.saturating_add(1);
     if is_internal(&topic) && existing.is_none() {
         partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
     }
-    let present: SortedSet<_> = names.iter().map(|name| name.partition).collect();
     let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
     let absent = (first_new..partitions).filter(|index| !present.contains(index)).collect();
     Ok(TopicImport { topic, id, partitions, absent })
@@ -87,7 +95,10 @@ fn plan_import(
 fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition], min_count: u32) -> Result<u32> {
     let preferred = internal_topic_config(topic).partitions.max(min_count);
     let max_count = MAX_PARTITIONS.min(min_count + MAX_TRAILING_ABSENT);
-    let mut candidates: Vec<_> = std::iter::once(preferred).chain(min_count..=max_count).collect();
+    let mut candidates = vec![preferred];
+    for count in min_count..=max_count {
+        candidates.push(count);
+    }
     for name in names {
         for_each_id(log_dir, name, &mut |id| candidates.retain(|count| partition_for(id, *count) == name.partition))?;
     }

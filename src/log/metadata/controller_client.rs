@@ -80,7 +80,7 @@ impl ControllerClient {
         &self,
         executor: &Executor,
         deadline: MonotonicTime,
-        followers_decided: impl Fn() -> bool,
+        followers_decided: &(dyn Fn() -> bool + Sync),
     ) -> bool {
         let by_followers = async {
             while !followers_decided() && executor.now() < deadline {

@@ -99,8 +99,10 @@ impl MetadataFeed {
         let mut state = self.state.lock();
         state.image = Arc::new(image);
         state.last = Some(last.id());
-        state.recent.extend(entries.iter().cloned());
-        state.recent_bytes += entries.iter().map(|entry| entry.payload.len()).sum::<usize>();
+        for entry in entries {
+            state.recent.push_back(entry.clone());
+            state.recent_bytes += entry.payload.len();
+        }
         while state.recent.len() as u64 > self.snapshot_interval || state.recent_bytes > MAX_RECENT_BYTES {
             if let Some(oldest) = state.recent.pop_front() {
                 state.recent_bytes -= oldest.payload.len();

@@ -181,7 +181,7 @@ impl MetadataLog {
     /// Appends the quorum's records as one batch. The caller must wait for the sync by passing the returned ticket to
     /// `Partition::wait_durable`.
     pub(crate) fn append(&mut self, persist: &Persist) -> Result<AppendTicket> {
-        let records: Vec<_> = RaftRecord::from_persist(persist).collect();
+        let records = RaftRecord::from_persist(persist);
         self.append_records(&records)
     }
 

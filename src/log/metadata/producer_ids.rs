@@ -141,8 +141,12 @@ impl ProducerIdManager {
                 return Ok(id);
             }
             let topics = self.topics.snapshot();
-            let mut partitions = topics.values().flat_map(|topic| topic.local_partitions());
-            let is_used = partitions.any(|partition| partition.has_producer(id));
+            let mut is_used = false;
+            for topic in topics.values() {
+                for partition in topic.local_partitions() {
+                    is_used = is_used || partition.has_producer(id);
+                }
+            }
             if !is_used {
                 return Ok(id);
             }
@@ -152,12 +156,14 @@ impl ProducerIdManager {
     /// Skips past the highest producer id in any partition, which may have been copied from another log.
     pub(crate) fn skip_known(&self) {
         let topics = self.topics.snapshot();
-        let partitions = topics.values().flat_map(|topic| topic.local_partitions());
-        let max_id = partitions.filter_map(|partition| partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID)).max();
-        let next_id = match max_id {
-            Some(id) => id.0.saturating_add(1),
-            None => 0,
-        };
+        let mut next_id = 0;
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                if let Some(id) = partition.max_producer_id(|id| id.0 < MAX_SKIPPED_ID) {
+                    next_id = id.0.saturating_add(1).max(next_id);
+                }
+            }
+        }
         self.skip_below(ProducerId(next_id));
     }
 

@@ -107,8 +107,8 @@ impl StandaloneController {
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
-        for (topic, error) in failures.into_iter().filter(|(topic, _)| image.topic(topic).is_some()) {
-            if self.log_manager.topics().check_available(&topic).is_err() {
+        for (topic, error) in failures {
+            if image.topic(&topic).is_none() || self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
             if !error.is_disk_full() || !self.log_manager.log_dir().is_unwritten(&topic)? {

@@ -199,15 +199,20 @@ impl CopyPass {
             candidates.push(GroupCandidate { base, end: *end, bytes: source.size(), index_bytes });
         }
         let end_index = self.next_source + first_group_len(&candidates, &plan.segment_config);
-        let has_batches = |index: &usize| sources.get(*index).is_some_and(|source| source.size() > 0);
-        let last_non_empty = (self.next_source..end_index).rev().find(has_batches).unwrap_or(self.next_source);
-        let paths: Vec<_> = sources[self.next_source..end_index].iter().map(|source| source.path()).collect();
+        let mut last_non_empty = self.next_source;
+        let mut paths = Vec::new();
+        for (position, source) in sources[self.next_source..end_index].iter().enumerate() {
+            if source.size() > 0 {
+                last_non_empty = self.next_source + position;
+            }
+            paths.push(source.path());
+        }
         let output = CleanedSegmentWriter::new(dir, first.base_offset(), plan.segment_config, &paths)?;
         let group = SegmentGroup {
             start_index: self.next_source,
             end_index,
             last_non_empty,
-            is_final: !(end_index..sources.len()).any(|index| has_batches(&index)),
+            is_final: sources[end_index..].iter().all(|source| source.size() == 0),
             index: self.next_source,
             position: 0,
             next_offset: first.base_offset(),

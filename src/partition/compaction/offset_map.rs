@@ -81,8 +81,13 @@ impl OffsetMap {
 
     /// Loads the first probe slot of each key into the CPU cache.
     pub(super) fn prefetch(&self, keys: impl Iterator<Item = KeyHash>) {
-        let slots = keys.filter_map(|key| self.slots.get(self.probe_start(key)));
-        std::hint::black_box(slots.fold(0, |sum, slot| sum ^ slot[2]));
+        let mut combined = 0;
+        for key in keys {
+            if let Some(slot) = self.slots.get(self.probe_start(key)) {
+                combined ^= slot[2];
+            }
+        }
+        std::hint::black_box(combined);
     }
 
     /// Records that `key` occurs at `offset`. Existing keys can be updated even if the map is full.

@@ -184,8 +184,10 @@ impl Planner {
         if !self.config.cleanup_policy.compacts() {
             return Ok(None);
         }
-        let segments: Vec<_> =
-            self.view.segments.sizes().into_iter().map(|(base, bytes)| SegmentSize { base, bytes }).collect();
+        let mut segments = Vec::with_capacity(self.view.segments.len());
+        for (base, bytes) in self.view.segments.sizes() {
+            segments.push(SegmentSize { base, bytes });
+        }
         let policy = CompactionPolicy::from(&self.config);
         let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
         let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
@@ -202,7 +204,7 @@ impl Planner {
         now: WallBounds,
         early_removal: EarlyRemoval,
     ) -> Result<Option<CompactionPlan>> {
-        let count = self.view.segments.partition_point(|base| base < selection.first_uncleanable);
+        let count = self.view.segments.count_starting_before(selection.first_uncleanable);
         let count = count.min(self.view.segments.len().saturating_sub(1));
         let sources: Vec<_> = self.view.segments.range(0..count).cloned().collect();
         if sources.iter().all(|segment| segment.size() == 0) {
@@ -217,8 +219,10 @@ impl Planner {
             }
         }
         let delete_retention_ms = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
-        let end_offsets =
-            (0..count).map(|index| self.view.next_base(index).unwrap_or(selection.first_uncleanable)).collect();
+        let mut end_offsets = Vec::with_capacity(count);
+        for index in 0..count {
+            end_offsets.push(self.view.next_base(index).unwrap_or(selection.first_uncleanable));
+        }
         Ok(Some(CompactionPlan {
             end_offsets,
             sources,

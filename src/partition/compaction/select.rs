@@ -107,12 +107,18 @@ pub(super) fn select(
     let end_index =
         first_uncleanable_index(sealed, active.base, start_index, first_protected, policy, now, timestamps)?;
     let first_uncleanable = sealed.get(end_index).map_or(active.base, |segment| segment.base);
-    let clean = sealed.iter().take_while(|segment| segment.base < first_dirty);
+    let mut clean_bytes = 0;
+    for segment in sealed {
+        if segment.base >= first_dirty {
+            break;
+        }
+        clean_bytes += segment.bytes;
+    }
     let dirty = sealed.get(start_index..end_index).unwrap_or_default();
     let mut selection = CleanableRange {
         first_dirty,
         first_uncleanable,
-        clean_bytes: clean.map(|segment| segment.bytes).sum(),
+        clean_bytes,
         dirty_bytes: dirty.iter().map(|segment| segment.bytes).sum(),
         needs_compaction: false,
     };

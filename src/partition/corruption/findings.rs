@@ -102,7 +102,12 @@ impl Findings {
         // detect missing data only through a `Corruption::Missing` entry.
         let is_comparable =
             |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
-        let mut comparable: Vec<_> = self.ranges.iter_mut().filter(|known| is_comparable(known)).collect();
+        let mut comparable = Vec::new();
+        for known in &mut self.ranges {
+            if is_comparable(known) {
+                comparable.push(known);
+            }
+        }
         let is_known = comparable
             .iter()
             .any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start));

@@ -9,7 +9,7 @@ use crate::config::CorruptionPolicy;
 use crate::error::{Corruption, Error};
 use crate::partition::recovery::report::CorruptRange;
 use crate::types::Offset;
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
@@ -95,8 +95,15 @@ impl CorruptionTracker {
     /// Reads or changes the state, and updates everything that is derived from it.
     pub(crate) fn with_state<T>(&self, operation: impl FnOnce(&mut CorruptionState) -> T) -> T {
         let mut guard = self.state.lock();
-        let state = &mut **guard.get_or_insert_default();
+        let state = guard.get_or_insert_default();
         let result = operation(state);
+        self.finish_update(&mut guard);
+        result
+    }
+
+    /// Derives the flags from the state, and frees the state if it is empty.
+    fn finish_update(&self, slot: &mut Option<Box<CorruptionState>>) {
+        let Some(state) = slot.as_deref_mut() else { return };
         state.prune_unrepairable();
 
         let ranges = &state.findings.ranges;
@@ -116,9 +123,8 @@ impl CorruptionTracker {
         self.rejects_clients.store(rejects_clients, Ordering::Release);
 
         if *state == CorruptionState::default() {
-            *guard = None;
+            *slot = None;
         }
-        result
     }
 
     /// Records a range. Returns `false` if it was already known.
@@ -157,9 +163,15 @@ impl CorruptionTracker {
             if self.handling != CorruptionHandling::Repair {
                 return;
             }
-            let durable_ranges = state.findings.ranges.iter().filter(|range| range.was_durable);
-            let first_corrupt_segment = durable_ranges.filter_map(CorruptRange::segment).min();
-            if let Some(base) = first_corrupt_segment {
+            let mut corrupt_segments = SortedSet::new();
+            for range in &state.findings.ranges {
+                if range.was_durable
+                    && let Some(base) = range.segment()
+                {
+                    corrupt_segments.insert(base);
+                }
+            }
+            if let Some(&base) = corrupt_segments.first() {
                 state.findings.require_replay(base);
             }
         });

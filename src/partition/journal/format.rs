@@ -126,8 +126,15 @@ impl Marker {
 
     /// Returns the markers in the listing of a partition directory.
     pub(crate) fn find(directory: &Path, entries: &[DirEntry]) -> Vec<Self> {
-        let files = entries.iter().filter(|entry| !entry.is_directory);
-        files.filter_map(|entry| Self::parse(directory, &entry.name)).collect()
+        let mut files = Vec::new();
+        for entry in entries {
+            if !entry.is_directory
+                && let Some(file) = Self::parse(directory, &entry.name)
+            {
+                files.push(file);
+            }
+        }
+        files
     }
 
     fn parse(directory: &Path, name: &str) -> Option<Self> {

@@ -69,9 +69,14 @@ impl RemovedMarker {
 impl SnapshotFiles {
     /// Collects the snapshots in a directory listing.
     pub(crate) fn from_entries(entries: &[DirEntry]) -> Self {
-        let files = entries.iter().filter(|entry| !entry.is_directory);
-        let offsets: SortedSet<_> =
-            files.filter_map(|entry| SegmentFileName::parse_offset(&entry.name, ".snapshot")).collect();
+        let mut offsets = SortedSet::new();
+        for entry in entries {
+            if !entry.is_directory
+                && let Some(offset) = SegmentFileName::parse_offset(&entry.name, ".snapshot")
+            {
+                offsets.insert(offset);
+            }
+        }
         Self { unchecked: offsets.clone(), offsets, unsynced: SortedSet::new() }
     }
 
@@ -132,8 +137,12 @@ impl SnapshotFiles {
         let offsets: Vec<_> = self.offsets.range(..=last).copied().collect();
         let mut changed = false;
         for offset in offsets {
-            let ended_producers: SortedSet<_> =
-                markers.iter().filter(|marker| marker.ends_txn_open_at(offset)).map(|marker| marker.producer).collect();
+            let mut ended_producers = SortedSet::new();
+            for marker in markers {
+                if marker.ends_txn_open_at(offset) {
+                    ended_producers.insert(marker.producer);
+                }
+            }
             if ended_producers.is_empty() {
                 continue;
             }
@@ -208,8 +217,12 @@ impl SnapshotFiles {
         let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
         self.unchecked.extend(self.offsets.range(..first));
         self.unchecked.retain(|offset| !is_sealed_base_offset(segments, *offset));
-        let obsolete: Vec<_> =
-            self.unchecked.iter().copied().filter(|offset| !self.must_keep(*offset, segments)).collect();
+        let mut obsolete = Vec::new();
+        for &offset in &self.unchecked {
+            if !self.must_keep(offset, segments) {
+                obsolete.push(offset);
+            }
+        }
         for offset in obsolete {
             self.remove(dir, offset);
         }

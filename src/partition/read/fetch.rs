@@ -535,13 +535,18 @@ impl Partition {
             if result.is_ok() {
                 return result;
             }
-            let (current_view, current_offsets) = self.inner.published.load();
-            if sync::Arc::ptr_eq(&view, &current_view) && current_offsets.all_at_least(offsets) {
+            if self.is_view_current(&view, offsets) {
                 // The partition may have been closed and deleted during the read.
                 self.inner.health.check_readable()?;
                 return result;
             }
         }
+    }
+
+    /// Returns `true` if `view` is still the published one, and none of `offsets` has moved back.
+    fn is_view_current(&self, view: &sync::Arc<LogSegments>, offsets: LogOffsets) -> bool {
+        let (current_view, current_offsets) = self.inner.published.load();
+        sync::Arc::ptr_eq(view, &current_view) && current_offsets.all_at_least(offsets)
     }
 
     /// Blocks until `offset` is readable, reading it would fail, or the wait times out. Requests a background flush of

@@ -172,8 +172,10 @@ impl Partition {
 
 /// Passes the visible records of `fetched` whose offsets are in `range` to `visit`.
 fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
-    for batch in fetched.non_aborted_batches().filter(|batch| !batch.header().is_control()) {
-        batch.for_each_owned_record(range, &mut visit);
+    for batch in fetched.non_aborted_batches() {
+        if !batch.header().is_control() {
+            batch.for_each_owned_record(range, &mut visit);
+        }
     }
 }
 

@@ -225,10 +225,12 @@ impl<'a> IntegrityCheck<'a> {
     pub(crate) fn finish(self, state: &mut RecoveryState, synced_offset: Offset) {
         let findings = self.dir.corruption.findings();
         let readers = readers_of(&state.segments);
-        let missing_ranges = findings.ranges.iter().filter(|range| range.is_missing());
-        for base in missing_ranges.filter_map(CorruptRange::segment) {
-            let mut sealed_readers = readers.iter().rev().skip(1);
-            if let Some(sealed) = sealed_readers.find(|reader| reader.base_offset() == base) {
+        let sealed_readers = &readers[..readers.len().saturating_sub(1)];
+        for range in &findings.ranges {
+            if range.is_missing()
+                && let Some(base) = range.segment()
+                && let Some(sealed) = sealed_readers.iter().find(|reader| reader.base_offset() == base)
+            {
                 sealed.mark_incomplete();
             }
         }

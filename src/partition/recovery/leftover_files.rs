@@ -137,7 +137,13 @@ fn remove_orphaned_indexes(dir: &PartitionDir, entries: &[DirEntry], segment_fil
 /// Removes temporary files and uncommitted `.swap` files. Returns whether anything was removed.
 fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
     let mut changed = false;
-    if let Some(min_cleaned) = file_names(entries).filter_map(cleaned_base_offset).min() {
+    let mut cleaned_bases = SortedSet::new();
+    for name in file_names(entries) {
+        if let Some(base) = cleaned_base_offset(name) {
+            cleaned_bases.insert(base);
+        }
+    }
+    if let Some(&min_cleaned) = cleaned_bases.first() {
         for name in file_names(entries) {
             let is_uncommitted = swap_base_offset(name).is_some_and(|base| base >= min_cleaned);
             if is_uncommitted {
@@ -150,9 +156,11 @@ fn remove_leftovers(dir: &PartitionDir, entries: &[DirEntry]) -> Result<bool> {
         // A `.swap` file that outlived the `.cleaned` file would look committed.
         dir.sync_directory()?;
     }
-    for name in file_names(entries).filter(|name| is_leftover(name)) {
-        dir.remove(name)?;
-        changed = true;
+    for name in file_names(entries) {
+        if is_leftover(name) {
+            dir.remove(name)?;
+            changed = true;
+        }
     }
     Ok(changed)
 }
@@ -202,12 +210,15 @@ struct SwapFile<'a> {
 impl<'a> SwapFiles<'a> {
     fn find(entries: &'a [DirEntry]) -> Self {
         let mut all = Vec::new();
+        let mut log_bases = Vec::new();
         for name in file_names(entries) {
             if let Some(base) = swap_base_offset(name) {
                 all.push(SwapFile { name, base });
+                if let Some(log_base) = SegmentFileName::parse_offset(name, ".log.swap") {
+                    log_bases.push(log_base);
+                }
             }
         }
-        let log_bases = all.iter().filter_map(|file| SegmentFileName::parse_offset(file.name, ".log.swap")).collect();
         Self { all, log_bases }
     }
 
@@ -227,7 +238,12 @@ impl<'a> SwapFiles<'a> {
 
     /// Returns the combined offset range of the `.log.swap` files, or `None` if there are none.
     fn covered_offsets(&self, dir: &PartitionDir, entries: &[DirEntry]) -> Result<Option<Range<Offset>>> {
-        let segments: Vec<Offset> = entries.iter().filter_map(as_segment_file).map(|(base, _)| base).collect();
+        let mut segments = Vec::new();
+        for entry in entries {
+            if let Some((base, _)) = as_segment_file(entry) {
+                segments.push(base);
+            }
+        }
         let mut covered: Option<Range<Offset>> = None;
         for &base in &self.log_bases {
             let end = swap_end_offset(&*dir.storage, &dir.path, base, &segments)?;

@@ -306,9 +306,14 @@ impl LogLoader<'_> {
         };
         let log_start = checkpoints.log_start.unwrap_or(first_base).max(first_base);
         // A segment ends at the base offset of the next one.
-        let segment_ends = segment_files.iter().skip(1).map(|(base, _)| *base);
-        let obsolete_count = segment_ends.take_while(|end| *end <= log_start).count();
-        let obsolete = segment_files.drain(..obsolete_count).collect();
+        let mut obsolete_count = 0;
+        while let Some((end, _)) = segment_files.get(obsolete_count + 1)
+            && *end <= log_start
+        {
+            obsolete_count += 1;
+        }
+        let kept = segment_files.split_off(obsolete_count);
+        let obsolete = std::mem::replace(segment_files, kept);
         (log_start, obsolete)
     }
 
@@ -326,15 +331,16 @@ impl LogLoader<'_> {
 
     /// Sets a segment aside by renaming it to `.kept`.
     fn quarantine(&self, base: Offset, quarantined: &mut Vec<PathBuf>) -> Result<()> {
-        let names: Vec<_> = self.dir.list()?.into_iter().map(|entry| entry.name).collect();
+        let entries = self.dir.list()?;
+        let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         for suffix in [".log", ".txnindex"] {
             let name = SegmentFileName::new(base, suffix).to_string();
-            if !names.contains(&name) {
+            if !exists(&name) {
                 continue;
             }
             let mut kept_name = format!("{name}.kept");
             let mut attempt = 1;
-            while names.contains(&kept_name) {
+            while exists(&kept_name) {
                 attempt += 1;
                 kept_name = format!("{name}.{attempt}.kept");
             }
@@ -368,8 +374,10 @@ impl LogLoader<'_> {
         let imported = stored_flags.is_none() && !is_unwritten;
         let rebuild_epochs = imported || entries.is_none();
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
-        let segments =
-            segment_files.iter().map(|(base, len)| self.open_segment(*base, *len)).collect::<Result<Vec<_>>>()?;
+        let mut segments = Vec::with_capacity(segment_files.len());
+        for &(base, len) in segment_files {
+            segments.push(self.open_segment(base, len)?);
+        }
         let has_had_gaps = flags.has_gaps || checkpoints.cleaned_offset.is_some();
         Ok(RecoveryState {
             segments,

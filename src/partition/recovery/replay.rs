@@ -264,7 +264,11 @@ impl RecoveryState {
                 if reader.base_offset() < snapshot_offset {
                     // The replay started inside this segment, so it has not seen the earlier aborts.
                     let indexed = reader.aborted_transactions()?;
-                    entries.extend(indexed.iter().copied().filter(|entry| entry.last_offset < snapshot_offset));
+                    for entry in indexed.iter() {
+                        if entry.last_offset < snapshot_offset {
+                            entries.push(*entry);
+                        }
+                    }
                 }
                 entries.extend(aborted);
                 segment.rebuild_txn_index(0, &entries)?;
@@ -299,7 +303,7 @@ impl RecoveryState {
 
 /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
 fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
-    readers.partition_point(|base| base <= offset).saturating_sub(1)
+    readers.count_starting_up_to(offset).saturating_sub(1)
 }
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.

@@ -191,12 +191,15 @@ impl RetentionManager {
         if !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
-        let count = self
-            .deletable_segments(&self.published.view(), self.published.log_end())
-            .take_while(|summary| summary.base_offset < end)
-            .count();
+        let mut reasons = Vec::new();
+        for summary in self.deletable_segments(&self.published.view(), self.published.log_end()) {
+            if summary.base_offset >= end {
+                break;
+            }
+            reasons.push(DeletionReason::Quota);
+        }
         let start = self.published.view().log_start;
-        self.delete_oldest_segments(writer, &vec![DeletionReason::Quota; count], start)
+        self.delete_oldest_segments(writer, &reasons, start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
@@ -273,9 +276,13 @@ impl RetentionManager {
         if start <= self.published.view().log_start {
             return Ok(());
         }
-        let is_below_start = |summary: &SegmentSummary| summary.end_offset <= start;
-        let mut count =
-            summaries_of(&self.published.view(), self.published.log_end()).take_while(is_below_start).count();
+        let mut count = 0;
+        for summary in summaries_of(&self.published.view(), self.published.log_end()) {
+            if summary.end_offset > start {
+                break;
+            }
+            count += 1;
+        }
         if count == self.published.view().segments.len() && writer.active_size() == 0 {
             count -= 1; // keep an empty active segment
         }
@@ -297,21 +304,22 @@ impl RetentionManager {
         let result = self.delete_segments(&summaries, start);
         let view = self.published.view();
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
-        let count = summaries.iter().take_while(|summary| Some(summary.base_offset) < first_kept).count();
+        let mut deleted = Vec::new();
+        for (summary, &reason) in summaries.iter().zip(reasons) {
+            if Some(summary.base_offset) >= first_kept {
+                break;
+            }
+            let SegmentSummary { base_offset, end_offset, bytes, .. } = *summary;
+            deleted.push(DeletedSegment { base_offset, end_offset, bytes, reason });
+        }
         // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
-        let has_made_progress = count > 0 && view.log_start >= start;
+        let has_made_progress = !deleted.is_empty() && view.log_start >= start;
         match result {
             Ok(()) => {}
             Err(error) if has_made_progress && error.is_disk_full() => {}
             Err(error) => return Err(error),
         }
-        let to_deleted = |(summary, reason): (&SegmentSummary, &DeletionReason)| DeletedSegment {
-            base_offset: summary.base_offset,
-            end_offset: summary.end_offset,
-            bytes: summary.bytes,
-            reason: *reason,
-        };
-        Ok(summaries.iter().zip(reasons).take(count).map(to_deleted).collect())
+        Ok(deleted)
     }
 
     /// Deletes `planned`, which are the oldest segments, and advances the log start offset to at least `start`. The
@@ -371,11 +379,14 @@ impl RetentionManager {
     /// it was the active segment and has grown since.
     fn count_unchanged(&self, planned: &[SegmentSummary]) -> usize {
         let view = self.published.view();
-        planned
-            .iter()
-            .zip(view.segments.iter())
-            .take_while(|(summary, segment)| summary.bytes == segment.size())
-            .count()
+        let mut count = 0;
+        while let Some(summary) = planned.get(count)
+            && let Some(segment) = view.segments.get(count)
+            && summary.bytes == segment.size()
+        {
+            count += 1;
+        }
+        count
     }
 
     /// Makes a deletion durable, without holding the writer lock.

@@ -47,9 +47,14 @@ impl PendingDeletes {
     /// Returns the total size of the segments that are still referenced, and when the oldest was deleted.
     pub(crate) fn size_and_oldest(&self) -> (u64, Option<MonotonicTime>) {
         let segments = self.segments.lock();
-        let referenced = || segments.iter().filter(|segment| segment.is_referenced());
-        let bytes = referenced().map(|segment| segment.bytes).sum();
-        let oldest = referenced().map(|segment| segment.deleted_at).min();
+        let mut bytes = 0;
+        let mut oldest = None;
+        for segment in segments.iter() {
+            if segment.is_referenced() {
+                bytes += segment.bytes;
+                oldest = Some(segment.deleted_at.min(oldest.unwrap_or(segment.deleted_at)));
+            }
+        }
         (bytes, oldest)
     }
 }

@@ -141,7 +141,10 @@ impl LocalLog {
         max_age: Option<Duration>,
     ) -> bool {
         let Some(last) = headers.last() else { return false };
-        let max_timestamp = headers.iter().filter_map(BatchHeader::max_timestamp).max();
+        let mut max_timestamp = None;
+        for header in headers {
+            max_timestamp = max_timestamp.max(header.max_timestamp());
+        }
         let roll_params = RollParams { bytes, max_timestamp, last_offset: last.last_offset() };
         // The wall clock is only needed if the segment's first batch has no timestamp.
         let needs_wall_clock = max_age.is_some() && self.files.active.first_timestamp().is_none();
@@ -358,7 +361,7 @@ impl LocalLog {
         bounds: &ReadBounds<'_>,
     ) -> Result<SegmentList> {
         let mut retained = view.segments.clone();
-        retained.truncate(view.segments.partition_point(|base| base <= new_end));
+        retained.truncate(view.segments.count_starting_up_to(new_end));
         let deleted: Vec<_> = view.segments.range(retained.len()..view.segments.len()).cloned().collect();
         self.remove_stray_segments(view)?;
         self.delete_newest_first(&deleted)?;

@@ -575,7 +575,7 @@ impl Writer {
         let view = self.published.view();
         let Some(manifest) = &self.dir.manifest else { return Ok(()) };
         let mut kept = view.segments.sizes();
-        kept.truncate(view.segments.partition_point(|base| base < end));
+        kept.truncate(view.segments.count_starting_before(end));
         // Offset gaps can make the log end anywhere in the last kept segment, so record at most that segment's base
         // offset as synced.
         let synced = match kept.last() {

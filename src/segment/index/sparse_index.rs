@@ -108,7 +108,12 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     }
 
     pub(crate) fn entries(&self) -> Vec<E::Absolute> {
-        self.table.entries().into_iter().map(|entry| entry.to_absolute(self.base_offset)).collect()
+        let stored = self.table.entries();
+        let mut entries = Vec::with_capacity(stored.len());
+        for entry in stored {
+            entries.push(entry.to_absolute(self.base_offset));
+        }
+        entries
     }
 
     /// Appends an entry, or returns `false` if it is out of order or out of range. Must not be called concurrently.

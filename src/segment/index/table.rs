@@ -116,7 +116,11 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     /// Returns all entries. The file-only entries are omitted if they cannot be read.
     pub(crate) fn entries(&self) -> Vec<E> {
         let mut entries = self.read(0, self.on_disk).unwrap_or_default();
-        entries.extend((0..self.memory.len()).filter_map(|i| self.get_in_memory(i)));
+        for index in 0..self.memory.len() {
+            if let Some(entry) = self.get_in_memory(index) {
+                entries.push(entry);
+            }
+        }
         entries
     }
 

@@ -167,13 +167,23 @@ impl TxnIndex {
     /// Encodes the index in the `.txnindex` file format.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.entries().iter().flat_map(|entry| entry.to_bytes()).collect()
+        let mut bytes = Vec::new();
+        for entry in self.entries() {
+            bytes.extend_from_slice(&entry.to_bytes());
+        }
+        bytes
     }
 
     /// Returns all entries, ordered by marker offset.
     #[must_use]
     pub fn entries(&self) -> Vec<AbortedTransaction> {
-        (0..self.len()).filter_map(|i| self.get(i)).collect()
+        let mut entries = Vec::with_capacity(self.len());
+        for index in 0..self.len() {
+            if let Some(entry) = self.get(index) {
+                entries.push(entry);
+            }
+        }
+        entries
     }
 
     /// Returns the entries whose marker is at or after `offset`.

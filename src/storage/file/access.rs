@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 
-use super::location::{FileId, Location, Status};
+use super::location::{Location, Status};
 
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
@@ -76,9 +76,10 @@ pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let are_siblings =
         !source_status.is_directory && !copy_status.is_directory && source.parent().id()? == copy.parent().id()?;
     if !are_siblings {
-        let shared: Vec<FileId> = ancestors(copy, &copy_status).iter().map(|ancestor| ancestor.id).collect();
+        let copy_ancestors = ancestors(copy, &copy_status);
         for ancestor in ancestors(source, &source_status) {
-            if !shared.contains(&ancestor.id) {
+            let is_shared = copy_ancestors.iter().any(|other| other.id == ancestor.id);
+            if !is_shared {
                 denied |= denied_classes(&ancestor, SEARCH, copy_status.group);
             }
         }

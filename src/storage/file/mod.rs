@@ -344,15 +344,12 @@ fn open_with_eviction(pool: &DescriptorPool, location: &Location) -> io::Result<
 
 /// Calls `open`, closing a pooled file and retrying whenever the process or system is out of descriptors.
 fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    const ENFILE: i32 = 23;
-    const EMFILE: i32 = 24;
     loop {
         let error = match open() {
             Ok(opened) => return Ok(opened),
             Err(error) => error,
         };
-        let is_out_of_descriptors = matches!(error.raw_os_error(), Some(ENFILE | EMFILE));
-        if !is_out_of_descriptors {
+        if !is_out_of_descriptors(&error) {
             return Err(error);
         }
         let evicted = pool.evict_one();
@@ -360,6 +357,12 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
             return Err(error);
         }
     }
+}
+
+fn is_out_of_descriptors(error: &io::Error) -> bool {
+    const ENFILE: i32 = 23;
+    const EMFILE: i32 = 24;
+    matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
 
 /// Writes the slices consecutively and returns the end position.

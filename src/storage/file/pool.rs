@@ -218,7 +218,12 @@ impl DescriptorPool {
 
     fn take_oldest(&self) -> Option<QueueEntry> {
         let mut queue = self.queue.lock();
-        let (oldest, _) = queue.iter().enumerate().min_by_key(|(_, entry)| entry.enqueued_at)?;
+        let mut oldest = 0;
+        for (index, entry) in queue.iter().enumerate() {
+            if entry.enqueued_at < queue[oldest].enqueued_at {
+                oldest = index;
+            }
+        }
         queue.remove(oldest)
     }
 }

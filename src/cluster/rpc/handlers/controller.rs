@@ -122,11 +122,12 @@ impl Handler {
     async fn alter_partition(self, request: AlterPartitionRequest) -> Result<AlterPartitionResponse> {
         let node = self.check_sender(request.broker_id)?;
         let node_epoch = request.broker_epoch;
-        let changes: Vec<_> = request
-            .topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|data| isr_change(topic.topic_id, data)))
-            .collect();
+        let mut changes = Vec::new();
+        for topic in &request.topics {
+            for data in &topic.partitions {
+                changes.push(isr_change(topic.topic_id, data));
+            }
+        }
         let reply =
             self.service.execute(Command::AlterPartition { node, node_epoch, changes: changes.clone() }).await?;
         let Reply::PartitionsAltered { results } = reply else { return Err(UNEXPECTED_REPLY) };
@@ -150,7 +151,10 @@ impl Handler {
         // The results are in the order of the request, so each topic takes the next ones.
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
-            let partitions = results.by_ref().take(topic.partitions.len()).collect();
+            let mut partitions = Vec::with_capacity(topic.partitions.len());
+            for result in results.by_ref().take(topic.partitions.len()) {
+                partitions.push(result);
+            }
             topics.push(AlterPartitionTopicResult { topic_id: topic.topic_id, partitions });
         }
         Ok(AlterPartitionResponse { topics, ..Default::default() })
@@ -333,8 +337,11 @@ impl Handler {
         reject_if(request.election_type != 0, "an unclean election")?;
         let command = match request.topic_partitions {
             Some(topics) => {
-                let partitions = topics.into_iter().map(|topic| (topic.topic, topic.partitions.into_iter().collect()));
-                Command::ElectPreferredLeadersOf { partitions: partitions.collect() }
+                let mut partitions = SortedMap::new();
+                for topic in topics {
+                    partitions.insert(topic.topic, topic.partitions.into_iter().collect());
+                }
+                Command::ElectPreferredLeadersOf { partitions }
             }
             None => Command::ElectPreferredLeaders,
         };

@@ -31,17 +31,20 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
     }
     let mut queries = Vec::new();
     for topic in &request.topics {
-        queries.extend(topic.partitions.iter().map(|partition| PartitionQuery {
-            topic_id: topic.topic_id,
-            partition: partition.partition,
-            leader_epoch: partition.current_leader_epoch,
-            spec: FetchSpec {
-                offset: Offset::from_i64(partition.fetch_offset).unwrap_or(Offset::MAX),
-                last_epoch: partition.last_fetched_epoch,
-                from_follower: partition.from_follower,
-                max_bytes: partition.partition_max_bytes as usize,
-            },
-        }));
+        queries.reserve(topic.partitions.len());
+        for partition in &topic.partitions {
+            queries.push(PartitionQuery {
+                topic_id: topic.topic_id,
+                partition: partition.partition,
+                leader_epoch: partition.current_leader_epoch,
+                spec: FetchSpec {
+                    offset: Offset::from_i64(partition.fetch_offset).unwrap_or(Offset::MAX),
+                    last_epoch: partition.last_fetched_epoch,
+                    from_follower: partition.from_follower,
+                    max_bytes: partition.partition_max_bytes as usize,
+                },
+            });
+        }
     }
     let isolation = request.isolation_level;
     let max_bytes = request.max_bytes as usize;

@@ -60,7 +60,11 @@ async fn commit_offsets(groups: Coordinator, request: OffsetCommitRequest) -> Re
 }
 
 async fn commit_txn_offsets(groups: Coordinator, request: TxnOffsetCommitRequest) -> Result<TxnOffsetCommitResponse> {
-    let (offsets, topic_ids) = messages::decode_new_offsets(request.topics.into_iter().map(Into::into).collect())?;
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        topics.push(topic.into());
+    }
+    let (offsets, topic_ids) = messages::decode_new_offsets(topics)?;
     let member = member(request.generation_id, request.member_id, request.group_instance_id);
     let producer = Some(ProducerIdentity { id: request.producer_id, epoch: request.producer_epoch });
     let command = Command::CommitOffsets { group: request.group_id, member, offsets, producer };
@@ -122,8 +126,13 @@ fn member(epoch: Option<u32>, member_id: String, instance_id: Option<String>) ->
 /// memory.
 fn partitions(topics: impl Iterator<Item = (String, Vec<u32>)>) -> Vec<TopicPartition> {
     let mut partitions = SortedSet::new();
-    for (name, indexes) in topics.filter(|(name, _)| check_topic_name(name).is_ok()) {
-        partitions.extend(indexes.into_iter().map(|index| TopicPartition::from((&*name, index))));
+    for (name, indexes) in topics {
+        if check_topic_name(&name).is_err() {
+            continue;
+        }
+        for index in indexes {
+            partitions.insert(TopicPartition::from((&*name, index)));
+        }
     }
     partitions.into_iter().collect()
 }

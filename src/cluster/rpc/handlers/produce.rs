@@ -76,12 +76,15 @@ impl ProduceHandler {
         let deadline = deadline.min(self.executor.now().after(MAX_RESULT_DELAY));
         self.executor.timeout_at(deadline, poll_fn(|context| poll_results(&mut topics, count, context))).await;
 
-        let responses = topics.into_iter().map(|PendingTopic { topic_id, batches }| TopicProduceResponse {
-            topic_id,
-            partition_responses: batches.into_iter().map(|batch| batch.into_response(self.node)).collect(),
-            ..TopicProduceResponse::default()
-        });
-        Ok(ProduceResponse { responses: responses.collect(), ..ProduceResponse::default() })
+        let mut responses = Vec::with_capacity(topics.len());
+        for PendingTopic { topic_id, batches } in topics {
+            let mut partition_responses = Vec::with_capacity(batches.len());
+            for batch in batches {
+                partition_responses.push(batch.into_response(self.node));
+            }
+            responses.push(TopicProduceResponse { topic_id, partition_responses, ..TopicProduceResponse::default() });
+        }
+        Ok(ProduceResponse { responses, ..ProduceResponse::default() })
     }
 
     fn append(&self, data: PartitionProduceData, options: AppendOptions) -> Result<Attempt> {

@@ -210,8 +210,14 @@ impl ReadService {
     ) -> Vec<Result<R>> {
         let topics = Arc::clone(&self.topics);
         let queries = queries.to_vec();
-        let read = move |query: PartitionQuery<T>| query.read(&topics, |replica| read(replica, query.spec));
-        self.executor.run_scan(move || queries.into_iter().map(read).collect()).await
+        let read_all = move || {
+            let mut results = Vec::with_capacity(queries.len());
+            for query in &queries {
+                results.push(query.read(&topics, |replica| read(replica, query.spec)));
+            }
+            results
+        };
+        self.executor.run_scan(read_all).await
     }
 
     /// For each result that `select` returns `true` for, confirms that this node was still the leader when the result
@@ -223,9 +229,16 @@ impl ReadService {
         select: impl Fn(&T, &R) -> bool,
     ) {
         let Some(cluster) = self.env.cluster() else { return };
-        let mut selected: Vec<_> = queries.iter().zip(results).collect();
-        selected.retain(|(query, result)| result.as_ref().is_ok_and(|value| select(&query.spec, value)));
-        let leaders: Vec<_> = selected.iter().filter_map(|(query, _)| query.leader(&self.topics).ok()).collect();
+        let mut selected = Vec::new();
+        let mut leaders = Vec::new();
+        for (query, result) in queries.iter().zip(results) {
+            if result.as_ref().is_ok_and(|value| select(&query.spec, value)) {
+                selected.push((query, result));
+                if let Ok(leader) = query.leader(&self.topics) {
+                    leaders.push(leader);
+                }
+            }
+        }
         let read_at = self.executor.now();
         let is_confirmed = |leader: &Arc<Replica>| {
             let confirmed_at = leader.leadership_confirmed_at(self.executor.now());
@@ -237,7 +250,7 @@ impl ReadService {
         let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
         let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
         let all_confirmed = || leaders.iter().all(is_confirmed);
-        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, all_confirmed).await;
+        let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;
 
         for (query, result) in selected {
             match query.leader(&self.topics) {

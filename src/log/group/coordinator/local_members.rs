@@ -65,7 +65,15 @@ struct Entry {
 
 impl State {
     fn upgrade<'a>(&self, ids: impl IntoIterator<Item = &'a LocalMemberId>) -> Vec<Arc<dyn LocalMember>> {
-        ids.into_iter().filter_map(|id| self.members.get(id)?.member.upgrade()).collect()
+        let mut members = Vec::new();
+        for id in ids {
+            if let Some(entry) = self.members.get(id)
+                && let Some(member) = entry.member.upgrade()
+            {
+                members.push(member);
+            }
+        }
+        members
     }
 
     fn ids_in_group(&self, group: &str) -> impl Iterator<Item = &LocalMemberId> {

@@ -228,8 +228,13 @@ impl GroupCoordinator {
 
     /// Returns an error for each corrupt record or range that was skipped while loading the shards.
     pub(crate) fn load_errors(&self) -> Vec<Error> {
-        let contexts = self.runtime.contexts_if_initialized().iter();
-        contexts.flat_map(|context| context.lock().inner.driver.load_errors().to_vec()).collect()
+        let mut errors = Vec::new();
+        for context in self.runtime.contexts_if_initialized() {
+            for error in context.lock().inner.driver.load_errors() {
+                errors.push(error.clone());
+            }
+        }
+        errors
     }
 
     /// Returns the log end offset of the partition that stores `group`, if this node coordinates it.
@@ -453,14 +458,17 @@ impl From<HeartbeatRequest> for GroupRequest {
 
 /// Returns a leave request for every member in the shard.
 fn leave_requests(shard: &GroupCoordinatorShard) -> Vec<HeartbeatRequest> {
-    let leave = |(group, member): (&String, &String)| HeartbeatRequest {
-        group: group.clone(),
-        member_id: member.clone(),
-        intent: HeartbeatIntent::LeaveTemporarily,
-        details: MemberDetails::default(),
-        report: MemberReport::default(),
-    };
-    shard.members().map(leave).collect()
+    let mut requests = Vec::new();
+    for (group, member) in shard.members() {
+        requests.push(HeartbeatRequest {
+            group: group.clone(),
+            member_id: member.clone(),
+            intent: HeartbeatIntent::LeaveTemporarily,
+            details: MemberDetails::default(),
+            report: MemberReport::default(),
+        });
+    }
+    requests
 }
 
 #[cfg(all(test, not(loom)))]

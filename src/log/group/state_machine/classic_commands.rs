@@ -98,14 +98,17 @@ fn write_events(state: &GroupCoordinatorShard, group: &str, record: Option<Class
 pub(super) fn describe(state: &GroupCoordinatorShard, group: String, classic: &ClassicGroup) -> GroupSnapshot {
     let ClassicGroupRecord { protocol_type, generation, protocol, members, .. } = classic.to_record();
     let is_consumer = protocol_type == CONSUMER_PROTOCOL_TYPE;
-    let members = members.into_iter().map(|member| describe_member(state, member, generation, is_consumer)).collect();
+    let mut snapshots = Vec::with_capacity(members.len());
+    for member in members {
+        snapshots.push(describe_member(state, member, generation, is_consumer));
+    }
     GroupSnapshot {
         group,
         state: classic.state(),
         epoch: generation,
         target_epoch: generation,
         assignor: Assignor::default(),
-        members,
+        members: snapshots,
         protocol: GroupProtocol::Classic { protocol_type, assignor: protocol },
     }
 }

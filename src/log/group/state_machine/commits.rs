@@ -107,8 +107,12 @@ pub(super) fn delete_offsets(
         }));
     }
     check_stable(group, &entry, partitions)?;
-    let existing = partitions.iter().filter(|partition| entry.offsets.get(partition).is_some());
-    let events = existing.map(|partition| offset_tombstone(group, partition)).collect();
+    let mut events = Vec::new();
+    for partition in partitions {
+        if entry.offsets.get(partition).is_some() {
+            events.push(offset_tombstone(group, partition));
+        }
+    }
     Ok((events, Reply::Done))
 }
 
@@ -117,7 +121,10 @@ pub(super) fn delete_group(state: &GroupCoordinatorShard, group: &str) -> Comman
     let Some(entry) = state.group(group) else { return Err(Error::UnknownGroup { group: group.to_owned() }) };
     let partitions: Vec<_> = entry.offsets.partitions().cloned().collect();
     check_stable(group, entry, &partitions)?;
-    let mut events: Vec<_> = partitions.iter().map(|partition| offset_tombstone(group, partition)).collect();
+    let mut events = Vec::new();
+    for partition in &partitions {
+        events.push(offset_tombstone(group, partition));
+    }
     events.extend(entry.tombstones(group));
     Ok((events, Reply::Done))
 }

@@ -144,7 +144,13 @@ impl ConsumerGroup {
 
     /// Returns the number of members that prefer `assignor`.
     fn votes_for(&self, assignor: Assignor) -> usize {
-        self.assignable_members().filter(|(.., details)| details.assignor == Some(assignor)).count()
+        let mut votes = 0;
+        for (.., details) in self.assignable_members() {
+            if details.assignor == Some(assignor) {
+                votes += 1;
+            }
+        }
+        votes
     }
 
     pub(super) fn state(&self) -> GroupState {
@@ -244,9 +250,13 @@ impl ConsumerGroup {
     }
 
     fn update_instance_owner(&mut self, instance_id: String) {
-        let members = self.members.iter().filter(|(_, member)| member.instance_id() == Some(&instance_id));
-        let latest = members.max_by_key(|(_, member)| member.details_offset);
-        if let Some((member_id, _)) = latest {
+        let mut latest = None;
+        for (member_id, member) in &self.members {
+            if member.instance_id() == Some(&instance_id) {
+                latest = latest.max(Some((member.details_offset, member_id)));
+            }
+        }
+        if let Some((_, member_id)) = latest {
             self.static_members.insert(instance_id, member_id.clone());
         } else {
             self.static_members.remove(&instance_id);

@@ -59,14 +59,18 @@ fn decide_heartbeat(state: &mut GroupCoordinatorShard, now: ClockReading, reques
 /// session timeout yet, so their sessions restart with the configured timeout.
 fn configure(state: &mut GroupCoordinatorShard, config: GroupConfig) {
     state.transient.config = config;
-    let member_timers = state.transient.timers.values_mut().flat_map(|member_timers| member_timers.values_mut());
     let elapsed = state.transient.clock.elapsed();
-    // A sequence number of 0 means that no heartbeat has arrived yet.
-    for timers in member_timers.filter(|timers| timers.last_sequence == 0) {
-        timers.session_timeout = config.session_timeout;
-        timers.session_deadline = elapsed + config.session_timeout;
-        if let Some(deadline) = timers.revocation_deadline {
-            timers.revocation_deadline = Some(deadline.max(timers.session_deadline));
+    for group_timers in state.transient.timers.values_mut() {
+        for timers in group_timers.values_mut() {
+            // A sequence number of 0 means that no heartbeat has arrived yet.
+            if timers.last_sequence != 0 {
+                continue;
+            }
+            timers.session_timeout = config.session_timeout;
+            timers.session_deadline = elapsed + config.session_timeout;
+            if let Some(deadline) = timers.revocation_deadline {
+                timers.revocation_deadline = Some(deadline.max(timers.session_deadline));
+            }
         }
     }
 }
@@ -104,9 +108,19 @@ fn describe(state: &GroupCoordinatorShard, group: String) -> CommandResult {
 }
 
 fn list(state: &GroupCoordinatorShard) -> Reply {
+    let mut ids = SortedSet::new();
+    for (id, _) in state.groups() {
+        ids.insert(id);
+    }
     // A classic group has no record until its first rebalance ends.
-    let ids: SortedSet<_> = state.groups().map(|(id, _)| id).chain(state.transient.classic.ids()).collect();
-    Reply::Groups(ids.into_iter().filter_map(|group| summarize(state, group)).collect())
+    ids.extend(state.transient.classic.ids());
+    let mut summaries = Vec::new();
+    for id in ids {
+        if let Some(summary) = summarize(state, id) {
+            summaries.push(summary);
+        }
+    }
+    Reply::Groups(summaries)
 }
 
 fn summarize(state: &GroupCoordinatorShard, group: &str) -> Option<GroupSummary> {

@@ -89,8 +89,10 @@ impl OffsetStore {
 
     /// Returns the partitions that have a committed or pending offset.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
-        let pending = self.pending.values().flat_map(SortedMap::keys);
-        let partitions: SortedSet<_> = self.committed.keys().chain(pending).collect();
+        let mut partitions: SortedSet<&TopicPartition> = self.committed.keys().collect();
+        for pending in self.pending.values() {
+            partitions.extend(pending.keys());
+        }
         partitions.into_iter()
     }
 

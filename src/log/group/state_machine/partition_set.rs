@@ -52,11 +52,21 @@ impl PartitionSet {
     }
 
     pub(crate) fn is_subset(&self, other: &Self) -> bool {
-        self.iter().all(|(topic, index)| other.contains(topic, index))
+        for (topic, index) in self.iter() {
+            if !other.contains(topic, index) {
+                return false;
+            }
+        }
+        true
     }
 
     pub(crate) fn intersects(&self, other: &Self) -> bool {
-        self.iter().any(|(topic, index)| other.contains(topic, index))
+        for (topic, index) in self.iter() {
+            if other.contains(topic, index) {
+                return true;
+            }
+        }
+        false
     }
 }
 

@@ -73,11 +73,10 @@ impl StagedGroup {
         if self.consumer_group.is_target_current() {
             return;
         }
-        let subscriptions: Vec<_> = self
-            .consumer_group
-            .assignable_members()
-            .map(|(member_id, member, details)| member_subscription(member_id, member.target(), details, resolver))
-            .collect();
+        let mut subscriptions = Vec::new();
+        for (member_id, member, details) in self.consumer_group.assignable_members() {
+            subscriptions.push(member_subscription(member_id, member.target(), details, resolver));
+        }
         let targets = assign::assign(self.consumer_group.assignor(), &subscriptions, resolver);
         for (subscription, target) in subscriptions.into_iter().zip(targets) {
             if target != subscription.previous_target {

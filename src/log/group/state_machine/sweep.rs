@@ -102,12 +102,15 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
     let mut removed = Vec::new();
     for (group, group_timers) in &state.transient.timers {
         let max_removals = (MAX_RECORDS_PER_COMMAND - events.len()) / TOMBSTONES_PER_MEMBER;
-        let expired: Vec<_> = group_timers
-            .iter()
-            .filter(|(_, timers)| timers.is_expired(elapsed))
-            .map(|(member_id, _)| member_id.clone())
-            .take(max_removals)
-            .collect();
+        let mut expired = Vec::new();
+        for (member_id, timers) in group_timers {
+            if expired.len() == max_removals {
+                break;
+            }
+            if timers.is_expired(elapsed) {
+                expired.push(member_id.clone());
+            }
+        }
         if expired.is_empty() {
             continue;
         }

@@ -87,8 +87,13 @@ impl TopicResolver {
 
     fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {
         let Ok(regex) = compile_pattern(pattern) else { return SortedSet::new() };
-        let topics = self.topics.0.iter().filter(|(_, topic)| !topic.is_internal);
-        topics.filter(|(name, _)| regex.is_match(name)).map(|(_, topic)| topic.id).collect()
+        let mut matching = SortedSet::new();
+        for (name, topic) in &self.topics.0 {
+            if !topic.is_internal && regex.is_match(name) {
+                matching.insert(topic.id);
+            }
+        }
+        matching
     }
 
     /// Returns all partitions of `topics`.

@@ -55,10 +55,15 @@ pub(crate) enum RaftRecord {
 
 impl RaftRecord {
     /// Returns the records of a [`Persist`] in append order.
-    pub(crate) fn from_persist(persist: &Persist) -> impl Iterator<Item = Self> {
-        let entries = persist.entries.iter().cloned().map(Self::Entry);
-        let hard_state = persist.hard_state.map(Self::HardState);
-        hard_state.into_iter().chain(entries)
+    pub(crate) fn from_persist(persist: &Persist) -> Vec<Self> {
+        let mut records = Vec::with_capacity(persist.entries.len() + 1);
+        if let Some(hard_state) = persist.hard_state {
+            records.push(Self::HardState(hard_state));
+        }
+        for entry in &persist.entries {
+            records.push(Self::Entry(entry.clone()));
+        }
+        records
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -94,7 +94,11 @@ fn put_keys(keys: &[ReplicaKey], into: &mut Vec<u8>) {
 
 fn read_keys(reader: &mut FieldReader<'_>) -> Result<Vec<ReplicaKey>, String> {
     let count = reader.u8("the number of members")?;
-    (0..count).map(|_| ReplicaKey::decode(reader)).collect()
+    let mut keys = Vec::new();
+    for _ in 0..count {
+        keys.push(ReplicaKey::decode(reader)?);
+    }
+    Ok(keys)
 }
 
 /// A request to [`MetadataQuorum::change_voters`](super::MetadataQuorum::change_voters).

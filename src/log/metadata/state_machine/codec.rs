@@ -366,7 +366,11 @@ pub(super) fn read_array<T>(
     read_element: fn(&mut FieldReader<'_>) -> DecodeResult<T>,
 ) -> DecodeResult<Vec<T>> {
     let count = reader.u32(count_field)?;
-    (0..count).map(|_| read_element(reader)).collect()
+    let mut elements = Vec::new();
+    for _ in 0..count {
+        elements.push(read_element(reader)?);
+    }
+    Ok(elements)
 }
 
 pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) {

@@ -67,8 +67,12 @@ fn choose(
 
     // A high watermark from before the latest known loss may refer to records that were given up.
     let loss_epoch = topic.accepted_loss_epoch(comparison.partition);
-    let current_logs = logs.iter().filter(|log| log.caught_up_epoch >= loss_epoch);
-    let committed_offset = current_logs.map(|log| log.high_watermark).max().unwrap_or_default();
+    let mut committed_offset = Offset::ZERO;
+    for log in &logs {
+        if log.caught_up_epoch >= loss_epoch {
+            committed_offset = committed_offset.max(log.high_watermark);
+        }
+    }
     let shows_loss = |log: &ReplicaLog| partition.is_suspect(log.node) || log.end_offset < committed_offset;
 
     let candidates = partition.candidates();
@@ -103,6 +107,11 @@ fn best_log(logs: &[ReplicaLog], committed_offset: Offset) -> Option<ReplicaLog>
         let reaches_committed_offset = log.end_offset >= committed_offset;
         (reaches_committed_offset, log.caught_up_epoch, log.end_offset, !log.is_corrupt)
     };
-    // `max_by_key` returns the last of several equal elements, so search in reverse.
-    logs.iter().copied().rev().max_by_key(rank)
+    let mut best = logs.first()?;
+    for log in logs {
+        if rank(log) > rank(best) {
+            best = log;
+        }
+    }
+    Some(*best)
 }

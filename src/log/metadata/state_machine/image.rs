@@ -232,7 +232,20 @@ impl MetadataImage {
 
     /// Returns the number of partitions that are being reassigned.
     pub(crate) fn reassignment_count(&self) -> usize {
-        self.topics().flat_map(|topic| &topic.partitions).filter(|partition| partition.reassignment.is_some()).count()
+        self.count_partitions(&|partition| partition.reassignment.is_some())
+    }
+
+    /// Returns the number of partitions, over all topics, that satisfy `predicate`.
+    pub(crate) fn count_partitions(&self, predicate: &dyn Fn(&PartitionImage) -> bool) -> usize {
+        let mut count = 0;
+        for topic in self.topics() {
+            for partition in &topic.partitions {
+                if predicate(partition) {
+                    count += 1;
+                }
+            }
+        }
+        count
     }
 
     /// Returns a node's epoch (Kafka's broker epoch) if the node is active, that is, neither fenced nor shut down.
@@ -252,7 +265,13 @@ impl MetadataImage {
 
     /// Returns the ids of the active nodes in ascending order.
     pub(crate) fn active_nodes(&self) -> Vec<NodeId> {
-        self.nodes().filter(|node| node.is_active()).map(|node| node.registration.id).collect()
+        let mut active = Vec::new();
+        for node in self.nodes() {
+            if node.is_active() {
+                active.push(node.registration.id);
+            }
+        }
+        active
     }
 
     /// Returns a registered node, or `StaleNodeEpoch` if `epoch` is not its current node epoch.

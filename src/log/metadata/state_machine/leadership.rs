@@ -72,7 +72,7 @@ fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> 
     let partition = changes.get(request.topic_id, request.partition).ok_or(IsrRejection::UnknownPartition)?;
     check_isr_change(changes.image, sender, partition, request)?;
     let state = changes.change(request.topic_id, request.partition, &|change| {
-        change.set_isr(|replica| is_proposed(request, *replica));
+        change.set_isr(&|replica| is_proposed(request, *replica));
         // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
         // are rejected.
         change.bump_partition_epoch();

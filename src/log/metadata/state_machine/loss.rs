@@ -43,7 +43,7 @@ pub(super) fn report_divergence(
     let mut report = previous_report.including(offsets.start, Some(offsets.end));
     let active_nodes = image.active_nodes();
     let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
-    change.set_isr(|node| *node != follower && current.state.isr.contains(node));
+    change.set_isr(&|node| *node != follower && current.state.isr.contains(node));
 
     // The loss is identified by a new leader epoch, in which the follower cannot have caught up. Acknowledging that
     // epoch then allows the follower to truncate.

@@ -122,8 +122,7 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
 }
 
 fn holds_replicas(image: &MetadataImage, node: NodeId) -> bool {
-    let mut partitions = image.topics().flat_map(|topic| &topic.partitions);
-    partitions.any(|partition| partition.state.replicas.contains(&node))
+    image.count_partitions(&|partition| partition.state.replicas.contains(&node)) > 0
 }
 
 pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat: Heartbeat) -> ControllerResult {
@@ -172,7 +171,10 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
         active_nodes.extend(nodes);
         sort_by(&mut active_nodes, Ord::cmp);
     }
-    let mut events: Vec<_> = nodes.iter().map(|&node| Event::NodeStatusChanged { node, status }).collect();
+    let mut events = Vec::new();
+    for &node in nodes {
+        events.push(Event::NodeStatusChanged { node, status });
+    }
     // The partitions need no edit beyond adapting them to the active nodes.
     events.extend(change_partitions(image, &active_nodes, &|_, _| {}));
     events

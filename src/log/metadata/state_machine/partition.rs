@@ -105,7 +105,7 @@ impl PartitionImage {
 
     /// Returns the replicas that have all committed records, unless they have lost data.
     pub(crate) fn candidates(&self) -> Vec<NodeId> {
-        self.filter_replicas(|node| self.is_electable(*node))
+        self.filter_replicas(&|node| self.is_electable(*node))
     }
 
     /// Returns `true` if the ISR is smaller than the replica count, not counting replicas that are being added.
@@ -114,18 +114,24 @@ impl PartitionImage {
     }
 
     /// Returns the replicas that satisfy `predicate`, in assignment order.
-    fn filter_replicas(&self, predicate: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        self.state.replicas.iter().copied().filter(predicate).collect()
+    fn filter_replicas(&self, predicate: &dyn Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let mut replicas = Vec::new();
+        for node in &self.state.replicas {
+            if predicate(node) {
+                replicas.push(*node);
+            }
+        }
+        replicas
     }
 
     /// Returns the replicas that are in `subset` or equal to `added`, in assignment order.
     fn subset_with(&self, subset: &[NodeId], added: NodeId) -> Vec<NodeId> {
-        self.filter_replicas(|node| *node == added || subset.contains(node))
+        self.filter_replicas(&|node| *node == added || subset.contains(node))
     }
 
     /// Returns the replicas that are in `subset`, except for `removed`, in assignment order.
     fn subset_without(&self, subset: &[NodeId], removed: NodeId) -> Vec<NodeId> {
-        self.filter_replicas(|node| *node != removed && subset.contains(node))
+        self.filter_replicas(&|node| *node != removed && subset.contains(node))
     }
 
     /// Returns the number of `nodes` that are in the ISR.
@@ -149,7 +155,7 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Replaces the ISR, and updates the ELR and the untrusted replicas to match.
-    pub(super) fn set_isr(&mut self, is_member: impl Fn(&NodeId) -> bool) {
+    pub(super) fn set_isr(&mut self, is_member: &dyn Fn(&NodeId) -> bool) {
         let isr = self.next.filter_replicas(is_member);
         if isr.len() >= self.min_isr {
             // Records can be committed without the other replicas, so none of them stays electable.
@@ -158,7 +164,7 @@ impl<'a> PartitionChange<'a> {
             self.next.suspect_replicas.clear();
         } else {
             self.next.state.eligible_leaders =
-                self.next.filter_replicas(|node| self.next.is_trusted(*node) && !isr.contains(node));
+                self.next.filter_replicas(&|node| self.next.is_trusted(*node) && !isr.contains(node));
             self.next.untrusted_replicas.retain(|node| !isr.contains(node));
             self.next.suspect_replicas.retain(|node| !isr.contains(node));
         }
@@ -244,11 +250,11 @@ impl<'a> PartitionChange<'a> {
         let next = &mut self.next;
         next.state.replicas = replicas;
         // Each subset loses the removed replicas, and takes on the new assignment order.
-        next.state.isr = next.filter_replicas(|node| next.state.isr.contains(node));
-        next.state.eligible_leaders = next.filter_replicas(|node| next.state.eligible_leaders.contains(node));
-        next.untrusted_replicas = next.filter_replicas(|node| next.untrusted_replicas.contains(node));
-        next.suspect_replicas = next.filter_replicas(|node| next.suspect_replicas.contains(node));
-        next.offline_replicas = next.filter_replicas(|node| next.offline_replicas.contains(node));
+        next.state.isr = next.filter_replicas(&|node| next.state.isr.contains(node));
+        next.state.eligible_leaders = next.filter_replicas(&|node| next.state.eligible_leaders.contains(node));
+        next.untrusted_replicas = next.filter_replicas(&|node| next.untrusted_replicas.contains(node));
+        next.suspect_replicas = next.filter_replicas(&|node| next.suspect_replicas.contains(node));
+        next.offline_replicas = next.filter_replicas(&|node| next.offline_replicas.contains(node));
 
         if !next.state.replicas.contains(&next.last_known_leader) {
             if let Some(&in_sync) = next.state.isr.first() {
@@ -296,7 +302,7 @@ impl<'a> PartitionChange<'a> {
         let successor = candidates.find(|other| *other != node && self.is_available(*other));
         let Some(successor) = successor else { return };
         if !state.isr.contains(&successor) {
-            self.set_isr(|replica| *replica == successor);
+            self.set_isr(&|replica| *replica == successor);
         }
         self.next.state.leader = Some(successor);
     }
@@ -307,7 +313,7 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn remove_unwritable(&mut self, node: NodeId) {
         let others = self.next.subset_without(&self.next.state.isr, node);
         if others.len() >= self.min_isr.max(1) {
-            self.set_isr(|replica| others.contains(replica));
+            self.set_isr(&|replica| others.contains(replica));
             // The leader must forget the replica's earlier fetches, or it would keep waiting for the replica.
             self.bump_leader_epoch();
         }
@@ -365,8 +371,8 @@ impl<'a> PartitionChange<'a> {
 
     /// Removes unavailable replicas from the ISR, and elects a leader if one is needed.
     fn update_leader(&mut self) {
-        let isr = self.next.filter_replicas(|node| self.next.state.isr.contains(node) && self.is_available(*node));
-        self.set_isr(|node| isr.contains(node));
+        let isr = self.next.filter_replicas(&|node| self.next.state.isr.contains(node) && self.is_available(*node));
+        self.set_isr(&|node| isr.contains(node));
         self.restore_sole_replica();
         let has_leader_in_isr = self.next.state.leader.is_some_and(|leader| isr.contains(&leader));
         if !has_leader_in_isr {
@@ -397,7 +403,7 @@ impl<'a> PartitionChange<'a> {
         mutants::inject!(CLUSTER_INELIGIBLE_LEADER, candidates = &state.replicas);
         let leader = candidates.iter().copied().find(|node| self.is_available(*node))?;
         if !state.isr.contains(&leader) {
-            self.set_isr(|node| *node == leader);
+            self.set_isr(&|node| *node == leader);
         }
         self.bump_leader_epoch();
         Some(leader)

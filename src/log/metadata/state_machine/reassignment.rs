@@ -50,8 +50,11 @@ pub(super) fn alter(
     if added_bytes > 0 {
         check_capacity(image, added_bytes)?;
     }
-    let events = topics.into_iter().map(|(id, partitions)| Event::PartitionsChanged { id, partitions });
-    Ok((events.collect(), Reply::Done))
+    let mut events = Vec::new();
+    for (id, partitions) in topics {
+        events.push(Event::PartitionsChanged { id, partitions });
+    }
+    Ok((events, Reply::Done))
 }
 
 fn find_partition<'a>(image: &'a MetadataImage, name: &TopicPartition) -> Result<(&'a TopicImage, &'a PartitionImage)> {
@@ -106,10 +109,17 @@ fn check_target(
 /// Gives the default replication factor to internal topics that were created with fewer nodes.
 pub(super) fn grow_internal_topics(image: &MetadataImage) -> Vec<Event> {
     let default = default_replication_factor(image);
-    let topics_to_grow: Vec<_> =
-        image.topics().filter(|topic| topic.replication_factor() < default && is_internal(&topic.name)).collect();
-    let mut partitions = topics_to_grow.iter().flat_map(|topic| &topic.partitions);
-    if partitions.any(|partition| partition.target_replicas().len() < default as usize) {
+    let mut topics_to_grow = Vec::new();
+    let mut lacks_replicas = false;
+    for topic in image.topics() {
+        if topic.replication_factor() < default && is_internal(&topic.name) {
+            topics_to_grow.push(topic);
+            for partition in &topic.partitions {
+                lacks_replicas |= partition.target_replicas().len() < default as usize;
+            }
+        }
+    }
+    if lacks_replicas {
         let plan = planner::plan_internal_topics(image);
         let targets = plan.into_iter().map(|(name, target)| (name, Some(target))).collect();
         return match alter(image, &targets, /* throttle */ None) {
@@ -206,8 +216,7 @@ pub(super) fn unregister(image: &MetadataImage, node: NodeId) -> ControllerResul
         return Ok((Vec::new(), Reply::Done));
     }
     let registered = find_node(image, node)?;
-    let partitions = image.topics().flat_map(|topic| &topic.partitions);
-    let replicas = partitions.filter(|partition| partition.state.replicas.contains(&node)).count();
+    let replicas = image.count_partitions(&|partition| partition.state.replicas.contains(&node));
     if replicas > 0 {
         return Err(invalid(format!(
             "cannot unregister node {node}: it holds {replicas} replicas; \

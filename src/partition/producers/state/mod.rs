@@ -330,8 +330,13 @@ impl ProducerState {
     }
 
     pub(crate) fn open_transactions(&self) -> Vec<OpenTransaction> {
-        let open = self.entries.iter().filter(|(_, producer)| producer.txn_first_offset.is_some());
-        open.map(|(id, producer)| OpenTransaction { producer_id: *id, epoch: producer.epoch }).collect()
+        let mut open = Vec::new();
+        for (id, producer) in &self.entries {
+            if producer.txn_first_offset.is_some() {
+                open.push(OpenTransaction { producer_id: *id, epoch: producer.epoch });
+            }
+        }
+        open
     }
 
     pub(crate) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {

@@ -40,8 +40,17 @@ pub(super) fn assign(
 }
 
 fn subscribed_topics<'a>(subscriptions: &[MemberSubscription], resolver: &'a TopicResolver) -> SubscribedTopics<'a> {
-    let ids: SortedSet<_> = subscriptions.iter().flat_map(|subscription| &subscription.topics).collect();
-    ids.into_iter().filter_map(|id| Some((*id, resolver.topic(*id)?))).collect()
+    let mut topics = SubscribedTopics::new();
+    for subscription in subscriptions {
+        for id in &subscription.topics {
+            if !topics.contains_key(id)
+                && let Some(topic) = resolver.topic(*id)
+            {
+                topics.insert(*id, topic);
+            }
+        }
+    }
+    topics
 }
 
 #[cfg(test)]

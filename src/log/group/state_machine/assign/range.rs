@@ -23,7 +23,12 @@ pub(super) fn assign(subscriptions: &[MemberSubscription], topics: &SubscribedTo
     });
     let mut targets = vec![PartitionSet::default(); subscriptions.len()];
     for (id, topic) in topics {
-        let members: Vec<_> = order.iter().copied().filter(|index| subscriptions[*index].topics.contains(id)).collect();
+        let mut members = Vec::new();
+        for &index in &order {
+            if subscriptions[index].topics.contains(id) {
+                members.push(index);
+            }
+        }
         assign_topic(*id, topic.partitions, subscriptions, &members, &mut targets);
     }
     targets
@@ -45,8 +50,12 @@ fn assign_topic(
     // The members that may need more partitions, each with the number that it lacks for the base share.
     let mut unfilled = Vec::new();
     for member in members {
-        let owned = subscriptions[*member].previous_target.for_topic(id).filter(|partition| *partition < partitions);
-        let owned: Vec<_> = owned.filter(|partition| !is_assigned[*partition as usize]).collect();
+        let mut owned = Vec::new();
+        for partition in subscriptions[*member].previous_target.for_topic(id) {
+            if partition < partitions && !is_assigned[partition as usize] {
+                owned.push(partition);
+            }
+        }
         let mut retained = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(base_share);
         if owned.len() > base_share as usize && extra > 0 {
             extra -= 1;
@@ -54,7 +63,7 @@ fn assign_topic(
         } else {
             unfilled.push((*member, base_share - retained));
         }
-        for partition in owned.into_iter().take(retained as usize) {
+        for &partition in &owned[..retained as usize] {
             is_assigned[partition as usize] = true;
             targets[*member].insert(id, partition);
         }

@@ -24,10 +24,15 @@ pub(crate) struct ClassicGroups {
 impl ClassicGroups {
     /// Restores the groups that have members, and starts their sessions.
     pub(crate) fn load<'a>(records: impl Iterator<Item = (&'a String, &'a ClassicGroupRecord)>) -> Self {
-        let records = records.filter(|(_, record)| !record.members.is_empty());
-        let groups: SortedMap<_, _> =
-            records.map(|(id, record)| (id.clone(), ClassicGroup::new(id, record, Duration::ZERO))).collect();
-        let total_bytes = groups.values().map(ClassicGroup::size).sum();
+        let mut groups = SortedMap::new();
+        let mut total_bytes = 0;
+        for (id, record) in records {
+            if !record.members.is_empty() {
+                let group = ClassicGroup::new(id, record, Duration::ZERO);
+                total_bytes += group.size();
+                groups.insert(id.clone(), group);
+            }
+        }
         Self { groups, total_bytes, wakes_waiters: false }
     }
 

@@ -77,7 +77,8 @@ enum PathSearch {
 impl Plan {
     pub(super) fn new(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Self {
         let mut rack_indexes: SortedMap<&str, usize> = SortedMap::new();
-        for rack in subscriptions.iter().filter_map(|subscription| subscription.rack.as_deref()) {
+        for subscription in subscriptions {
+            let Some(rack) = subscription.rack.as_deref() else { continue };
             let next = rack_indexes.len();
             rack_indexes.entry(rack).or_insert(next);
         }
@@ -88,8 +89,10 @@ impl Plan {
         }
         let mut subscribers: SortedMap<TopicId, Vec<usize>> = SortedMap::new();
         for (index, subscription) in subscriptions.iter().enumerate() {
-            for topic in subscription.topics.iter().filter(|topic| topics.contains_key(topic)) {
-                subscribers.entry(*topic).or_default().push(index);
+            for topic in &subscription.topics {
+                if topics.contains_key(topic) {
+                    subscribers.entry(*topic).or_default().push(index);
+                }
             }
         }
         let mut class_by_subscribers: SortedMap<Vec<usize>, usize> = SortedMap::new();
@@ -100,8 +103,14 @@ impl Plan {
             let class = *class_by_subscribers.entry(members).or_insert(next);
             first_index.insert(topic, partitions.len());
             for index in 0..topics[&topic].partitions {
-                let replica_racks = topics[&topic].racks.get(index as usize).into_iter().flatten();
-                let racks = replica_racks.filter_map(|rack| rack_indexes.get(rack.as_str()).copied()).collect();
+                let mut racks = Vec::new();
+                if let Some(replica_racks) = topics[&topic].racks.get(index as usize) {
+                    for rack in replica_racks {
+                        if let Some(rack_index) = rack_indexes.get(rack.as_str()) {
+                            racks.push(*rack_index);
+                        }
+                    }
+                }
                 partitions.push(PlannedPartition { topic, index, class, racks, previous_owner: None, owner: None });
             }
         }
@@ -161,11 +170,16 @@ impl Plan {
         // searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
         loop {
-            let unsettled = (0..self.load.len()).filter(|member| !is_settled[*member]);
-            // On a tie, take the member with the lowest index.
-            let most_loaded = unsettled.clone().max_by_key(|member| (self.load[*member], Reverse(*member)));
-            let Some(from) = most_loaded else { return };
-            let min_load = unsettled.map(|member| self.load[member]).min().unwrap_or(0);
+            let mut most_loaded = None;
+            let mut min_load = usize::MAX;
+            for (member, &load) in self.load.iter().enumerate() {
+                if !is_settled[member] {
+                    // On a tie, take the member with the lowest index.
+                    most_loaded = most_loaded.max(Some((load, Reverse(member))));
+                    min_load = min_load.min(load);
+                }
+            }
+            let Some((_, Reverse(from))) = most_loaded else { return };
             self.visits += self.load.len();
             if self.load[from] < min_load + 2 {
                 return;
@@ -247,11 +261,16 @@ impl Plan {
 
     /// Swaps the owners of moved partitions if that puts more of them in a rack that has a replica.
     pub(super) fn align_racks(&mut self) {
-        let has_moved = |partition: &PlannedPartition| partition.owner != partition.previous_owner;
-        let moved: Vec<_> =
-            (0..self.partitions.len()).filter(|partition| has_moved(&self.partitions[*partition])).collect();
-        let mismatched: Vec<_> =
-            moved.iter().copied().filter(|partition| self.is_rack_mismatched(*partition)).collect();
+        let mut moved = Vec::new();
+        let mut mismatched = Vec::new();
+        for (index, partition) in self.partitions.iter().enumerate() {
+            if partition.owner != partition.previous_owner {
+                moved.push(index);
+                if self.is_rack_mismatched(index) {
+                    mismatched.push(index);
+                }
+            }
+        }
         for partition in mismatched {
             if !self.is_rack_mismatched(partition) {
                 continue;
