@@ -26,16 +26,11 @@ const DEFAULT_IO_BUFFER_SIZE: usize = 256 << 10;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-#[non_exhaustive]
 pub struct CleanerConfig {
-    /// See [`dedupe_buffer_size()`](Self::dedupe_buffer_size()).
-    pub dedupe_buffer_size: usize,
-    /// See [`io_buffer_size()`](Self::io_buffer_size()).
-    pub io_buffer_size: usize,
-    /// See [`max_io_bytes_per_second()`](Self::max_io_bytes_per_second()).
-    pub max_io_bytes_per_second: Option<u64>,
-    /// See [`backoff()`](Self::backoff()).
-    pub backoff: Duration,
+    pub(crate) dedupe_buffer_size: usize,
+    pub(crate) io_buffer_size: usize,
+    pub(crate) max_io_bytes_per_second: Option<u64>,
+    pub(crate) backoff: Duration,
 }
 
 impl Default for CleanerConfig {

@@ -14,45 +14,27 @@ use crate::util::collections::SortedSet;
 /// use taffrail::config::ClusterConfig;
 /// use taffrail::types::NodeId;
 /// let cluster = ClusterConfig::new("shop", [NodeId(1)]).session_timeout(Duration::from_secs(6));
-/// assert_eq!(cluster.voters, [NodeId(1)]);
+/// assert_eq!(cluster.get_voters(), [NodeId(1)]);
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-#[non_exhaustive]
 pub struct ClusterConfig {
-    /// The cluster id (Kafka: `cluster.id`). Requests from other clusters are rejected.
-    pub id: String,
-    /// The voters that create the cluster, and through which a new node finds it (Kafka:
-    /// `controller.quorum.bootstrap.servers`). Changing this list does not change the voters of an existing cluster.
-    pub voters: Vec<NodeId>,
-    /// See [`election_timeout()`](Self::election_timeout()).
-    pub election_timeout: Duration,
-    /// See [`metadata_snapshot_interval()`](Self::metadata_snapshot_interval()).
-    pub metadata_snapshot_interval: u64,
-    /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
-    pub heartbeat_interval: Duration,
-    /// See [`session_timeout()`](Self::session_timeout()).
-    pub session_timeout: Duration,
-    /// See [`max_replica_lag()`](Self::max_replica_lag()).
-    pub max_replica_lag: Duration,
-    /// See [`max_fetch_wait()`](Self::max_fetch_wait()).
-    pub max_fetch_wait: Duration,
-    /// See [`request_timeout()`](Self::request_timeout()).
-    pub request_timeout: Duration,
-    /// See [`api_timeout()`](Self::api_timeout()).
-    pub api_timeout: Duration,
-    /// See [`retry_backoff()`](Self::retry_backoff()).
-    pub retry_backoff: Duration,
-    /// See [`shutdown_timeout()`](Self::shutdown_timeout()).
-    pub shutdown_timeout: Duration,
-    /// See [`offsets_topic_partitions()`](Self::offsets_topic_partitions()).
-    pub offsets_topic_partitions: u32,
-    /// See [`transaction_topic_partitions()`](Self::transaction_topic_partitions()).
-    pub transaction_topic_partitions: u32,
-    /// See [`internal_topic_durability()`](Self::internal_topic_durability()).
-    pub internal_topic_durability: Durability,
-    /// See [`fetch_from_followers()`](Self::fetch_from_followers()).
-    pub fetch_from_followers: bool,
+    pub(crate) id: String,
+    pub(crate) voters: Vec<NodeId>,
+    pub(crate) election_timeout: Duration,
+    pub(crate) metadata_snapshot_interval: u64,
+    pub(crate) heartbeat_interval: Duration,
+    pub(crate) session_timeout: Duration,
+    pub(crate) max_replica_lag: Duration,
+    pub(crate) max_fetch_wait: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) api_timeout: Duration,
+    pub(crate) retry_backoff: Duration,
+    pub(crate) shutdown_timeout: Duration,
+    pub(crate) offsets_topic_partitions: u32,
+    pub(crate) transaction_topic_partitions: u32,
+    pub(crate) internal_topic_durability: Durability,
+    pub(crate) fetch_from_followers: bool,
 }
 
 impl ClusterConfig {
@@ -62,8 +44,13 @@ impl ClusterConfig {
     /// The default `metadata_snapshot_interval`, in entries of the metadata log.
     pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: u64 = 1000;
 
-    /// Creates a configuration with the default timeouts. Nodes other than the [voters](Self::voters) need not be
-    /// listed: they register with the controller when they start.
+    /// Creates a configuration with the default timeouts.
+    ///
+    /// `id` is the cluster id (Kafka: `cluster.id`). Requests from other clusters are rejected.
+    ///
+    /// `voters` create the cluster, and a new node finds it through them (Kafka:
+    /// `controller.quorum.bootstrap.servers`). Changing this list does not change the voters of an existing cluster.
+    /// Other nodes need not be listed: they register with the controller when they start.
     ///
     /// A cluster with more than one voter requires the `raft` feature. Three voters tolerate the failure of one, and
     /// five tolerate two.
@@ -204,6 +191,18 @@ impl ClusterConfig {
     pub const fn fetch_from_followers(mut self, enabled: bool) -> Self {
         self.fetch_from_followers = enabled;
         self
+    }
+
+    /// Returns the cluster id.
+    #[must_use]
+    pub fn get_id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the voters that were passed to [`new`](Self::new).
+    #[must_use]
+    pub fn get_voters(&self) -> &[NodeId] {
+        &self.voters
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -25,12 +25,11 @@ use crate::types::named_variants;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct DiskQuota {
     /// The limit in bytes.
-    pub max_bytes: u64,
+    pub(crate) max_bytes: u64,
     /// The action that the log takes at the limit.
-    pub policy: QuotaPolicy,
+    pub(crate) policy: QuotaPolicy,
 }
 
 /// The action that a log takes when it reaches its [`DiskQuota`].
@@ -51,7 +50,7 @@ pub enum QuotaPolicy {
 named_variants!(QuotaPolicy { RejectWrites = "reject-writes", DeleteOldest = "delete-oldest" });
 
 impl DiskQuota {
-    /// Creates a quota. `max_bytes` must be greater than zero.
+    /// Creates a quota of `max_bytes`, which must be greater than zero. The log applies `policy` at that limit.
     #[must_use]
     pub const fn new(max_bytes: u64, policy: QuotaPolicy) -> Self {
         Self { max_bytes, policy }

@@ -19,18 +19,12 @@ use crate::error::Result;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-#[non_exhaustive]
 pub struct GroupConfig {
-    /// See [`session_timeout()`](Self::session_timeout()).
-    pub session_timeout: Duration,
-    /// See [`heartbeat_interval()`](Self::heartbeat_interval()).
-    pub heartbeat_interval: Duration,
-    /// See [`offsets_retention()`](Self::offsets_retention()).
-    pub offsets_retention: Duration,
-    /// See [`max_members()`](Self::max_members()).
-    pub max_members: usize,
-    /// See [`initial_rebalance_delay()`](Self::initial_rebalance_delay()).
-    pub initial_rebalance_delay: Duration,
+    pub(crate) session_timeout: Duration,
+    pub(crate) heartbeat_interval: Duration,
+    pub(crate) offsets_retention: Duration,
+    pub(crate) max_members: usize,
+    pub(crate) initial_rebalance_delay: Duration,
 }
 
 impl Default for GroupConfig {

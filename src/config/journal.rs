@@ -16,7 +16,7 @@ const MAX_BYTES: u64 = 2 << 30;
 /// let log = taffrail::Log::builder(&directory).journal(JournalConfig::new().max_bytes(16 << 20)).open()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct JournalConfig {
     pub(crate) max_bytes: u64,

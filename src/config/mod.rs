@@ -12,6 +12,7 @@
 //! | [`ClusterConfig`] | the id, voters and timeouts of a cluster |
 //!
 //! Start from the defaults and chain setters. Each setter documents its default and the equivalent Kafka property.
+//! The configurations that a log returns have a getter for each setter, such as [`PartitionConfig::get_retention`].
 //! [`TopicConfig::set`] accepts Kafka's property names and values as text, and so do the builders of producers,
 //! consumers and readers. With the `serde` feature, the properties can come from a file; see `Settings`.
 //!
@@ -171,50 +172,28 @@ named_variants!(TimestampType { CreateTime = "CreateTime", LogAppendTime = "LogA
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-#[non_exhaustive]
 pub struct PartitionConfig {
-    /// See [`durability()`](Self::durability()).
-    pub durability: Durability,
-    /// See [`high_watermark_mode()`](Self::high_watermark_mode()).
-    pub high_watermark_mode: HighWatermarkMode,
-    /// See [`cleanup_policy()`](Self::cleanup_policy()).
-    pub cleanup_policy: CleanupPolicy,
-    /// See [`retention()`](Self::retention()).
-    pub retention: Retention,
-    /// See [`segment_bytes()`](Self::segment_bytes()).
-    pub segment_bytes: u32,
-    /// See [`max_segment_age()`](Self::max_segment_age()).
-    pub max_segment_age: Option<Duration>,
-    /// See [`index_interval_bytes()`](Self::index_interval_bytes()).
-    pub index_interval_bytes: u32,
-    /// See [`segment_index_bytes()`](Self::segment_index_bytes()).
-    pub segment_index_bytes: u32,
-    /// See [`max_message_bytes()`](Self::max_message_bytes()).
-    pub max_message_bytes: u32,
-    /// See [`max_decompressed_bytes()`](Self::max_decompressed_bytes()).
-    pub max_decompressed_bytes: usize,
-    /// See [`timestamp_type()`](Self::timestamp_type()).
-    pub timestamp_type: TimestampType,
-    /// See [`max_timestamp_before()`](Self::max_timestamp_before()).
-    pub max_timestamp_before: Option<Duration>,
-    /// See [`max_timestamp_after()`](Self::max_timestamp_after()).
-    pub max_timestamp_after: Option<Duration>,
-    /// See [`flush_interval()`](Self::flush_interval()).
-    pub flush_interval: Duration,
-    /// See [`checkpoint_interval()`](Self::checkpoint_interval()).
-    pub checkpoint_interval: Duration,
-    /// See [`index_idle_timeout()`](Self::index_idle_timeout()).
-    pub index_idle_timeout: Duration,
-    /// See [`producer_id_expiration()`](Self::producer_id_expiration()).
-    pub producer_id_expiration: Duration,
-    /// See [`min_cleanable_dirty_ratio()`](Self::min_cleanable_dirty_ratio()).
-    pub min_cleanable_dirty_ratio: Ratio,
-    /// See [`min_compaction_lag()`](Self::min_compaction_lag()).
-    pub min_compaction_lag: Duration,
-    /// See [`max_compaction_lag()`](Self::max_compaction_lag()).
-    pub max_compaction_lag: Option<Duration>,
-    /// See [`delete_retention()`](Self::delete_retention()).
-    pub delete_retention: Duration,
+    pub(crate) durability: Durability,
+    pub(crate) high_watermark_mode: HighWatermarkMode,
+    pub(crate) cleanup_policy: CleanupPolicy,
+    pub(crate) retention: Retention,
+    pub(crate) segment_bytes: u32,
+    pub(crate) max_segment_age: Option<Duration>,
+    pub(crate) index_interval_bytes: u32,
+    pub(crate) segment_index_bytes: u32,
+    pub(crate) max_message_bytes: u32,
+    pub(crate) max_decompressed_bytes: usize,
+    pub(crate) timestamp_type: TimestampType,
+    pub(crate) max_timestamp_before: Option<Duration>,
+    pub(crate) max_timestamp_after: Option<Duration>,
+    pub(crate) flush_interval: Duration,
+    pub(crate) checkpoint_interval: Duration,
+    pub(crate) index_idle_timeout: Duration,
+    pub(crate) producer_id_expiration: Duration,
+    pub(crate) min_cleanable_dirty_ratio: Ratio,
+    pub(crate) min_compaction_lag: Duration,
+    pub(crate) max_compaction_lag: Option<Duration>,
+    pub(crate) delete_retention: Duration,
 }
 
 impl Default for PartitionConfig {
@@ -430,6 +409,132 @@ impl PartitionConfig {
     pub const fn delete_retention(mut self, retention: Duration) -> Self {
         self.delete_retention = retention;
         self
+    }
+
+    /// Returns the value of [`durability`](Self::durability()).
+    #[must_use]
+    pub const fn get_durability(&self) -> Durability {
+        self.durability
+    }
+
+    /// Returns the value of [`high_watermark_mode`](Self::high_watermark_mode()).
+    #[must_use]
+    pub const fn get_high_watermark_mode(&self) -> HighWatermarkMode {
+        self.high_watermark_mode
+    }
+
+    /// Returns the value of [`cleanup_policy`](Self::cleanup_policy()).
+    #[must_use]
+    pub const fn get_cleanup_policy(&self) -> CleanupPolicy {
+        self.cleanup_policy
+    }
+
+    /// Returns the value of [`retention`](Self::retention()).
+    #[must_use]
+    pub const fn get_retention(&self) -> &Retention {
+        &self.retention
+    }
+
+    /// Returns the value of [`segment_bytes`](Self::segment_bytes()).
+    #[must_use]
+    pub const fn get_segment_bytes(&self) -> u32 {
+        self.segment_bytes
+    }
+
+    /// Returns the value of [`max_segment_age`](Self::max_segment_age()).
+    #[must_use]
+    pub const fn get_max_segment_age(&self) -> Option<Duration> {
+        self.max_segment_age
+    }
+
+    /// Returns the value of [`index_interval_bytes`](Self::index_interval_bytes()).
+    #[must_use]
+    pub const fn get_index_interval_bytes(&self) -> u32 {
+        self.index_interval_bytes
+    }
+
+    /// Returns the value of [`segment_index_bytes`](Self::segment_index_bytes()).
+    #[must_use]
+    pub const fn get_segment_index_bytes(&self) -> u32 {
+        self.segment_index_bytes
+    }
+
+    /// Returns the value of [`max_message_bytes`](Self::max_message_bytes()).
+    #[must_use]
+    pub const fn get_max_message_bytes(&self) -> u32 {
+        self.max_message_bytes
+    }
+
+    /// Returns the value of [`max_decompressed_bytes`](Self::max_decompressed_bytes()).
+    #[must_use]
+    pub const fn get_max_decompressed_bytes(&self) -> usize {
+        self.max_decompressed_bytes
+    }
+
+    /// Returns the value of [`timestamp_type`](Self::timestamp_type()).
+    #[must_use]
+    pub const fn get_timestamp_type(&self) -> TimestampType {
+        self.timestamp_type
+    }
+
+    /// Returns the value of [`max_timestamp_before`](Self::max_timestamp_before()).
+    #[must_use]
+    pub const fn get_max_timestamp_before(&self) -> Option<Duration> {
+        self.max_timestamp_before
+    }
+
+    /// Returns the value of [`max_timestamp_after`](Self::max_timestamp_after()).
+    #[must_use]
+    pub const fn get_max_timestamp_after(&self) -> Option<Duration> {
+        self.max_timestamp_after
+    }
+
+    /// Returns the value of [`flush_interval`](Self::flush_interval()).
+    #[must_use]
+    pub const fn get_flush_interval(&self) -> Duration {
+        self.flush_interval
+    }
+
+    /// Returns the value of [`checkpoint_interval`](Self::checkpoint_interval()).
+    #[must_use]
+    pub const fn get_checkpoint_interval(&self) -> Duration {
+        self.checkpoint_interval
+    }
+
+    /// Returns the value of [`index_idle_timeout`](Self::index_idle_timeout()).
+    #[must_use]
+    pub const fn get_index_idle_timeout(&self) -> Duration {
+        self.index_idle_timeout
+    }
+
+    /// Returns the value of [`producer_id_expiration`](Self::producer_id_expiration()).
+    #[must_use]
+    pub const fn get_producer_id_expiration(&self) -> Duration {
+        self.producer_id_expiration
+    }
+
+    /// Returns the value of [`min_cleanable_dirty_ratio`](Self::min_cleanable_dirty_ratio()).
+    #[must_use]
+    pub const fn get_min_cleanable_dirty_ratio(&self) -> Ratio {
+        self.min_cleanable_dirty_ratio
+    }
+
+    /// Returns the value of [`min_compaction_lag`](Self::min_compaction_lag()).
+    #[must_use]
+    pub const fn get_min_compaction_lag(&self) -> Duration {
+        self.min_compaction_lag
+    }
+
+    /// Returns the value of [`max_compaction_lag`](Self::max_compaction_lag()).
+    #[must_use]
+    pub const fn get_max_compaction_lag(&self) -> Option<Duration> {
+        self.max_compaction_lag
+    }
+
+    /// Returns the value of [`delete_retention`](Self::delete_retention()).
+    #[must_use]
+    pub const fn get_delete_retention(&self) -> Duration {
+        self.delete_retention
     }
 
     /// Returns the age at which a segment is rolled. `max_compaction_lag` caps it, because the active segment cannot be

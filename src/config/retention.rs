@@ -1,7 +1,8 @@
 //! Retention limits by age and size, and retention holds for consumer groups.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
+
+use crate::util::collections::SortedSet;
 
 /// The maximum size of the encoded list of held groups, which is stored as one string.
 const MAX_GROUP_LIST_BYTES: usize = 32 << 10;
@@ -21,35 +22,37 @@ const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 /// # let _ = config;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub struct Retention {
-    /// Segments whose newest record is older than this are deleted (Kafka: `retention.ms`).
-    #[doc(alias = "retention.ms")]
-    pub age: Option<Duration>,
-    /// The oldest segments are deleted as long as at least this many bytes remain (Kafka: `retention.bytes`).
-    #[doc(alias = "retention.bytes")]
-    pub bytes: Option<u64>,
-    /// The groups whose unconsumed records are retained. See [`Retention::hold_for_groups`].
-    pub held_groups: BTreeSet<String>,
+    pub(crate) age: Option<Duration>,
+    pub(crate) bytes: Option<u64>,
+    /// The groups whose unconsumed records are retained, sorted and without duplicates.
+    pub(crate) held_groups: Vec<String>,
     /// The maximum number of bytes per partition to retain for those groups.
-    pub max_held_bytes: u64,
+    pub(crate) max_held_bytes: u64,
 }
 
 impl Retention {
     /// Creates a retention without limits, which keeps all records.
     #[must_use]
     pub const fn forever() -> Self {
-        Self { age: None, bytes: None, held_groups: BTreeSet::new(), max_held_bytes: 0 }
+        Self { age: None, bytes: None, held_groups: Vec::new(), max_held_bytes: 0 }
     }
 
-    /// Sets the age limit. Age is measured from record timestamps, so backfilled old events may be deleted immediately.
+    /// Sets the age limit (Kafka: `retention.ms`). Default: unlimited.
+    ///
+    /// Segments whose newest record is older than this are deleted. Age is measured from record timestamps, so
+    /// backfilled old events may be deleted immediately.
+    #[doc(alias = "retention.ms")]
     #[must_use]
     pub const fn age(mut self, age: Duration) -> Self {
         self.age = Some(age);
         self
     }
 
-    /// Sets the size limit, in bytes per partition.
+    /// Sets the size limit, in bytes per partition (Kafka: `retention.bytes`). Default: unlimited.
+    ///
+    /// The oldest segments are deleted as long as at least this many bytes remain.
+    #[doc(alias = "retention.bytes")]
     #[must_use]
     pub const fn bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes);
@@ -81,14 +84,39 @@ impl Retention {
     /// empty, the names exceed 32 KiB in total, or `max_bytes` is 0 or above 2<sup>63</sup> - 1.
     #[must_use]
     pub fn hold_for_groups<G: Into<String>>(mut self, groups: impl IntoIterator<Item = G>, max_bytes: u64) -> Self {
-        self.held_groups = groups.into_iter().map(Into::into).collect();
+        let groups: SortedSet<String> = groups.into_iter().map(Into::into).collect();
+        self.held_groups = groups.into_iter().collect();
         self.max_held_bytes = max_bytes;
         self
     }
 
+    /// Returns the age limit, if there is one.
+    #[must_use]
+    pub const fn get_age(&self) -> Option<Duration> {
+        self.age
+    }
+
+    /// Returns the size limit in bytes per partition, if there is one.
+    #[must_use]
+    pub const fn get_bytes(&self) -> Option<u64> {
+        self.bytes
+    }
+
+    /// Returns the groups whose unconsumed records are retained, sorted by name.
+    #[must_use]
+    pub fn get_held_groups(&self) -> &[String] {
+        &self.held_groups
+    }
+
+    /// Returns the most bytes per partition that are retained for those groups, or 0 without a hold.
+    #[must_use]
+    pub const fn get_max_held_bytes(&self) -> u64 {
+        self.max_held_bytes
+    }
+
     /// Validates the hold settings. The error is a human-readable reason.
     pub(super) fn validate(&self) -> std::result::Result<(), String> {
-        if self.held_groups.contains("") {
+        if self.held_groups.iter().any(String::is_empty) {
             return Err("held group names must not be empty".to_owned());
         }
         if format_group_list(&self.held_groups).len() > MAX_GROUP_LIST_BYTES {
@@ -107,7 +135,7 @@ impl Retention {
 }
 
 /// Joins group names with commas, escaping commas and backslashes with a backslash.
-pub(super) fn format_group_list(groups: &BTreeSet<String>) -> String {
+pub(super) fn format_group_list(groups: &[String]) -> String {
     let mut text = String::new();
     let mut separator = "";
     for name in groups {
@@ -124,10 +152,10 @@ pub(super) fn format_group_list(groups: &BTreeSet<String>) -> String {
 }
 
 /// Parses the output of [`format_group_list`].
-pub(super) fn parse_group_list(text: &str) -> std::result::Result<BTreeSet<String>, String> {
-    let mut groups = BTreeSet::new();
+pub(super) fn parse_group_list(text: &str) -> std::result::Result<Vec<String>, String> {
+    let mut groups = SortedSet::new();
     if text.is_empty() {
-        return Ok(groups);
+        return Ok(Vec::new());
     }
     let empty_name_error = || format!("{text:?} contains an empty group name");
     let mut name = String::new();
@@ -154,7 +182,7 @@ pub(super) fn parse_group_list(text: &str) -> std::result::Result<BTreeSet<Strin
         return Err(empty_name_error());
     }
     groups.insert(name);
-    Ok(groups)
+    Ok(groups.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -164,10 +192,10 @@ mod tests {
     #[test]
     fn group_list_round_trips_with_escapes() {
         let names = ["a", "b,c", "d\\", "\\,", " e "].map(str::to_owned);
-        let groups = BTreeSet::from(names);
+        let groups = Retention::forever().hold_for_groups(names, 1).held_groups;
         assert_eq!(format_group_list(&groups), r" e ,\\\,,a,b\,c,d\\");
         assert_eq!(parse_group_list(&format_group_list(&groups)), Ok(groups));
-        assert_eq!(parse_group_list(""), Ok(BTreeSet::new()));
+        assert_eq!(parse_group_list(""), Ok(Vec::new()));
         for text in [",", "a,", ",a", "a,,b", "a\\", "\\a"] {
             assert!(parse_group_list(text).is_err(), "{text}");
         }

@@ -20,33 +20,32 @@ const SETTINGS_WITH_FULL_RANGE: &[&str] = &["retention", "min_compaction_lag", "
 /// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
 /// of 7 days.
 ///
-/// Read values from the fields, or as Kafka-style key-value pairs from [`settings`](Self::settings).
+/// Read values with the `get_` methods, or as Kafka-style key-value pairs from [`settings`](Self::settings).
 ///
 /// ```
 /// use taffrail::config::Retention;
 /// use taffrail::types::Compression;
 /// use taffrail::TopicConfig;
 /// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
-/// assert_eq!((config.partitions, config.partition.segment_bytes), (4, 1 << 30));
+/// assert_eq!((config.get_partitions(), config.get_segment_bytes()), (4, 1 << 30));
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];
 /// assert_eq!(config.settings(), text);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-#[non_exhaustive]
 pub struct TopicConfig {
     /// The number of partitions.
-    pub partitions: u32,
+    pub(crate) partitions: u32,
     /// The number of replicas per partition, or `None` for the log's default.
-    pub replication_factor: Option<u32>,
+    pub(crate) replication_factor: Option<u32>,
     /// The minimum ISR size for `Acks::All`, or `None` for the log's default.
-    pub min_insync_replicas: Option<u32>,
+    pub(crate) min_insync_replicas: Option<u32>,
     /// Whether an offline partition automatically elects a replica that may lack committed records.
-    pub unclean_leader_election: bool,
+    pub(crate) unclean_leader_election: bool,
     /// The codec for producers that do not set their own.
-    pub compression: Option<Compression>,
+    pub(crate) compression: Option<Compression>,
     /// The per-partition settings. [`partition_config`](Self::partition_config) returns their effective values.
-    pub partition: PartitionConfig,
+    pub(crate) partition: PartitionConfig,
     /// Kafka's `flush.ms`, or `None` if unlimited.
     pub(super) max_unsynced_age: Option<Duration>,
     /// Kafka's `flush.messages`, or `None` if unlimited.
@@ -150,6 +149,42 @@ impl TopicConfig {
     pub fn retention(mut self, retention: Retention) -> Self {
         self.partition.retention = retention;
         self
+    }
+
+    /// Returns the number of partitions.
+    #[must_use]
+    pub const fn get_partitions(&self) -> u32 {
+        self.partitions
+    }
+
+    /// Returns the number of replicas per partition, or `None` for the log's default.
+    #[must_use]
+    pub const fn get_replication_factor(&self) -> Option<u32> {
+        self.replication_factor
+    }
+
+    /// Returns the minimum ISR size for `Acks::All`, or `None` for the log's default.
+    #[must_use]
+    pub const fn get_min_insync_replicas(&self) -> Option<u32> {
+        self.min_insync_replicas
+    }
+
+    /// Returns whether an offline partition elects a replica that may lack committed records.
+    #[must_use]
+    pub const fn get_unclean_leader_election(&self) -> bool {
+        self.unclean_leader_election
+    }
+
+    /// Returns the codec for producers that do not set their own, if there is one.
+    #[must_use]
+    pub const fn get_compression(&self) -> Option<Compression> {
+        self.compression
+    }
+
+    /// Returns the age and size limits, even if the cleanup policy does not apply them.
+    #[must_use]
+    pub const fn get_retention(&self) -> &Retention {
+        &self.partition.retention
     }
 
     /// Returns the effective configuration of each partition. As in Kafka, retention does not apply under
@@ -269,9 +304,9 @@ impl TopicConfig {
     }
 }
 
-/// Generates [`TopicConfig`] setters for fields of its [`PartitionConfig`].
-macro_rules! partition_setters {
-    ($($(#[$attribute:meta])* $setting:ident: $kind:ty;)*) => {
+/// Generates [`TopicConfig`] setters and getters for fields of its [`PartitionConfig`].
+macro_rules! partition_accessors {
+    ($($(#[$attribute:meta])* $setting:ident, $getter:ident: $kind:ty;)*) => {
         impl TopicConfig {
             $(
                 $(#[$attribute])*
@@ -279,72 +314,78 @@ macro_rules! partition_setters {
                     self.partition.$setting = $setting;
                     self
                 }
+
+                #[doc = concat!("Returns the value of [`Self::", stringify!($setting), "()`].")]
+                #[must_use]
+                pub const fn $getter(&self) -> $kind {
+                    self.partition.$setting
+                }
             )*
         }
     };
 }
 
-partition_setters! {
+partition_accessors! {
     /// Sets the durability guarantee for acknowledged records. Default: [`Durability::Auto`].
     #[doc(alias = "flush.ms")]
     #[doc(alias = "flush.messages")]
-    durability: Durability;
+    durability, get_durability: Durability;
     /// Sets how the high watermark advances. Default: [`HighWatermarkMode::Automatic`].
-    high_watermark_mode: HighWatermarkMode;
+    high_watermark_mode, get_high_watermark_mode: HighWatermarkMode;
     /// Sets how old records are removed (Kafka: `cleanup.policy`). Default: [`CleanupPolicy::Delete`].
     #[doc(alias = "cleanup.policy")]
-    cleanup_policy: CleanupPolicy;
+    cleanup_policy, get_cleanup_policy: CleanupPolicy;
     /// Sets the maximum segment size in bytes, up to 2^31 − 1 (Kafka: `segment.bytes`). Default: 1 GiB.
     #[doc(alias = "segment.bytes")]
-    segment_bytes: u32;
+    segment_bytes, get_segment_bytes: u32;
     /// Sets the age at which the active segment is rolled, or `None` to never roll by age (Kafka: `segment.ms`).
     /// Default: 7 days.
     ///
     /// Age is the difference between the timestamps of an incoming record and the segment's first record.
     #[doc(alias = "segment.ms")]
-    max_segment_age: Option<Duration>;
+    max_segment_age, get_max_segment_age: Option<Duration>;
     /// Sets the number of log bytes between index entries (Kafka: `index.interval.bytes`). Default: 4,096.
     ///
     /// A value of 0 indexes every batch except the first.
     #[doc(alias = "index.interval.bytes")]
-    index_interval_bytes: u32;
+    index_interval_bytes, get_index_interval_bytes: u32;
     /// Sets the maximum index size in bytes (Kafka: `segment.index.bytes`). Default: 10 MiB.
     ///
     /// A segment is rolled when one of its indexes is full.
     #[doc(alias = "segment.index.bytes")]
-    segment_index_bytes: u32;
+    segment_index_bytes, get_segment_index_bytes: u32;
     /// Sets the maximum batch size in bytes (Kafka: `max.message.bytes`). Default: 1,048,588.
     ///
     /// The limit applies after compression and includes the batch header.
     #[doc(alias = "max.message.bytes")]
-    max_message_bytes: u32;
+    max_message_bytes, get_max_message_bytes: u32;
     /// Sets the maximum decompressed size of a batch's records, in bytes. Default: 64 MiB. Kafka has no
     /// limit per batch.
     ///
     /// Appending a larger batch fails with [`DataError::DecompressedSizeExceeded`]. The log can still contain a larger
     /// batch if it was replicated, written by a Kafka broker, or appended before the limit was lowered. Reading such a
     /// batch fails with the same error.
-    max_decompressed_bytes: usize;
+    max_decompressed_bytes, get_max_decompressed_bytes: usize;
     /// Sets the source of record timestamps (Kafka: `message.timestamp.type`). Default: [`TimestampType::CreateTime`].
     #[doc(alias = "message.timestamp.type")]
-    timestamp_type: TimestampType;
+    timestamp_type, get_timestamp_type: TimestampType;
     /// Sets how far in the past a record's timestamp may be (Kafka: `message.timestamp.before.max.ms`). Default: `None`
     /// (unlimited).
     #[doc(alias = "message.timestamp.before.max.ms")]
-    max_timestamp_before: Option<Duration>;
+    max_timestamp_before, get_max_timestamp_before: Option<Duration>;
     /// Sets how far in the future a record's timestamp may be (Kafka: `message.timestamp.after.max.ms`). Default:
     /// 1 hour (KIP-1030). `None` means unlimited.
     ///
     /// A future timestamp delays retention by age for its segment and all later ones.
     #[doc(alias = "message.timestamp.after.max.ms")]
-    max_timestamp_after: Option<Duration>;
+    max_timestamp_after, get_max_timestamp_after: Option<Duration>;
     /// Sets the delay before a batch is synced if no caller waits for it. If the durability setting requires a sync,
     /// readers see the batch only after that sync. Default: 5 ms. Kafka leaves flushing to the operating system.
-    flush_interval: Duration;
+    flush_interval, get_flush_interval: Duration;
     /// Sets how often maintenance checkpoints the recovery point and the high watermark. Default: 5 s.
-    checkpoint_interval: Duration;
+    checkpoint_interval, get_checkpoint_interval: Duration;
     /// Sets how long a partition must go without appends before its in-memory indexes are released. Default: 10 s.
-    index_idle_timeout: Duration;
+    index_idle_timeout, get_index_idle_timeout: Duration;
     /// Sets how long the state of an inactive producer is kept (Kafka's broker-wide `producer.id.expiration.ms`). Must
     /// be at least 1 ms. Default: 24 hours.
     ///
@@ -352,29 +393,29 @@ partition_setters! {
     /// time the partition was opened. A producer with an open transaction never expires. After expiration, a retried
     /// batch is no longer recognized as a duplicate.
     #[doc(alias = "producer.id.expiration.ms")]
-    producer_id_expiration: Duration;
+    producer_id_expiration, get_producer_id_expiration: Duration;
     /// Sets the fraction of cleanable bytes that must be dirty to trigger compaction (Kafka:
     /// `min.cleanable.dirty.ratio`). Default: 0.5.
     #[doc(alias = "min.cleanable.dirty.ratio")]
-    min_cleanable_dirty_ratio: Ratio;
+    min_cleanable_dirty_ratio, get_min_cleanable_dirty_ratio: Ratio;
     /// Sets how old a segment's newest record must be, by timestamp, before the segment can be compacted (Kafka:
     /// `min.compaction.lag.ms`). Default: 0.
     #[doc(alias = "min.compaction.lag.ms")]
-    min_compaction_lag: Duration;
+    min_compaction_lag, get_min_compaction_lag: Duration;
     /// Sets the age at which a dirty segment triggers compaction regardless of the dirty ratio (Kafka:
     /// `max.compaction.lag.ms`). Default: `None` (unlimited).
     ///
     /// Age is measured from the timestamp of the segment's first batch. In a compacted partition, this also caps the
     /// maximum segment age.
     #[doc(alias = "max.compaction.lag.ms")]
-    max_compaction_lag: Option<Duration>;
+    max_compaction_lag, get_max_compaction_lag: Option<Duration>;
     /// Sets how long tombstones and transaction markers are kept after compaction has removed the records they apply to
     /// (Kafka: `delete.retention.ms`). Default: 24 hours.
     ///
     /// A consumer that reads the whole log within this time observes every deletion. A log that is short of
     /// space removes the markers earlier, but not the tombstones of the application's topics.
     #[doc(alias = "delete.retention.ms")]
-    delete_retention: Duration;
+    delete_retention, get_delete_retention: Duration;
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ impl RetentionLimits {
             return Self::default();
         }
         let retention = &config.retention;
-        let is_covered = is_held || retention.held_groups.contains(group);
+        let is_covered = is_held || retention.held_groups.iter().any(|held| held == group);
         let max_held_bytes = if is_covered { Some(retention.max_held_bytes) } else { None };
         Self { age: retention.age, bytes: retention.bytes, max_held_bytes }
     }

@@ -175,7 +175,8 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<(), A::Error> {
         // A set is enough, because the order is irrelevant in every setting that takes a list.
-        let items = BTreeSet::deserialize(de::value::SeqAccessDeserializer::new(items))?;
+        let items = BTreeSet::<String>::deserialize(de::value::SeqAccessDeserializer::new(items))?;
+        let items: Vec<String> = items.into_iter().collect();
         self.insert(&format_group_list(&items))
     }
 

@@ -8,7 +8,6 @@
 //! [`GroupHold`] protects a segment that consumer groups have not finished reading, as long as that segment and all
 //! later segments fit within a size limit.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::config::PartitionConfig;
@@ -92,7 +91,7 @@ impl From<&PartitionConfig> for RetentionPolicy {
 pub(crate) struct GroupProgress<'a> {
     /// The groups that `min_offset` was computed from. If they differ from the configured groups, the whole log counts
     /// as unread.
-    pub(crate) groups: &'a BTreeSet<String>,
+    pub(crate) groups: &'a [String],
     /// Their lowest committed offset, or `None` if any group's offset is missing or unknown.
     pub(crate) min_offset: Option<Offset>,
 }
@@ -117,7 +116,7 @@ impl GroupHold {
             return None;
         }
         let first_unread = if let Some(progress) = progress
-            && *progress.groups == retention.held_groups
+            && progress.groups == retention.held_groups
             && let Some(offset) = progress.min_offset
             && offset <= high_watermark
         {
@@ -324,14 +323,14 @@ mod tests {
             GroupHold::from_config(config, progress, Offset(30))
                 .map(|group_hold| (group_hold.first_unread.0, group_hold.max_bytes))
         };
-        let groups = &retention.held_groups;
+        let groups = retention.get_held_groups();
         let progress = |groups, offset: Option<u64>| Some(GroupProgress { groups, min_offset: offset.map(Offset) });
         assert_eq!(hold_for(&config, progress(groups, Some(20))), Some((20, 7)));
         assert_eq!(hold_for(&config, progress(groups, Some(30))), Some((30, 7)));
         assert_eq!(hold_for(&config, progress(groups, Some(31))), Some((0, 7)), "offset above the high watermark");
         assert_eq!(hold_for(&config, progress(groups, None)), Some((0, 7)));
         assert_eq!(hold_for(&config, None), Some((0, 7)));
-        let other_groups = BTreeSet::from(["a".to_owned()]);
+        let other_groups = ["a".to_owned()];
         assert_eq!(
             hold_for(&config, progress(&other_groups, Some(20))),
             Some((0, 7)),
