@@ -68,7 +68,7 @@ impl Replication for AllReplicas {
             self.leader_epoch_start_offset = log.log_end_offset;
         }
         self.state.clone_from(metadata.state);
-        self.active_nodes.clone_from(metadata.active_nodes);
+        self.active_nodes = metadata.active_nodes.iter().collect();
     }
 
     fn on_fetch(&mut self, fetch: &Fetch, log: &LogView<'_>, _now: MonotonicTime) -> FetchDecision {

@@ -1,6 +1,5 @@
 //! The public [`Consumer`] type: polling, offset commits, seeking and subscriptions.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use crate::error::{ClusterError, GroupError, RequestError};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::{Subscription, TransactionOffsets};
 use crate::types::{Timestamp, TopicPartition};
+use crate::util::collections::SortedMap;
 use crate::util::sync::ProcessLocal;
 
 /// Reads topics as part of a consumer group, whose committed offsets are stored in the log.
@@ -410,7 +410,7 @@ impl Consumer {
     /// consumer.poll(Duration::ZERO)?;
     /// consumer.commit_offsets([(("orders", 2), CommittedOffset::from(Offset(7)).metadata("manual"))])?;
     /// let offsets = consumer.committed([("orders", 2)])?;
-    /// assert_eq!(offsets.values().next().map(|committed| committed.offset), Some(Offset(7)));
+    /// assert_eq!(offsets.first().map(|(_, committed)| committed.offset), Some(Offset(7)));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
@@ -428,7 +428,8 @@ impl Consumer {
         self.core.commit_offsets(to_partition_offsets(offsets))
     }
 
-    /// Returns the group's committed offsets for `partitions`, which need not be assigned to this consumer.
+    /// Returns the group's committed offsets for `partitions`, which need not be assigned to this consumer. The
+    /// result is sorted by partition.
     ///
     /// Partitions without a committed offset are omitted. Offsets pending in an open transaction are ignored. In a
     /// cluster, they stay pending until the commit marker arrives, which can be shortly after the commit returns.
@@ -442,7 +443,7 @@ impl Consumer {
     pub fn committed(
         &self,
         partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
-    ) -> Result<BTreeMap<TopicPartition, CommittedOffset>> {
+    ) -> Result<Vec<(TopicPartition, CommittedOffset)>> {
         let node = self.core.fetcher.node();
         node.check_open()?;
         let partitions = partitions.into_iter().map(Into::into).collect();
@@ -451,7 +452,11 @@ impl Consumer {
             Some(partitions),
             /* require_stable */ false,
         )?;
-        Ok(offsets.into_iter().map(|(partition, committed)| (partition, committed.value.into())).collect())
+        let mut sorted = SortedMap::new();
+        for (partition, committed) in offsets {
+            sorted.insert(partition, CommittedOffset::from(committed.value));
+        }
+        Ok(sorted.into_iter().collect())
     }
 
     /// Returns the offsets that [`Consumer::commit`] would commit, for use with

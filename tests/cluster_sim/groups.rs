@@ -63,7 +63,7 @@ impl SharedGroup {
 /// Returns a group's committed offsets after recovery, with 0 for a partition that has none.
 pub(crate) fn final_offsets(world: &World, group: &str) -> [(PartitionId, Offset); 2] {
     let consumer = world.cluster.log(1).consumer(group).assign(EVENT_PARTITIONS).open().unwrap();
-    let offsets = consumer.committed(EVENT_PARTITIONS).unwrap();
+    let offsets: BTreeMap<_, _> = consumer.committed(EVENT_PARTITIONS).unwrap().into_iter().collect();
     EVENT_PARTITIONS.map(|id| (id, offsets.get(&id.into()).map_or(Offset::ZERO, |committed| committed.offset)))
 }
 

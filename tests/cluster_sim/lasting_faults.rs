@@ -251,7 +251,8 @@ fn commit_offset(world: &World, process: &Process, partition: PartitionId, offse
     let committed =
         world.success(process, format_args!("round fetches its offset"), consumer.committed([partition]))?;
     // A commit of an earlier round that timed out can still arrive, but this group then has an offset too.
-    assert!(committed.contains_key(&partition.into()), "lost commit: {partition:?} has no offset after {offset}");
+    let has_offset = committed.iter().any(|(name, _)| *name == partition.into());
+    assert!(has_offset, "lost commit: {partition:?} has no offset after {offset}");
     Some(())
 }
 

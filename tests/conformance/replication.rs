@@ -75,7 +75,7 @@ struct Broken {
 
 impl Replication for Broken {
     fn on_metadata(&mut self, metadata: &PartitionMetadata<'_>, log: &LogView<'_>, now: MonotonicTime) {
-        self.active_nodes.clone_from(metadata.active_nodes);
+        self.active_nodes = metadata.active_nodes.iter().collect();
         let without_epochs = self.active_nodes.keys().map(|id| (*id, 0)).collect();
         let mut metadata = *metadata;
         let mut log = *log;

@@ -107,7 +107,7 @@ impl World {
             model.durable_last_stable_offset = model.durable_last_stable_offset.max(last_stable);
         }
         let is_corrupt = !model.corrupt_ranges.is_empty() || model.may_be_torn;
-        if let Some(error) = topic.uncleanable.get(&index) {
+        if let Some((_, error)) = topic.uncleanable.iter().find(|(failed, _)| *failed == index) {
             self.trace.count("uncleanable partitions");
             assert!(is_corrupt || self.errors_allowed, "{partition_id:?} is uncleanable, but not corrupt: {error}");
         }

@@ -66,7 +66,10 @@ impl World {
                 let partition = self.log().partition(name, index);
                 let partition = partition.unwrap_or_else(|error| panic!("{name}-{index} is missing: {error}"));
                 match partition.sync() {
-                    Ok(()) if topic.uncleanable.contains_key(&index) && !self.may_be_corrupt((topic.id, index)) => {
+                    Ok(())
+                        if topic.uncleanable.iter().any(|(failed, _)| *failed == index)
+                            && !self.may_be_corrupt((topic.id, index)) =>
+                    {
                         self.reopen_partition(name, index);
                     }
                     Ok(()) => {}

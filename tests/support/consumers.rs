@@ -11,7 +11,7 @@ pub(crate) fn assigned_names(consumer: &Consumer) -> Vec<String> {
 
 pub(crate) fn committed_offset(consumer: &Consumer, topic: &str, partition: u32) -> Option<u64> {
     let offsets = consumer.committed([(topic, partition)]).unwrap();
-    offsets.values().next().map(|committed| committed.offset.0)
+    offsets.first().map(|(_, committed)| committed.offset.0)
 }
 
 /// A listener that records its callbacks, and optionally commits when partitions are revoked or lost.

@@ -211,7 +211,7 @@ impl Cluster {
             return Err(Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() });
         }
         let throttle = plan.throttle.and_then(NonZeroU64::new);
-        self.start_moves(plan.targets().clone(), throttle)?;
+        self.start_moves(plan.targets.clone(), throttle)?;
         let Some(drained) = plan.drained_node else { return Ok(()) };
         self.cordon_node(drained)?;
         // The node may have received replicas since the plan was computed.

@@ -1,6 +1,5 @@
 //! Plans for moving replicas, and the progress of running reassignments.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU64;
 
@@ -28,7 +27,7 @@ use crate::types::{NodeId, TopicPartition};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReassignmentPlan {
-    targets: Targets,
+    pub(super) targets: Targets,
     /// The limit in bytes per second.
     pub(super) throttle: Option<u64>,
     /// The node that the plan moves all replicas off, if any. Starting the plan cordons it.
@@ -62,10 +61,15 @@ impl ReassignmentPlan {
         self
     }
 
-    /// Returns the new replicas of each partition in the plan.
+    /// Returns the new replicas of each partition in the plan, in partition order.
+    pub fn targets(&self) -> impl Iterator<Item = (&TopicPartition, &[NodeId])> {
+        self.targets.iter().map(|(partition, replicas)| (partition, replicas.as_slice()))
+    }
+
+    /// Returns `true` if the plan moves no partition.
     #[must_use]
-    pub const fn targets(&self) -> &BTreeMap<TopicPartition, Vec<NodeId>> {
-        &self.targets
+    pub const fn is_empty(&self) -> bool {
+        self.targets.is_empty()
     }
 
     pub(super) const fn computed(targets: Targets, drained_node: Option<NodeId>) -> Self {

@@ -8,7 +8,6 @@
 //! appends or reads.
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -23,7 +22,7 @@ use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, Repli
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
 use crate::clock::MonotonicTime;
-use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::cluster::replication::{ActiveNodes, FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
@@ -77,7 +76,7 @@ pub(crate) struct Assignment {
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
-    pub(crate) active_nodes: Arc<BTreeMap<NodeId, u64>>,
+    pub(crate) active_nodes: Arc<ActiveNodes>,
 }
 
 #[derive(Debug)]
@@ -415,7 +414,7 @@ impl ClusterReplica {
         let Some(Assignment { state: metadata, active_nodes, .. }) = &state.assignment else { return };
         self.controller.repairs.push(self.id);
         let mut candidates = metadata.isr.iter().chain(&metadata.eligible_leaders);
-        let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains_key(node));
+        let has_successor = candidates.any(|node| Some(*node) != metadata.leader && active_nodes.contains(*node));
         if matches!(state.role, Role::Leader(_)) && has_successor && !state.has_given_up_leadership {
             trace::warn(self.partition.path(), || "giving up the leadership because the replica is corrupt");
             state.has_given_up_leadership = true;
@@ -435,7 +434,7 @@ impl ClusterReplica {
         sort_by_key(&mut nodes, |node| !assignment.state.isr.contains(node));
         let mut sources = Vec::with_capacity(nodes.len());
         for node in nodes {
-            sources.push((node, assignment.active_nodes.contains_key(&node)));
+            sources.push((node, assignment.active_nodes.contains(node)));
         }
         Some(sources)
     }

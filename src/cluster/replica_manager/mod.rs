@@ -20,13 +20,12 @@ mod tests;
 mod throttle;
 mod time_slice;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, WorkQueue};
 use super::rpc::router::Router;
-use crate::cluster::replication::{IsrReplication, Replication, ReplicationContext};
+use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
@@ -194,7 +193,7 @@ impl ReplicaManager {
         &self,
         image: &MetadataImage,
         (topic_id, index): PartitionId,
-        active_nodes: &Arc<BTreeMap<NodeId, u64>>,
+        active_nodes: &Arc<ActiveNodes>,
     ) -> Option<Assignment> {
         let node_id = self.env.node_id();
         let topic = image.topic_by_id(topic_id)?;

@@ -106,7 +106,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         accepted_loss_epoch: None,
         reassignment: None,
         is_offline: false,
-        active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into()),
+        active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
     }
 }
 

@@ -196,9 +196,9 @@ impl Leader {
     fn apply_metadata(&mut self, metadata: &PartitionMetadata<'_>) {
         let min_isr = metadata.min_insync_replicas.min(metadata.state.replicas.len());
         self.has_min_isr = metadata.state.isr.len() >= min_isr;
-        self.node_epoch = metadata.active_nodes.get(&self.id).copied();
+        self.node_epoch = metadata.active_nodes.epoch(self.id);
         for follower in &mut self.followers {
-            follower.node_epoch = metadata.active_nodes.get(&follower.id).copied();
+            follower.node_epoch = metadata.active_nodes.epoch(follower.id);
         }
     }
 

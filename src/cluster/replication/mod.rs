@@ -12,6 +12,7 @@
 //!  on_metadata                            on_metadata ◀───── PartitionMetadata
 //! ```
 
+mod active_nodes;
 mod fetch;
 mod follower_progress;
 mod isr;
@@ -19,13 +20,13 @@ mod log_view;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, TopicPartition};
 
+pub use active_nodes::ActiveNodes;
 pub use fetch::{Fetch, FetchDecision, FetchPosition, FetchResponse, FollowerAction};
 pub use isr::IsrReplication;
 pub use log_view::LogView;
@@ -179,20 +180,14 @@ pub struct PartitionMetadata<'a> {
     pub state: &'a PartitionState,
     /// The minimum size of the ISR (Kafka: `min.insync.replicas`).
     pub min_insync_replicas: usize,
-    /// The nodes that are neither fenced nor shutting down, with their node epochs. Only these nodes can be in an ISR.
-    ///
-    /// A node gets a higher epoch each time it registers with the controller (Kafka: broker epoch).
-    pub active_nodes: &'a BTreeMap<NodeId, u64>,
+    /// The nodes that can be in an ISR.
+    pub active_nodes: &'a ActiveNodes,
 }
 
 impl<'a> PartitionMetadata<'a> {
     /// Creates the metadata, for example to test an implementation.
     #[must_use]
-    pub const fn new(
-        state: &'a PartitionState,
-        min_insync_replicas: usize,
-        active_nodes: &'a BTreeMap<NodeId, u64>,
-    ) -> Self {
+    pub const fn new(state: &'a PartitionState, min_insync_replicas: usize, active_nodes: &'a ActiveNodes) -> Self {
         Self { state, min_insync_replicas, active_nodes }
     }
 }

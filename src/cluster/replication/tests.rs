@@ -47,7 +47,7 @@ struct Leader {
     log: LogView<'static>,
     state: PartitionState,
     min_isr: usize,
-    active_nodes: BTreeMap<NodeId, u64>,
+    active_nodes: ActiveNodes,
     now: MonotonicTime,
     deadline: Option<MonotonicTime>,
     proposals: Vec<IsrChange>,
@@ -97,12 +97,12 @@ impl Leader {
     }
 
     fn fence(&mut self, node: u32) {
-        self.active_nodes.remove(&NodeId(node));
+        self.active_nodes.epochs.remove(&NodeId(node));
         self.apply_metadata();
     }
 
     fn register(&mut self, node: u32, node_epoch: u64) {
-        self.active_nodes.insert(NodeId(node), node_epoch);
+        self.active_nodes.epochs.insert(NodeId(node), node_epoch);
         self.apply_metadata();
     }
 

@@ -1,7 +1,5 @@
 //! The results of topic administration.
 
-use std::collections::BTreeMap;
-
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, Result};
 use crate::log::fetch::partition_client::RetryPolicy;
@@ -9,6 +7,7 @@ use crate::log::fetch::read_service::PartitionQuery;
 use crate::log::node::Node;
 use crate::partition::PartitionStats;
 use crate::types::{PartitionState, TopicId};
+use crate::util::collections::SortedMap;
 
 /// The configuration and state of a topic, returned by [`Log::describe_topic`](crate::Log::describe_topic).
 #[derive(Clone, Debug)]
@@ -27,14 +26,14 @@ pub struct TopicDescription {
     pub assignments: Vec<PartitionState>,
     /// Statistics from the leader of each partition, in partition order.
     pub partitions: Vec<PartitionStats>,
-    /// The partitions whose leader did not answer, each with the reason. Their statistics are those of this node's
-    /// replica, or all zero if it has none.
-    pub unavailable: BTreeMap<u32, Error>,
-    /// The partitions whose compaction failed, each with its error.
+    /// The partitions whose leader did not answer, in order, each with the reason. Their statistics are those of this
+    /// node's replica, or all zero if it has none.
+    pub unavailable: Vec<(u32, Error)>,
+    /// The partitions whose compaction failed, in order, each with its error.
     ///
     /// Compaction is retried up to ten times after an [`ErrorKind::Retriable`](crate::ErrorKind::Retriable) error, and
     /// stops after any other error. [`Log::reopen_partition`](crate::Log::reopen_partition) clears the error.
-    pub uncleanable: BTreeMap<u32, Error>,
+    pub uncleanable: Vec<(u32, Error)>,
 }
 
 /// The result of [`Log::ensure_topic`](crate::Log::ensure_topic).
@@ -63,8 +62,8 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     let image = node.metadata().image();
     let metadata = image.topic(name).ok_or_else(|| Error::UnknownTopic { name: name.to_owned() })?;
     let mut partitions = Vec::new();
-    let mut unavailable = BTreeMap::new();
-    let mut uncleanable = BTreeMap::new();
+    let mut unavailable = SortedMap::new();
+    let mut uncleanable = Vec::new();
     if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
         let mut queries = Vec::new();
         for index in 0..topic.partition_count() {
@@ -76,7 +75,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
                 Ok(leader) => {
                     partitions.push(leader.stats);
                     if let Some(error) = leader.compaction_error {
-                        uncleanable.insert(index, error);
+                        uncleanable.push((index, error));
                     }
                 }
                 Err(error) => {
@@ -103,7 +102,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
         imported: metadata.imported,
         assignments,
         partitions,
-        unavailable,
+        unavailable: unavailable.into_iter().collect(),
         uncleanable,
     })
 }

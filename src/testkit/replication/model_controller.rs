@@ -1,9 +1,7 @@
 //! A simplified controller for the replication conformance suite. It fences nodes, runs clean leader elections and
 //! applies ISR changes for a single partition.
 
-use std::collections::BTreeMap;
-
-use crate::cluster::replication::{IsrChange, IsrOutcome, PartitionMetadata};
+use crate::cluster::replication::{ActiveNodes, IsrChange, IsrOutcome, PartitionMetadata};
 use crate::types::{NodeId, PartitionState};
 
 /// The controller's state, or a node's copy of it.
@@ -12,7 +10,7 @@ pub(super) struct ModelController {
     state: PartitionState,
     min_isr: usize,
     /// The node epoch (Kafka: broker epoch) of each node that is not fenced.
-    active_nodes: BTreeMap<NodeId, u64>,
+    active_nodes: ActiveNodes,
 }
 
 impl ModelController {
@@ -35,7 +33,7 @@ impl ModelController {
     }
 
     pub(super) fn fence(&mut self, id: NodeId) {
-        self.active_nodes.remove(&id);
+        self.active_nodes.epochs.remove(&id);
         if self.state.isr.contains(&id) {
             let remaining = self.state.isr.iter().copied().filter(|member| *member != id).collect();
             self.set_isr(remaining);
@@ -46,7 +44,7 @@ impl ModelController {
     }
 
     pub(super) fn unfence(&mut self, id: NodeId, node_epoch: u64) {
-        self.active_nodes.insert(id, node_epoch);
+        self.active_nodes.epochs.insert(id, node_epoch);
         if self.state.leader.is_none() {
             self.elect();
         }
@@ -76,7 +74,7 @@ impl ModelController {
     fn next_leader(&self) -> Option<NodeId> {
         let state = &self.state;
         let candidates = if state.isr.is_empty() { &state.eligible_leaders } else { &state.isr };
-        let active = candidates.iter().copied().filter(|id| self.active_nodes.contains_key(id));
+        let active = candidates.iter().copied().filter(|id| self.active_nodes.contains(*id));
         if let Some(current) = state.leader
             && let Some(next) = active.clone().filter(|id| *id > current).min()
         {
@@ -89,7 +87,7 @@ impl ModelController {
     pub(super) fn check(&self, change: &IsrChange) -> IsrOutcome {
         // The members are deliberately checked before the epochs. A retry can then be `Rejected` even though an earlier
         // attempt succeeded, which the protocol under test must tolerate.
-        let all_active = change.isr.iter().all(|(id, node_epoch)| self.active_nodes.get(id) == Some(node_epoch));
+        let all_active = change.isr.iter().all(|(id, node_epoch)| self.active_nodes.epoch(*id) == Some(*node_epoch));
         if !all_active {
             return IsrOutcome::Rejected;
         }

@@ -161,7 +161,7 @@ impl Fixture {
     /// Returns the group's committed offset for a topic's first partition, or 0 if it has none.
     pub(super) fn committed(&self, group: &str, topic: &str) -> u64 {
         let consumer = self.log.consumer(group).assign([(topic, 0)]).open().unwrap();
-        consumer.committed([(topic, 0)]).unwrap().values().map(|committed| committed.offset.0).sum()
+        consumer.committed([(topic, 0)]).unwrap().iter().map(|(_, committed)| committed.offset.0).sum()
     }
 
     pub(super) fn has_members(&self, group: &str) -> bool {

@@ -85,7 +85,7 @@ fn commit_async(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
 
 /// Returns the group's committed offset for partition 0, as fetched by a consumer on `node`.
 fn committed(cluster: &TestCluster, node: u32) -> Option<u64> {
-    manual_consumer(cluster, node).committed([(TOPIC, 0)]).unwrap().values().next().map(|committed| committed.offset.0)
+    manual_consumer(cluster, node).committed([(TOPIC, 0)]).unwrap().first().map(|(_, committed)| committed.offset.0)
 }
 
 /// Polls until every member has a partition and every partition is assigned. Checks that no partition ever has two

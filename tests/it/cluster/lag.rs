@@ -85,7 +85,7 @@ fn describe_topic_returns_the_other_partitions_while_a_leader_is_down() {
         let stats = cluster.log(0).stats().unwrap();
         assert!(cluster.now().since(start) <= limit);
         assert_eq!(description.partitions[1..], expected[1..]);
-        assert!(description.unavailable.keys().eq(&[0]));
+        assert!(matches!(description.unavailable[..], [(0, _)]));
         assert_eq!((stats.topics, stats.partitions), (1, 0));
         cluster.run_until("the leader is fenced", || cluster.state("t", 0).leader.is_none());
     }

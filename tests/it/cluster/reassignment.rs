@@ -373,7 +373,7 @@ fn cluster_grows_to_three_nodes_and_shrinks_to_two() {
         assert!(has_replica_counts(&cluster, topic, 3, 2));
         assert!((1..=3).all(|node| (0..3).any(|partition| cluster.leader(topic, partition) == node)));
     }
-    assert!(log.cluster().unwrap().plan_rebalance().unwrap().targets().is_empty());
+    assert!(log.cluster().unwrap().plan_rebalance().unwrap().is_empty());
 
     assert_rejected(log.cluster().unwrap().set_replication_factor(OFFSETS, 2), "cordon");
     log.cluster().unwrap().cordon_node(NodeId(1)).unwrap();

@@ -150,8 +150,8 @@ fn failed_partition_is_reported_as_uncleanable() {
     };
     run();
     let uncleanable = log.describe_topic("a").unwrap().uncleanable;
-    assert_eq!(uncleanable.keys().copied().collect::<Vec<_>>(), [1]);
-    assert!(matches!(&uncleanable[&1], Error::Corrupt { path: corrupt_path, .. }
+    let [(1, error)] = &uncleanable[..] else { panic!("{uncleanable:?}") };
+    assert!(matches!(error, Error::Corrupt { path: corrupt_path, .. }
             if corrupt_path.ends_with("a-1/00000000000000000000.log")));
     assert_eq!(
         [record_count(&partitions[0]), record_count(&partitions[2])],
@@ -192,8 +192,8 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
         log.tick();
     }
     let uncleanable = log.describe_topic("a").unwrap().uncleanable;
-    assert_eq!(uncleanable.keys().copied().collect::<Vec<_>>(), [1]);
-    assert!(matches!(&uncleanable[&1], Error::Corrupt { path, .. } if path.ends_with("a-1/00000000000000000010.log")));
+    let [(1, error)] = &uncleanable[..] else { panic!("{uncleanable:?}") };
+    assert!(matches!(error, Error::Corrupt { path, .. } if path.ends_with("a-1/00000000000000000010.log")));
 }
 
 /// The checkpoint is only an optimization. If it is unreadable, partitions are compacted from the start.

@@ -73,7 +73,8 @@ fn last_async_commit_wins_across_epoch_changes() {
         }
         for partition in &assignment {
             let committed = consumer.committed([partition.clone()]).unwrap();
-            assert_eq!(committed.get(partition).map(|committed| committed.offset), Some(Offset(offset)), "{partition}");
+            let offsets: Vec<_> = committed.iter().map(|(name, committed)| (name, committed.offset)).collect();
+            assert_eq!(offsets, [(partition, Offset(offset))]);
             checked += 1;
         }
     }

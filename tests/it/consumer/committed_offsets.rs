@@ -117,7 +117,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     consumer.commit_offsets([(("orders", 0), with_metadata.clone())]).unwrap();
     assert_eq!(
         consumer.committed([("orders", 0), ("orders", 1)]).unwrap(),
-        [(("orders", 0).into(), with_metadata.clone())].into()
+        [(("orders", 0).into(), with_metadata.clone())]
     );
     // The fetch position is unchanged, and the next commit overwrites the explicit offset.
     assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
@@ -136,7 +136,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
     let result = consumer.commit_offsets([(("orders", 0), Offset(2)), (("orders", 9), Offset(1))]);
     assert!(matches!(result, Err(Error::UnknownPartition { partition: 9, .. })));
     let commits = consumer.committed([("orders", 0)]).unwrap();
-    assert_eq!(commits.values().map(|commit| commit.offset).collect::<Vec<_>>(), [Offset(1)]);
+    assert_eq!(commits.iter().map(|(_, commit)| commit.offset).collect::<Vec<_>>(), [Offset(1)]);
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(1));
     consumer.close().unwrap();
     let mut next = fixture.member("orders").open().unwrap();

@@ -5,7 +5,6 @@
 //! leaders per node. A fenced node gets a replica only if no other node can take it.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use super::replicated_topics::default_replication_factor;
 use super::{MetadataImage, PartitionImage, TopicImage, is_internal};
@@ -15,7 +14,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sort::sort_by_key;
 
 /// The new replicas of the partitions that change.
-pub(crate) type Targets = BTreeMap<TopicPartition, Vec<NodeId>>;
+pub(crate) type Targets = SortedMap<TopicPartition, Vec<NodeId>>;
 
 /// Spreads the replicas and preferred leaders over the nodes that are active and not cordoned (excluded from receiving
 /// new replicas). Also grows the internal topics to the default replication factor.
