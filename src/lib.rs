@@ -69,8 +69,8 @@
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `cli`: the `taffrail` [command-line tool](guide::cli).
-//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
-//!   [`Replication`] and [`cluster::quorum::MetadataQuorum`].
+//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`]
+//!   and [`Replication`].
 //!
 //! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`.
 //!

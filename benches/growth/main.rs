@@ -1,9 +1,9 @@
 //! Measures how the cost of each operation depends on the amount of history or backlog.
 //!
 //! ```text
-//! cargo bench --bench growth                      run all sweeps
-//! cargo bench --bench growth -- --quick           skip the largest size of each sweep
-//! cargo bench --bench growth -- --sweep segments  run the named sweep (repeatable)
+//! cargo bench --bench growth --features internals                      run all sweeps
+//! cargo bench --bench growth --features internals -- --quick           skip the largest size of each sweep
+//! cargo bench --bench growth --features internals -- --sweep segments  run the named sweep (repeatable)
 //! ```
 //!
 //! A *sweep* repeats the same operations at four sizes that span three orders of magnitude. Each cell is a median time.

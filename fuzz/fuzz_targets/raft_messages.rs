@@ -2,7 +2,7 @@
 //! log.
 #![no_main]
 
-use taffrail::cluster::quorum::RaftQuorum;
+use taffrail::testkit::quorum::RaftQuorum;
 use taffrail::testkit::fuzzing::forged_quorum_messages;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {

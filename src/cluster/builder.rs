@@ -16,6 +16,7 @@ use crate::error::Result;
 #[cfg(doc)]
 use crate::error::{DataError, Error};
 use crate::log::handle::{Log, LogBuilder, NodeOpener};
+#[cfg(feature = "testkit")]
 use crate::log::metadata::quorum::{MetadataQuorum, QuorumContext};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
@@ -97,11 +98,12 @@ impl LogBuilder {
     }
 
     /// Sets the consensus protocol for the metadata of a cluster. Defaults to `RaftQuorum` with the `raft` feature, and
-    /// otherwise to [`SingleNodeQuorum`](crate::cluster::quorum::SingleNodeQuorum). All voters must use the same
-    /// protocol.
+    /// otherwise to [`SingleNodeQuorum`](crate::testkit::quorum::SingleNodeQuorum). All voters must use the same
+    /// protocol. Requires the `testkit` feature.
     ///
     /// `factory` is called when the node opens or creates its metadata log, and after a storage error. It must not call
     /// into the log. An error that it returns is reported as [`Error::InvalidConfig`].
+    #[cfg(feature = "testkit")]
     pub fn quorum<F>(mut self, factory: F) -> Self
     where
         F: Fn(&QuorumContext<'_>) -> std::result::Result<Box<dyn MetadataQuorum>, String> + Send + Sync + 'static,
@@ -112,7 +114,7 @@ impl LogBuilder {
         self
     }
 
-    /// Like [`Log::format`], but uses this builder's storage, clock, seed and quorum.
+    /// Like [`Log::format`], but uses this builder's storage, clock and seed.
     ///
     /// # Errors
     ///

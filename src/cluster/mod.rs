@@ -9,7 +9,9 @@ pub(crate) mod conversion;
 pub(crate) mod disk_monitor;
 pub(crate) mod membership;
 pub(crate) mod peers;
-pub mod quorum;
+#[cfg(feature = "raft")]
+#[cfg_attr(not(feature = "testkit"), allow(unreachable_pub, reason = "public in `testkit`"))]
+pub(crate) mod quorum;
 pub(crate) mod rejoin_backoff;
 pub(crate) mod replica;
 pub(crate) mod replica_manager;

@@ -88,7 +88,7 @@ pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
 pub use write::append::AppendInfo;
 pub use write::writer::TruncateMode;
 
-#[cfg(all(feature = "cluster", feature = "testkit"))]
+#[cfg(feature = "internals")]
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 pub(crate) use write::quota::DiskFullHandler;

@@ -3,7 +3,7 @@
 //!
 //! Nodes send each other the last version of a request. The earlier versions are for Kafka clients.
 
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 use super::message::MessageType;
 use super::{Request, messages, request};
 
@@ -34,7 +34,7 @@ macro_rules! apis {
         };
 
         /// Every request, followed by its response.
-        #[cfg(feature = "testkit")]
+        #[cfg(feature = "internals")]
         pub(crate) static MESSAGE_TYPES: &[MessageType] = &[$(
             $(#[$condition])? MessageType::of::<messages::$request>($key, stringify!($request)),
             $(#[$condition])? MessageType::of::<messages::$response>($key, stringify!($response)),

@@ -14,7 +14,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::Encoder;
 use super::error_details::{Detail, DetailReader, put_bytes, put_variant, variant, variants};
 use super::field::Field;
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 use super::sampler::Sampler;
 use crate::error::{
     ClusterError, DataError, Error, ErrorKind, GroupError, ProtocolError, RequestError, TransactionError,
@@ -90,7 +90,7 @@ impl Field for Option<Error> {
         Ok(())
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         let mut code = 0_i16;
         code.randomize(sampler);

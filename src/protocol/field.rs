@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoder, LengthType};
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 use super::sampler::Sampler;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
@@ -39,7 +39,7 @@ pub(crate) trait Field: Debug {
     }
 
     /// Replaces the default value with a random one.
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, _: &mut Sampler) {}
 }
 
@@ -99,7 +99,7 @@ macro_rules! scalars {
                 Ok(())
             }
 
-            #[cfg(feature = "testkit")]
+            #[cfg(feature = "internals")]
             fn randomize(&mut self, sampler: &mut Sampler) {
                 sampler.integer(&mut |candidate| {
                     let $value = <$wire>::try_from(candidate).ok()?;
@@ -161,7 +161,7 @@ impl Field for String {
         Ok(())
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         *self = sampler.text();
     }
@@ -194,7 +194,7 @@ impl Field for Bytes {
         Ok(())
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         *self = sampler.text().into();
     }
@@ -232,7 +232,7 @@ impl<T: Field> Field for Vec<T> {
         Ok(())
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         for index in 0..sampler.array_length() {
             let mut element = T::initial();
@@ -294,7 +294,7 @@ impl<T: Nullable> Field for Option<T> {
         }
     }
 
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         if sampler.choose_null() {
             *self = None;

@@ -117,7 +117,7 @@ macro_rules! request {
 pub(crate) use request;
 
 /// Describes a type of message, for tests that cover all of them.
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(crate) struct MessageType {
     pub(crate) api_key: i16,
     pub(crate) name: &'static str,
@@ -125,7 +125,7 @@ pub(crate) struct MessageType {
     pub(crate) new: fn() -> Box<dyn Field>,
 }
 
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 impl MessageType {
     pub(super) const fn of<M: Message>(api_key: i16, name: &'static str) -> Self {
         Self { api_key, name, format: M::FORMAT, new: || Box::new(M::default()) }

@@ -29,13 +29,13 @@ mod errors;
 mod field;
 mod message;
 mod messages;
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(crate) mod sampler;
 pub(crate) mod schema;
 #[cfg(test)]
 mod tests;
 
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(crate) use apis::MESSAGE_TYPES;
 pub(crate) use apis::is_bulk;
 pub(crate) use decoder::{DecodeError, Decoder};

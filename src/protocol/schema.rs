@@ -6,11 +6,11 @@ use std::ops::RangeInclusive;
 use super::decoder::{DecodeError, Decoder};
 use super::encoder::Encoder;
 use super::field::Field;
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 use super::sampler::Sampler;
 
 /// The first tag and the first API key of additions to Kafka's protocol.
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(crate) const FIRST_EXTENSION: u16 = 10_000;
 
 /// Declares structs with their fields in wire order.
@@ -71,7 +71,7 @@ macro_rules! structs {
                     SCHEMA.read(&mut [$(&mut self.$field),*], decoder)
                 }
 
-                #[cfg(feature = "testkit")]
+                #[cfg(feature = "internals")]
                 fn randomize(&mut self, sampler: &mut $crate::protocol::sampler::Sampler) {
                     SCHEMA.randomize(&mut [$(&mut self.$field),*], sampler);
                 }
@@ -188,7 +188,7 @@ impl Schema {
 
     /// Fills `values` with random data. `sampler` records each value under its field name, so that tests can compare it
     /// with the output of an independent Kafka codec.
-    #[cfg(feature = "testkit")]
+    #[cfg(feature = "internals")]
     pub(crate) fn randomize(&self, values: &mut [&mut dyn Field], sampler: &mut Sampler) {
         for (field, value) in self.0.iter().zip(values) {
             if !field.exists_in(sampler.version) || (field.tag.is_some() && !sampler.is_flexible) {

@@ -50,7 +50,7 @@ pub(crate) trait RecoveryChecks {
 }
 
 /// Accepts every batch and reports no aborted transactions.
-#[cfg(any(test, feature = "testkit"))]
+#[cfg(any(test, feature = "internals"))]
 impl RecoveryChecks for () {
     fn check_batch(
         &mut self,
@@ -92,7 +92,7 @@ pub(crate) struct RecoveryOptions {
     pub(crate) synced_offset: Offset,
 }
 
-#[cfg(any(test, feature = "testkit"))]
+#[cfg(any(test, feature = "internals"))]
 impl RecoveryOptions {
     /// Returns options for verifying the entire active segment. Offset gaps are allowed.
     pub(crate) const fn active() -> Self {

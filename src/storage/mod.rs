@@ -233,15 +233,18 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Returns the id of the current boot, or `None` if it is unknown.
     fn boot_id(&self) -> Option<BootId>;
 
-    /// Returns the number of open files, or `None` (the default) if it is unknown.
-    fn open_file_count(&self) -> Option<usize> {
+    /// Returns the [`FileStorage`] that this storage is or wraps, or `None` (the default) for any other storage.
+    ///
+    /// The log uses it to count open files, and to reject calls from a forked process.
+    fn as_file_storage(&self) -> Option<&FileStorage> {
         None
     }
+}
 
-    /// Returns whether the current process is a fork of the one that created this storage. A forked child does not own
-    /// the files and locks. The default is `false`.
-    fn is_forked(&self) -> bool {
-        false
+impl dyn Storage {
+    /// Returns whether the files belong to the process from which the current one was forked.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.as_file_storage().is_some_and(FileStorage::is_forked)
     }
 }
 

@@ -33,11 +33,11 @@
 //! });
 //! ```
 //!
-//! To test a custom [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and,
+//! To test a custom [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum), run [`multi_voter_quorum_suite`] and,
 //! with a single voter, [`quorum_suite`]:
 //!
 //! ```
-//! use taffrail::cluster::quorum::SingleNodeQuorum;
+//! use taffrail::testkit::quorum::SingleNodeQuorum;
 //! use taffrail::types::NodeId;
 //! use taffrail::testkit;
 //!
@@ -52,24 +52,26 @@ mod log_ext;
 mod multi_voter;
 mod partition_ext;
 #[cfg(feature = "cluster")]
-mod quorum;
+pub mod quorum;
 #[cfg(feature = "cluster")]
 mod replication;
+#[cfg(feature = "cluster")]
+mod single_voter;
 mod storage;
 #[cfg(feature = "cluster")]
 mod transport;
 
 #[doc(hidden)]
-#[cfg(feature = "cluster")]
+#[cfg(feature = "internals")]
 pub mod fuzzing;
 #[doc(hidden)]
-#[cfg(feature = "cluster")]
+#[cfg(feature = "internals")]
 pub mod group_bench;
 #[doc(hidden)]
-#[cfg(feature = "cluster")]
+#[cfg(feature = "internals")]
 pub mod group_records;
 #[doc(hidden)]
-#[cfg(feature = "cluster")]
+#[cfg(feature = "internals")]
 pub mod messages;
 
 #[cfg(feature = "cluster")]
@@ -78,9 +80,9 @@ pub use log_ext::LogTestExt;
 pub use multi_voter::multi_voter_quorum_suite;
 pub use partition_ext::PartitionTestExt;
 #[cfg(feature = "cluster")]
-pub use quorum::quorum_suite;
-#[cfg(feature = "cluster")]
 pub use replication::replication_suite;
+#[cfg(feature = "cluster")]
+pub use single_voter::quorum_suite;
 pub use storage::storage_suite;
 #[cfg(feature = "cluster")]
 pub use transport::transport_suite;

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use taffrail::Offset;
-use taffrail::cluster::quorum::{Entry, EntryId, HardState, Persist, QuorumContext, ReplicaKey, VoterSet};
+use taffrail::testkit::quorum::{Entry, EntryId, HardState, Persist, QuorumContext, ReplicaKey, VoterSet};
 use taffrail::types::{LeaderEpoch, NodeId};
 
 use crate::trace::Trace;

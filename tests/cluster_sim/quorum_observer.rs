@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use taffrail::clock::MonotonicTime;
-use taffrail::cluster::quorum::{
+use taffrail::testkit::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext, QuorumStatus,
     ReplicaKey, VoterChange, VoterChangeError,
 };
@@ -29,9 +29,9 @@ struct Observer {
 
 pub(crate) fn create(model: &SharedModel, context: &QuorumContext<'_>) -> Result<Box<dyn MetadataQuorum>, String> {
     #[cfg(feature = "raft")]
-    let inner = Box::new(taffrail::cluster::quorum::RaftQuorum::restore(context)?);
+    let inner = Box::new(taffrail::testkit::quorum::RaftQuorum::restore(context)?);
     #[cfg(not(feature = "raft"))]
-    let inner = Box::new(taffrail::cluster::quorum::SingleNodeQuorum::restore(context.local.node_id, context.log)?);
+    let inner = Box::new(taffrail::testkit::quorum::SingleNodeQuorum::restore(context.local.node_id, context.log)?);
     Ok(Box::new(Observer {
         inner,
         model: model.clone(),

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use taffrail::cluster::quorum::ReplicaKey;
 use taffrail::storage::MemoryStorage;
+use taffrail::testkit::quorum::ReplicaKey;
 
 use crate::rng::Rng;
 use crate::world::World;

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
 use taffrail::clock::MonotonicTime;
-use taffrail::cluster::quorum::{
+use taffrail::testkit::quorum::{
     Entry, EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumStatus, RaftLog,
     Role, SingleNodeQuorum,
 };

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use taffrail::cluster::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
 use taffrail::testkit::fuzzing::forged_quorum_messages;
+use taffrail::testkit::quorum::{MetadataQuorum, QuorumContext, RaftQuorum, ReplicaKey};
 use taffrail::testkit::{multi_voter_quorum_suite, quorum_suite};
 use taffrail::types::NodeId;
 

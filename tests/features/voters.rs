@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use taffrail::cluster::quorum::SingleNodeQuorum;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::cluster::{QuorumDescription, QuorumMember};
 use taffrail::config::ClusterConfig;
 use taffrail::error::{ClusterError, LogDirProblem};
 use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::testkit::quorum::SingleNodeQuorum;
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, Producer, Record, Result, TopicConfig};
 

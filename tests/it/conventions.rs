@@ -6,7 +6,8 @@ use std::io;
 use std::iter::FusedIterator;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use taffrail::cluster::{quorum, transport};
+use taffrail::cluster::transport;
+use taffrail::testkit::quorum;
 use taffrail::types::{NodeId, ParseError, ProducerId};
 use taffrail::{Error, Offset, Timestamp, TopicPartition};
 use taffrail::{clock, config, consumer, lag, partition, producer, record, storage, tools};

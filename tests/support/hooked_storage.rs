@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use taffrail::Timestamp;
-use taffrail::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use taffrail::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
 
 /// The point at which a hook runs. The hook receives the path that the file was opened with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,8 +175,8 @@ impl Storage for HookedStorage {
         self.inner.boot_id()
     }
 
-    fn is_forked(&self) -> bool {
-        self.inner.is_forked()
+    fn as_file_storage(&self) -> Option<&FileStorage> {
+        self.inner.as_file_storage()
     }
 }
 

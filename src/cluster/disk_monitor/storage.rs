@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use bytes::Bytes;
 
 use crate::error::is_out_of_space;
-use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::Timestamp;
 use crate::util::sync::Notify;
 
@@ -190,12 +190,8 @@ impl Storage for MonitoredStorage {
         self.inner.boot_id()
     }
 
-    fn open_file_count(&self) -> Option<usize> {
-        self.inner.open_file_count()
-    }
-
-    fn is_forked(&self) -> bool {
-        self.inner.is_forked()
+    fn as_file_storage(&self) -> Option<&FileStorage> {
+        self.inner.as_file_storage()
     }
 }
 

@@ -21,7 +21,7 @@ use crate::error::{Error, Result, is_out_of_space};
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::journal;
 use crate::storage::directory::PROBE_FILE_NAME;
-use crate::storage::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
 use crate::util::{metrics, mutants, trace};
@@ -332,12 +332,8 @@ impl Storage for ReservingStorage {
         self.inner.boot_id()
     }
 
-    fn open_file_count(&self) -> Option<usize> {
-        self.inner.open_file_count()
-    }
-
-    fn is_forked(&self) -> bool {
-        self.inner.is_forked()
+    fn as_file_storage(&self) -> Option<&FileStorage> {
+        self.inner.as_file_storage()
     }
 }
 

@@ -155,7 +155,8 @@ impl LogManager {
 
     /// Returns the number of open files, if the storage backend reports it.
     pub(crate) fn open_files(&self) -> Option<usize> {
-        self.log_dir.storage.open_file_count()
+        let storage = self.log_dir.storage.as_file_storage()?;
+        Some(storage.open_file_count())
     }
 
     /// Replays and removes the journal of the previous run, which allows this run to use a new one. Call this before

@@ -47,7 +47,7 @@ use crate::util::sync::{Condvar, Mutex};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, Marker};
-#[cfg(any(feature = "tools", all(feature = "testkit", feature = "cluster")))]
+#[cfg(any(feature = "tools", feature = "internals"))]
 pub(crate) use replay::PendingReplays;
 #[cfg(feature = "tools")]
 pub(crate) use replay::check_exists;

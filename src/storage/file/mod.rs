@@ -150,6 +150,17 @@ impl FileStorage {
         self
     }
 
+    /// Returns whether the current process is a fork of the one that created this storage. A forked child does not own
+    /// the files and locks.
+    #[must_use]
+    pub fn is_forked(&self) -> bool {
+        self.fork_detector.is_forked()
+    }
+
+    pub(crate) fn open_file_count(&self) -> usize {
+        self.pool.open_count()
+    }
+
     /// Sets the permissions of new files, such as `0o640`, regardless of the umask. New directories get the same
     /// permissions, and can be searched by those who can read them. Existing files do not change.
     ///
@@ -291,12 +302,8 @@ impl Storage for FileStorage {
         system::boot_id().map(BootId)
     }
 
-    fn open_file_count(&self) -> Option<usize> {
-        Some(self.pool.open_count())
-    }
-
-    fn is_forked(&self) -> bool {
-        self.fork_detector.is_forked()
+    fn as_file_storage(&self) -> Option<&FileStorage> {
+        Some(self)
     }
 }
 

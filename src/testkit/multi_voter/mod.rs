@@ -1,4 +1,4 @@
-//! Conformance suite for a [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum) with several voters.
+//! Conformance suite for a [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum) with several voters.
 //!
 //! The numbers in failure messages refer to the rules documented on that trait.
 
@@ -32,7 +32,7 @@ const MAX_RECOVERY_STEPS: usize = 1000;
 /// The number of sent messages that are kept as templates for forged messages.
 const MAX_RECENT_MESSAGES: usize = 32;
 
-/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::cluster::quorum::MetadataQuorum)
+/// Checks that a quorum with several voters satisfies the [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum)
 /// contract.
 ///
 /// Each seed runs five nodes in virtual time. One to five are initial voters, and one of those may start with the log
@@ -64,6 +64,7 @@ pub fn multi_voter_quorum_suite(seeds: Range<u64>, factory: &QuorumFactory) {
 ///
 /// The first byte of `script` is the seed. Each following group of six bytes selects a recent message, an operation,
 /// and two pairs of a position and a value.
+#[cfg(feature = "internals")]
 pub fn forged_quorum_messages(script: &[u8], factory: &QuorumFactory) {
     let Some((&seed, script)) = script.split_first() else { return };
     Simulation::run(seed.into(), factory, |simulation| {
@@ -417,6 +418,7 @@ impl<'a> Simulation<'a> {
 
     /// Delivers an altered copy of a recent message. The bytes of `forgery` select the message, an operation, and two
     /// (position, value) pairs that the operation applies.
+    #[cfg(feature = "internals")]
     fn forge(&mut self, forgery: [u8; 6]) -> Result<(), String> {
         let [choice, operation, first_position, first_value, second_position, second_value] = forgery;
         let Some(packet) = self.recent.get(usize::from(choice) % MAX_RECENT_MESSAGES) else { return Ok(()) };
@@ -453,6 +455,7 @@ impl<'a> Simulation<'a> {
 }
 
 /// Resizes `message` to `position` bytes or changes the byte at `position`, depending on `operation`.
+#[cfg(feature = "internals")]
 fn alter_message(message: &mut Vec<u8>, operation: u8, position: usize, value: u8) {
     let operation = operation % 8;
     if operation == 0 {

@@ -23,7 +23,7 @@
 //! with copies.
 
 mod envelope;
-#[cfg(feature = "testkit")]
+#[cfg(any(test, feature = "internals"))]
 pub(crate) mod fuzzing;
 mod inbound;
 mod outbound;

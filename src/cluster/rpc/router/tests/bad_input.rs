@@ -81,7 +81,6 @@ fn malformed_message_in_a_valid_envelope_is_an_error() {
 }
 
 #[test]
-#[cfg(feature = "testkit")]
 fn mutated_frames_with_valid_checksums_do_not_panic() {
     let mut pair = Pair::default();
     pair.restart(CALLER, "");

@@ -30,7 +30,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 ///
 /// ```
 /// use bytes::Bytes;
-/// use taffrail::cluster::quorum::{MetadataQuorum, Output, RaftLog, SingleNodeQuorum};
+/// use taffrail::testkit::quorum::{MetadataQuorum, Output, RaftLog, SingleNodeQuorum};
 /// use taffrail::types::{LeaderEpoch, NodeId};
 /// use taffrail::Offset;
 ///
