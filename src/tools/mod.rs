@@ -13,13 +13,15 @@ mod kafka_export;
 mod kafka_import;
 mod kafka_metadata;
 mod metadata_files;
+mod progress;
 mod read_only;
 mod restore;
 pub mod verify;
 
 pub use crate::log::manager::backup_dir::BackupInfo;
-pub use backup::{BackupOptions, BackupProgress, BackupReport};
-pub use kafka_export::{ExportProgress, ExportReport, KafkaExport};
-pub use kafka_import::{ImportProgress, ImportReport, ImportedTopic, KafkaImport, SkippedSetting};
+pub use backup::{BackupOptions, BackupReport};
+pub use kafka_export::{ExportReport, KafkaExport};
+pub use kafka_import::{ImportReport, ImportedTopic, KafkaImport, SkippedSetting};
+pub use progress::Progress;
 pub use read_only::log::ReadOnlyLog;
 pub use read_only::stored_log::StoredTopic;

@@ -61,8 +61,8 @@ pub(crate) fn options_with_progress_bar() -> Result<BackupOptions> {
     let style = ProgressStyle::with_template("copying [{wide_bar}] {pos} of {len} partitions, {msg}")?;
     let bar = progress_bar("").with_style(style.progress_chars("=> "));
     let options = BackupOptions::new().on_progress(move |progress| {
-        bar.set_length(progress.partitions as u64);
-        bar.set_position(bar.position().max(progress.partitions_done as u64));
+        bar.set_length(progress.total);
+        bar.set_position(bar.position().max(progress.done));
         bar.set_message(ByteSize(progress.copied_bytes).to_string());
     });
     Ok(options)

@@ -39,8 +39,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let export = KafkaExport::new(dir, target).topics(topic).followers(followers.iter().copied().map(NodeId));
     let bar = progress_bar("copying");
     let export = export.on_progress(move |progress| {
-        bar.set_length(progress.total_bytes);
-        bar.set_position(progress.copied_bytes);
+        bar.set_length(progress.total);
+        bar.set_position(progress.done);
     });
     let report = export.run()?;
 

@@ -28,8 +28,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     directory::check_owner(&arguments.dir)?;
     let bar = progress_bar("copying");
     let import = KafkaImport::new(&arguments.from, &arguments.dir).on_progress(move |progress| {
-        bar.set_length(progress.total_bytes);
-        bar.set_position(progress.copied_bytes);
+        bar.set_length(progress.total);
+        bar.set_position(progress.done);
     });
     let report = import.run()?;
     let absent = partition_names(&report.absent_partitions);

@@ -53,8 +53,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 pub(crate) fn verifier(directory: &Path) -> Verifier<'static> {
     let bar = progress_bar("checking");
     Verifier::new(directory).on_progress(move |progress| {
-        bar.set_length(progress.bytes_total);
-        bar.set_position(progress.bytes_done);
+        bar.set_length(progress.total);
+        bar.set_position(progress.done);
     })
 }
 

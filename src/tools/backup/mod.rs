@@ -49,7 +49,7 @@ use cut::{Cut, Window, find_cut};
 use partition_copy::PartitionCopy;
 use staging::Staging;
 
-pub use options::{BackupOptions, BackupProgress, BackupReport};
+pub use options::{BackupOptions, BackupReport};
 
 /// The number of times that a backup tries to make a consistent copy before it fails with `Error::LogChanged`.
 const MAX_ATTEMPTS: usize = 100;

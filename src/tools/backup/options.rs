@@ -1,9 +1,10 @@
-//! The options, progress and result of a backup.
+//! The options and result of a backup.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use crate::tools::progress::Progress;
 use crate::types::{Offset, TopicPartition};
 
 /// Options for [`Log::backup_with`](crate::Log::backup_with) and
@@ -12,7 +13,7 @@ use crate::types::{Offset, TopicPartition};
 #[must_use]
 pub struct BackupOptions {
     pub(super) hard_links: bool,
-    pub(super) on_progress: Option<Arc<dyn Fn(BackupProgress) + Send + Sync>>,
+    pub(super) on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
 }
 
 impl BackupOptions {
@@ -31,7 +32,7 @@ impl BackupOptions {
     }
 
     /// Sets a function that is called after each partition, and after about every MiB that is copied.
-    pub fn on_progress(mut self, callback: impl Fn(BackupProgress) + Send + Sync + 'static) -> Self {
+    pub fn on_progress(mut self, callback: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         self.on_progress = Some(Arc::new(callback));
         self
     }
@@ -41,18 +42,6 @@ impl fmt::Debug for BackupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BackupOptions").field("hard_links", &self.hard_links).finish_non_exhaustive()
     }
-}
-
-/// The progress of a backup, passed to [`BackupOptions::on_progress`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct BackupProgress {
-    /// The number of partitions that have been copied. The backup then adds the records that arrived in the meantime.
-    pub partitions_done: usize,
-    /// The number of partitions to copy, including those of internal topics.
-    pub partitions: usize,
-    /// The number of bytes copied so far.
-    pub copied_bytes: u64,
 }
 
 /// The result of [`Log::backup`](crate::Log::backup) or [`ReadOnlyLog::restore`](crate::tools::ReadOnlyLog::restore).

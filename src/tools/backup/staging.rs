@@ -2,16 +2,17 @@
 
 use std::io::IoSlice;
 
-use super::options::{BackupOptions, BackupProgress};
+use super::options::BackupOptions;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::storage::checkpoint::read_all;
+use crate::tools::progress::Progress;
 
 /// Combines consecutive appends to a staged file into large writes.
 pub(super) struct Staging<'a> {
     pub(super) dir: &'a BackupDir,
     pub(super) options: &'a BackupOptions,
-    progress: BackupProgress,
+    progress: Progress,
     file_count: u64,
     buffer: Vec<u8>,
     /// The number of the staged file that `buffer` belongs to, and its byte position there.
@@ -29,7 +30,7 @@ struct Destination {
 
 impl<'a> Staging<'a> {
     pub(super) fn new(dir: &'a BackupDir, options: &'a BackupOptions) -> Self {
-        let progress = BackupProgress::default();
+        let progress = Progress::default();
         Self {
             dir,
             options,
@@ -89,7 +90,7 @@ impl<'a> Staging<'a> {
             self.failure = written.err();
             self.progress.copied_bytes += self.buffer.len() as u64;
             self.buffer.clear();
-            self.report(self.progress.partitions_done, self.progress.partitions);
+            self.notify();
         }
         match &self.failure {
             Some(error) => Err(error.clone()),
@@ -99,8 +100,12 @@ impl<'a> Staging<'a> {
 
     /// Calls the progress callback. Repeated passes over the partitions do not reset the reported `partitions_done`.
     pub(super) fn report(&mut self, partitions_done: usize, partitions: usize) {
-        let partitions_done = partitions_done.max(self.progress.partitions_done).min(partitions);
-        self.progress = BackupProgress { partitions_done, partitions, ..self.progress };
+        self.progress.total = partitions as u64;
+        self.progress.done = self.progress.done.max(partitions_done as u64).min(self.progress.total);
+        self.notify();
+    }
+
+    fn notify(&self) {
         if let Some(callback) = &self.options.on_progress {
             callback(self.progress);
         }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use self::bootstrap::KafkaTopic;
 use self::coordinators::Coordinators;
 use self::options::ExportOptions;
-pub use self::options::{ExportProgress, ExportReport};
+pub use self::options::ExportReport;
 use self::partition::{Maxima, ScannedPartition};
 use self::target::{Target, encode_batches};
 use super::read_only::stored_log::StoredLog;
@@ -39,6 +39,7 @@ use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
 use crate::storage::{FileStorage, LockMode, Storage};
+use crate::tools::progress::Progress;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::{sync, trace};
@@ -71,7 +72,7 @@ const MAX_LEADER_EPOCH: i32 = i32::MAX - (1 << 20);
 #[must_use]
 pub struct KafkaExport<'a> {
     options: ExportOptions,
-    on_progress: Box<dyn FnMut(ExportProgress) + 'a>,
+    on_progress: Box<dyn FnMut(Progress) + 'a>,
 }
 
 impl<'a> KafkaExport<'a> {
@@ -117,7 +118,7 @@ impl<'a> KafkaExport<'a> {
     }
 
     /// Sets a progress callback. It is called about once per MiB that is copied, after the log has been verified.
-    pub fn on_progress(mut self, callback: impl FnMut(ExportProgress) + 'a) -> Self {
+    pub fn on_progress(mut self, callback: impl FnMut(Progress) + 'a) -> Self {
         self.on_progress = Box::new(callback);
         self
     }
@@ -152,7 +153,7 @@ impl fmt::Debug for KafkaExport<'_> {
     }
 }
 
-fn export_to_kafka(options: &ExportOptions, on_progress: &mut dyn FnMut(ExportProgress)) -> Result<ExportReport> {
+fn export_to_kafka(options: &ExportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ExportReport> {
     let storage = &*options.storage;
     let log = StoredLog::open(Arc::clone(&options.storage), &options.source)?;
     // Check before locking too, to avoid writing a lock file in a directory that is rejected.
@@ -312,14 +313,14 @@ impl<'a> Export<'a> {
         mut self,
         source: &Path,
         target: &Target<'_>,
-        on_progress: &mut dyn FnMut(ExportProgress),
+        on_progress: &mut dyn FnMut(Progress),
     ) -> Result<ExportReport> {
         let _lock = target.begin()?;
         restrict_access(target.storage, target.directory, &source.join(META_PROPERTIES_FILE))?;
         restrict_access(target.storage, target.directory, &source.join(METADATA_DIR))?;
         let epoch = self.maxima.leader_epoch;
         let total_bytes = self.copies.iter().map(|(_, partition)| partition.bytes).sum();
-        let mut progress = ExportProgress { copied_bytes: 0, total_bytes };
+        let mut progress = Progress::new(total_bytes);
         on_progress(progress);
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();
@@ -337,7 +338,7 @@ impl<'a> Export<'a> {
                 self.report.aborted_partitions.push(name.clone());
             }
             partition.copy(target, topic.id, &markers, epoch, &mut |bytes| {
-                progress.copied_bytes += bytes;
+                progress.add_copied(bytes);
                 on_progress(progress);
             })?;
             start_offsets.insert(name.clone(), partition.log_start);

@@ -1,4 +1,4 @@
-//! The options, the progress and the result of an export.
+//! The options and the result of an export.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,16 +39,6 @@ impl ExportOptions {
         }
         Ok(replicas)
     }
-}
-
-/// The progress of a [`KafkaExport`](super::KafkaExport).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ExportProgress {
-    /// The number of bytes copied so far.
-    pub copied_bytes: u64,
-    /// The number of bytes to copy in total.
-    pub total_bytes: u64,
 }
 
 /// The result of a [`KafkaExport`](super::KafkaExport).

@@ -18,7 +18,7 @@ use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::report::{ImportProgress, ImportReport, ImportedTopic, SkippedSetting};
+pub use self::report::{ImportReport, ImportedTopic, SkippedSetting};
 use self::source::Source;
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
@@ -30,6 +30,7 @@ use crate::partition::{LogContext, OffsetCheckpoints, Partition, RecoveryReport}
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
 use crate::storage::{FileStorage, ReadMode, Storage};
+use crate::tools::progress::Progress;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::trace;
@@ -50,7 +51,7 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// use taffrail::tools::KafkaImport;
 ///
 /// let report = KafkaImport::new("/var/lib/kafka", "data")
-///     .on_progress(|progress| eprint!("\r{} of {} bytes", progress.copied_bytes, progress.total_bytes))
+///     .on_progress(|progress| eprint!("\r{} of {} bytes", progress.done, progress.total))
 ///     .run()?;
 /// assert!(report.has_all_records(), "{report:#?}");
 /// let log = Log::open("data")?;
@@ -59,7 +60,7 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 #[must_use]
 pub struct KafkaImport<'a> {
     options: ImportOptions,
-    on_progress: Box<dyn FnMut(ImportProgress) + 'a>,
+    on_progress: Box<dyn FnMut(Progress) + 'a>,
 }
 
 impl<'a> KafkaImport<'a> {
@@ -102,7 +103,7 @@ impl<'a> KafkaImport<'a> {
     }
 
     /// Sets a progress callback. It is called at least once per MiB.
-    pub fn on_progress(mut self, callback: impl FnMut(ImportProgress) + 'a) -> Self {
+    pub fn on_progress(mut self, callback: impl FnMut(Progress) + 'a) -> Self {
         self.on_progress = Box::new(callback);
         self
     }
@@ -142,7 +143,7 @@ struct ImportOptions {
     seed: u64,
 }
 
-fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(ImportProgress)) -> Result<ImportReport> {
+fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ImportReport> {
     let storage = &*options.storage;
     let (source, mut report) = Source::read(storage, &options.source)?;
     let target = prepare_target(options)?;
@@ -152,7 +153,7 @@ fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Import
     })?;
     let checkpoints = OffsetCheckpoints::open(Arc::clone(&options.storage), &target.directory, source.was_clean)?;
     let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
-    let progress = ImportProgress { copied_bytes: 0, total_bytes };
+    let progress = Progress::new(total_bytes);
     on_progress(progress);
 
     let checkpoints = Arc::new(checkpoints);
@@ -193,8 +194,8 @@ struct Import<'a> {
     source: &'a Source<'a>,
     target: LogDir,
     checkpoints: Arc<OffsetCheckpoints>,
-    progress: ImportProgress,
-    on_progress: &'a mut dyn FnMut(ImportProgress),
+    progress: Progress,
+    on_progress: &'a mut dyn FnMut(Progress),
 }
 
 impl Import<'_> {
@@ -240,7 +241,7 @@ impl Import<'_> {
         for start in (0..len.div_ceil(COPY_CHUNK_BYTES)).map(|chunk| chunk * COPY_CHUNK_BYTES) {
             let bytes = original.read(start..len.min(start + COPY_CHUNK_BYTES)).map_err(read_error)?;
             copy.write(start, &[IoSlice::new(&bytes)]).map_err(write_error)?;
-            self.progress.copied_bytes += bytes.len() as u64;
+            self.progress.add_copied(bytes.len() as u64);
             (self.on_progress)(self.progress);
         }
         // Preserve the modification time, because retention uses it for a segment whose records have no timestamps.

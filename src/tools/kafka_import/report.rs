@@ -1,20 +1,10 @@
-//! The progress and the result of an import.
+//! The result of an import.
 
 use std::sync::Arc;
 
 use crate::config::TopicConfig;
 use crate::partition::RecoveryReport;
 use crate::types::{TopicId, TopicPartition};
-
-/// The progress of a [`KafkaImport`](super::KafkaImport).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ImportProgress {
-    /// The number of bytes copied so far.
-    pub copied_bytes: u64,
-    /// The number of bytes to copy in total.
-    pub total_bytes: u64,
-}
 
 /// The result of a [`KafkaImport`](super::KafkaImport).
 #[derive(Clone, Debug, Default)]

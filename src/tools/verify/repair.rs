@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::metadata::derive_topic_id;
 use super::originals::Originals;
-use super::report::{Progress, RepairMode, RepairReport};
+use super::report::{RepairMode, RepairReport};
 use super::scan::{Layout, Scanner, VerifiedDirectory};
 use crate::clock::{Clock, SystemClock};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
@@ -23,6 +23,7 @@ use crate::partition::{
 };
 use crate::storage::Storage;
 use crate::storage::directory::{list, list_or_create, lock_standalone_partition, parent_of, sync_directory};
+use crate::tools::progress::Progress;
 use crate::types::TopicPartition;
 use crate::util::trace;
 

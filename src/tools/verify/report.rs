@@ -17,16 +17,6 @@ pub struct VerifyReport {
     pub problems: Vec<Problem>,
 }
 
-/// The progress of checking the segment files.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Progress {
-    /// The number of bytes checked. It never decreases, and ends at `bytes_total`.
-    pub bytes_done: u64,
-    /// The size of the segment files when the check started, in bytes.
-    pub bytes_total: u64,
-}
-
 /// Whether a repair changes any files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

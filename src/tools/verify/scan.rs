@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
-use super::report::{Progress, VerifyReport};
+use super::report::VerifyReport;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{
@@ -20,6 +20,7 @@ use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoint
 use crate::storage::checkpoint::{partition_metadata, properties};
 use crate::storage::directory::{file_exists, list, parent_of};
 use crate::storage::{DirEntry, Storage};
+use crate::tools::progress::Progress;
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
@@ -120,15 +121,15 @@ impl<'a> Scanner<'a> {
         let sizes = self.list_partitions(metadata)?;
         let pending_replays = PendingReplays::default();
         let root = root.map(Path::to_owned);
-        let mut progress = Progress { bytes_done: 0, bytes_total: sizes.values().sum() };
+        let mut progress = Progress::new(sizes.values().sum());
         on_progress(progress);
         for (name, size) in sizes {
-            let mut scanned = progress.bytes_done;
-            let end = progress.bytes_done + size;
+            let mut scanned = progress.done;
+            let end = progress.done + size;
             let mut on_bytes = |bytes| {
                 scanned = end.min(scanned + bytes);
-                if scanned >= progress.bytes_done + PROGRESS_INTERVAL_BYTES {
-                    progress.bytes_done = scanned;
+                if scanned >= progress.done + PROGRESS_INTERVAL_BYTES {
+                    progress.done = scanned;
                     on_progress(progress);
                 }
             };
@@ -160,7 +161,7 @@ impl<'a> Scanner<'a> {
                 Ok(partition) => result.partitions.push(partition),
                 Err(error) => result.problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
             }
-            progress.bytes_done = end;
+            progress.done = end;
             on_progress(progress);
         }
         Ok(result)

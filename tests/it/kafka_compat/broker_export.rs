@@ -176,10 +176,8 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     let before = files(&storage, DIRECTORY);
     format_broker(&storage);
     let mut progress = Vec::new();
-    let report = new_export(&storage)
-        .on_progress(|update| progress.push((update.copied_bytes, update.total_bytes)))
-        .run()
-        .unwrap();
+    let report =
+        new_export(&storage).on_progress(|update| progress.push((update.copied_bytes, update.total))).run().unwrap();
     assert_eq!(progress.last(), Some(&(report.copied_bytes, report.copied_bytes)));
     assert!(files(&storage, DIRECTORY) == before);
     assert!(files(&storage, BROKER).keys().all(|path| path.extension() != Some("taffrail".as_ref())));

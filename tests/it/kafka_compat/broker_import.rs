@@ -195,7 +195,7 @@ fn open_suggests_import_and_broker_directory_is_never_modified() {
     assert!(report.has_all_records() && report.clean_shutdown, "{report:?}");
     assert!(updates.is_sorted_by_key(|progress| progress.copied_bytes));
     let last = updates.last().unwrap();
-    assert_eq!([last.copied_bytes, last.total_bytes], [report.copied_bytes; 2]);
+    assert_eq!([last.copied_bytes, last.total], [report.copied_bytes; 2]);
 
     let log = Log::builder(&target).background_threads(false).open().unwrap();
     assert_eq!(log.cluster_id(), "ASNFZ4mrze_-3LqYdlQyEA");

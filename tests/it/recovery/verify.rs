@@ -419,7 +419,7 @@ fn broker_directory_is_valid_with_preallocated_indexes() {
     let report =
         Verifier::new(fixture_path()).decode_records(true).on_progress(|step| progress.push(step)).verify().unwrap();
     assert_eq!((report.problems, report.partitions[0].records), (vec![], 237));
-    assert_eq!(progress.last().map(|last| [last.bytes_done, last.bytes_total]), Some([report.partitions[0].bytes; 2]));
+    assert_eq!(progress.last().map(|last| [last.done, last.total]), Some([report.partitions[0].bytes; 2]));
 
     let directory = tempfile::tempdir().unwrap();
     let partition = copy_fixture(directory.path(), /* with_broker_files */ true);
