@@ -12,11 +12,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::ClusterConfig;
-use taffrail::consumer::StartOffset;
-use taffrail::types::NodeId;
-use taffrail::{Log, Offset, Reader, Record, TopicConfig};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Reader, Record, StartOffset, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

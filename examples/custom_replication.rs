@@ -15,10 +15,8 @@ use taffrail::clock::MonotonicTime;
 use taffrail::cluster::replication::{
     Fetch, FetchDecision, IsrChange, IsrOutcome, LeaderOutput, LogView, PartitionMetadata,
 };
-use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::ClusterConfig;
-use taffrail::types::{NodeId, PartitionState};
-use taffrail::{Acks, Log, Offset, Reader, Record, Replication, TopicConfig};
+use taffrail::types::PartitionState;
+use taffrail::{Acks, ClusterConfig, InProcessNetwork, Log, NodeId, Offset, Reader, Record, Replication, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

@@ -14,8 +14,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use taffrail::config::Retention;
-use taffrail::{BatchBuilder, Partition, PartitionConfig, Record};
+use taffrail::{BatchBuilder, Partition, PartitionConfig, Record, Retention};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 type Map = BTreeMap<String, String>;

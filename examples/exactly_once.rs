@@ -14,10 +14,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use taffrail::consumer::ConsumerRecords;
-use taffrail::producer::TransactionalProducer;
-use taffrail::types::IsolationLevel;
-use taffrail::{Consumer, Log, Record, TopicConfig};
+use taffrail::{Consumer, ConsumerRecords, IsolationLevel, Log, Record, TopicConfig, TransactionalProducer};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use taffrail::clock::ManualClock;
-use taffrail::config::{Durability, Retention};
-use taffrail::{Consumer, Log, Producer, Record, Timestamp, TopicConfig};
+use taffrail::{Consumer, Durability, Log, Producer, Record, Retention, Timestamp, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

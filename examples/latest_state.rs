@@ -11,8 +11,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use taffrail::config::CleanupPolicy;
-use taffrail::{Log, Record, TopicConfig};
+use taffrail::{CleanupPolicy, Log, Record, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

@@ -9,8 +9,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use taffrail::config::{ClusterConfig, Retention};
-use taffrail::{Log, Record, Timestamp, TopicConfig, cluster::transport::InProcessNetwork, types::NodeId};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, Retention, Timestamp, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error>>;
 

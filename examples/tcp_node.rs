@@ -24,10 +24,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use taffrail::cluster::transport::TcpTransport;
-use taffrail::config::ClusterConfig;
-use taffrail::types::NodeId;
-use taffrail::{Log, Producer, Record, TopicConfig};
+use taffrail::{ClusterConfig, Log, NodeId, Producer, Record, TcpTransport, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

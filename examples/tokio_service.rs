@@ -9,9 +9,7 @@
 use std::process::ExitCode;
 
 use taffrail::config::Settings;
-use taffrail::consumer::AsyncConsumer;
-use taffrail::producer::AsyncProducer;
-use taffrail::{Log, Record, TopicConfig};
+use taffrail::{AsyncConsumer, AsyncProducer, Log, Record, TopicConfig};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -15,9 +15,9 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use taffrail::config::{Durability, GroupConfig};
+use taffrail::config::GroupConfig;
 use taffrail::error::GroupError;
-use taffrail::{Consumer, Error, Log, Producer, Record, TopicConfig};
+use taffrail::{Consumer, Durability, Error, Log, Producer, Record, TopicConfig};
 
 type AppResult<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

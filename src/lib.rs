@@ -43,7 +43,7 @@
 //! | Read without a group | [`Reader`] |
 //! | Use futures or delivery callbacks | [Async services](guide::async_services) |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
-//! | Run a cluster | [`LogBuilder::cluster`], [`config::ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
+//! | Run a cluster | [`LogBuilder::cluster`], [`ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
 //! | Replace the replication protocol | [`Replication`] |
 //! | Embed a write-ahead log, without topics or threads | [`Partition`], [`BatchBuilder`] |
 //! | Work with Kafka's files directly | [`Segment`], [`OffsetIndex`], [`record`] |
@@ -127,23 +127,33 @@ pub mod guide;
 
 /// The `bytes` crate, whose `Bytes` type appears in this API.
 pub use bytes;
-pub use config::PartitionConfig;
+pub use config::{CleanupPolicy, Durability, PartitionConfig, Retention};
 pub use error::{Error, ErrorKind, Result};
 pub use partition::{Partition, ReadOptions};
 pub use record::{BatchBuilder, Record};
 pub use segment::{OffsetIndex, Segment};
-pub use types::{Acks, Offset, Timestamp, TopicPartition};
+pub use types::{Acks, Compression, IsolationLevel, NodeId, Offset, Timestamp, TopicPartition};
 
 #[cfg(feature = "log")]
 pub use self::{
     config::TopicConfig,
-    consumer::{Consumer, Reader},
+    consumer::{Consumer, ConsumerRecord, ConsumerRecords, Reader, StartOffset},
     log::handle::{Log, LogBuilder},
-    producer::Producer,
+    producer::{Delivery, Producer, RecordMetadata, TransactionalProducer},
 };
 
 #[cfg(feature = "cluster")]
-pub use cluster::{replication::Replication, transport::Transport};
+pub use self::{
+    cluster::replication::Replication,
+    cluster::transport::{InProcessNetwork, Transport},
+    config::ClusterConfig,
+};
+
+#[cfg(feature = "async")]
+pub use self::{consumer::AsyncConsumer, producer::AsyncProducer};
+
+#[cfg(feature = "tcp")]
+pub use cluster::transport::TcpTransport;
 
 /// Compiles the code in the README. `tests/process/readme.rs` runs it.
 #[cfg(doctest)]

@@ -71,7 +71,7 @@ const ALLOWED_IN_CLI: &[&str] =
 const EXHAUSTIVE_STRUCTS: &[&str] =
     &["ClockReading", "EndTxnMarker", "EntryId", "Position", "ReplicaKey", "TopicPartition"];
 
-const MAX_ROOT_EXPORTS: usize = 25;
+const MAX_ROOT_EXPORTS: usize = 40;
 const MAX_FOLDER_ENTRIES: usize = 25;
 
 struct Source {

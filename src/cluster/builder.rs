@@ -34,10 +34,7 @@ impl LogBuilder {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use taffrail::config::ClusterConfig;
-    /// use taffrail::cluster::transport::InProcessNetwork;
-    /// use taffrail::types::NodeId;
-    /// use taffrail::{Log, TopicConfig};
+    /// use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let root = directory.path();
     /// let network = InProcessNetwork::new();
@@ -172,10 +169,7 @@ impl Log {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use taffrail::config::ClusterConfig;
-    /// use taffrail::cluster::transport::InProcessNetwork;
-    /// use taffrail::types::NodeId;
-    /// use taffrail::{Log, TopicConfig};
+    /// use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let path = directory.path().join("data");
     /// let standalone = Log::open(&path)?;

@@ -11,8 +11,7 @@ use crate::util::collections::SortedSet;
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::config::ClusterConfig;
-/// use taffrail::types::NodeId;
+/// use taffrail::{ClusterConfig, NodeId};
 /// let cluster = ClusterConfig::new("shop", [NodeId(1)]).session_timeout(Duration::from_secs(6));
 /// assert_eq!(cluster.get_voters(), [NodeId(1)]);
 /// ```

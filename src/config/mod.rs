@@ -163,8 +163,7 @@ named_variants!(TimestampType { CreateTime = "CreateTime", LogAppendTime = "LogA
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::config::Retention;
-/// use taffrail::PartitionConfig;
+/// use taffrail::{PartitionConfig, Retention};
 /// let config = PartitionConfig::new()
 ///     .segment_bytes(64 << 20)
 ///     .retention(Retention::forever().age(Duration::from_secs(3600)).bytes(1 << 30));

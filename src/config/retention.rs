@@ -14,8 +14,7 @@ const MAX_BYTES: u64 = i64::MAX.cast_unsigned();
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::config::Retention;
-/// use taffrail::TopicConfig;
+/// use taffrail::{Retention, TopicConfig};
 /// // Keep one day, and up to 50 GiB per partition that the billing group has not consumed.
 /// let retention = Retention::forever().age(Duration::from_secs(86_400)).hold_for_groups(["billing"], 50 << 30);
 /// let config = TopicConfig::new().retention(retention);

@@ -23,9 +23,7 @@ const SETTINGS_WITH_FULL_RANGE: &[&str] = &["retention", "min_compaction_lag", "
 /// Read values with the `get_` methods, or as Kafka-style key-value pairs from [`settings`](Self::settings).
 ///
 /// ```
-/// use taffrail::config::Retention;
-/// use taffrail::types::Compression;
-/// use taffrail::TopicConfig;
+/// use taffrail::{Compression, Retention, TopicConfig};
 /// let config = TopicConfig::new().partitions(4).retention(Retention::forever()).compression(Compression::Lz4);
 /// assert_eq!((config.get_partitions(), config.get_segment_bytes()), (4, 1 << 30));
 /// let text = [("retention.ms", "-1".to_owned()), ("compression.type", "lz4".to_owned())];

@@ -44,8 +44,7 @@ impl From<Offset> for Position {
 /// The offset at which to start reading a partition that has no position yet. Kafka: `auto.offset.reset`.
 ///
 /// ```
-/// use taffrail::consumer::StartOffset;
-/// use taffrail::Timestamp;
+/// use taffrail::{StartOffset, Timestamp};
 /// assert_eq!(StartOffset::default(), StartOffset::Earliest);
 /// let since = StartOffset::Time(Timestamp(1_700_000_000_000));
 /// # let _ = since;

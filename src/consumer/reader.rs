@@ -20,9 +20,7 @@ use crate::util::sync::ProcessLocal;
 /// Builder for a [`Reader`], created by [`Log::reader`](crate::Log::reader).
 ///
 /// ```
-/// use taffrail::consumer::StartOffset;
-/// use taffrail::types::IsolationLevel;
-/// use taffrail::{Log, TopicConfig};
+/// use taffrail::{IsolationLevel, Log, StartOffset, TopicConfig};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;

@@ -518,8 +518,7 @@ impl Log {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use taffrail::config::Retention;
-    /// use taffrail::{Log, TopicConfig};
+    /// use taffrail::{Log, Retention, TopicConfig};
     /// # let directory = tempfile::tempdir()?;
     /// # let log = Log::open(directory.path().join("data"))?;
     /// log.create_topic("orders", TopicConfig::new().partitions(4))?;

@@ -34,8 +34,7 @@ impl Default for BufferFullPolicy {
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::types::Compression;
-/// use taffrail::{Acks, Log};
+/// use taffrail::{Acks, Compression, Log};
 /// # let directory = tempfile::tempdir()?;
 /// # let log = Log::open(directory.path().join("data"))?;
 /// let producer = log

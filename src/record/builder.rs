@@ -121,8 +121,7 @@ fn max_header_size(header: &Header<'_>) -> u64 {
 /// A builder holds at most 2^31 − 1 bytes. The partition enforces its own batch size limit on append.
 ///
 /// ```
-/// use taffrail::types::Compression;
-/// use taffrail::{BatchBuilder, Record};
+/// use taffrail::{BatchBuilder, Compression, Record};
 /// let mut builder = BatchBuilder::with_capacity(16 << 10).compression(Compression::None);
 /// builder.push(&Record::new("placed").key("customer-7"))?;
 /// builder.push(&Record::new("paid").key("customer-7"))?;

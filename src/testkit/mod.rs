@@ -24,8 +24,7 @@
 //!
 //! ```no_run
 //! use std::sync::Arc;
-//! use taffrail::testkit;
-//! use taffrail::cluster::transport::InProcessNetwork;
+//! use taffrail::{InProcessNetwork, testkit};
 //!
 //! testkit::transport_suite(&|nodes| {
 //!     let network = InProcessNetwork::new();
@@ -38,8 +37,7 @@
 //!
 //! ```
 //! use taffrail::testkit::quorum::SingleNodeQuorum;
-//! use taffrail::types::NodeId;
-//! use taffrail::testkit;
+//! use taffrail::{NodeId, testkit};
 //!
 //! testkit::quorum_suite(0..10, &|raft_log, _seed| {
 //!     Box::new(SingleNodeQuorum::restore(NodeId(0), raft_log).expect("failed to restore the quorum"))

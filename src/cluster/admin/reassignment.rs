@@ -20,7 +20,7 @@ use crate::types::{NodeId, TopicPartition};
 ///
 /// ```
 /// use taffrail::cluster::ReassignmentPlan;
-/// use taffrail::types::NodeId;
+/// use taffrail::NodeId;
 ///
 /// let plan = ReassignmentPlan::new().assign(("orders", 0), [2, 3, 4].map(NodeId)).throttle(10 << 20);
 /// assert_eq!(plan.to_string(), "orders-0 -> [2, 3, 4]\n");

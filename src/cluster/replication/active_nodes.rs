@@ -8,8 +8,8 @@ use crate::util::collections::SortedMap;
 /// A node gets a higher epoch each time it registers with the controller (Kafka: broker epoch).
 ///
 /// ```
-/// use taffrail::NodeId;
 /// use taffrail::cluster::replication::ActiveNodes;
+/// use taffrail::NodeId;
 /// let nodes = ActiveNodes::from_iter([(NodeId(1), 7)]);
 /// assert_eq!(nodes.epoch(NodeId(1)), Some(7));
 /// assert!(!nodes.contains(NodeId(2)));

@@ -23,8 +23,8 @@ const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
 ///
 /// ```
 /// use std::time::Duration;
-/// use taffrail::cluster::transport::{Frame, InProcessNetwork, Transport};
-/// use taffrail::types::NodeId;
+/// use taffrail::cluster::transport::{Frame, Transport};
+/// use taffrail::{InProcessNetwork, NodeId};
 ///
 /// let network = InProcessNetwork::new();
 /// let first = network.join(NodeId(1));

@@ -54,10 +54,8 @@ pub const MAX_FRAME_BYTES: usize = 2 * MAX_BATCH_BYTES;
 /// use std::sync::Mutex;
 /// use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 /// use std::time::Duration;
-/// use taffrail::config::ClusterConfig;
 /// use taffrail::cluster::transport::Frame;
-/// use taffrail::types::NodeId;
-/// use taffrail::{Log, Transport};
+/// use taffrail::{ClusterConfig, Log, NodeId, Transport};
 ///
 /// #[derive(Debug)]
 /// struct Channels {

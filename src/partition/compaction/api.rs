@@ -40,8 +40,7 @@ impl Partition {
     /// tombstones.
     ///
     /// ```
-    /// use taffrail::config::CleanupPolicy;
-    /// use taffrail::{BatchBuilder, Partition, PartitionConfig, ReadOptions, Record};
+    /// use taffrail::{BatchBuilder, CleanupPolicy, Partition, PartitionConfig, ReadOptions, Record};
     /// # let directory = tempfile::tempdir()?;
     /// # let path = directory.path().join("themes-0");
     /// let partition = Partition::open(&path, PartitionConfig::new().cleanup_policy(CleanupPolicy::Compact))?;

@@ -63,7 +63,7 @@ const MAX_LEADER_EPOCH: i32 = i32::MAX - (1 << 20);
 ///
 /// ```no_run
 /// use taffrail::tools::KafkaExport;
-/// use taffrail::types::NodeId;
+/// use taffrail::NodeId;
 ///
 /// let report = KafkaExport::new("data", "/var/lib/kafka").followers([NodeId(2), NodeId(3)]).run()?;
 /// println!("exported {:?}", report.topics);

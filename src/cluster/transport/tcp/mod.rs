@@ -53,8 +53,7 @@ pub use tls::TlsConfig;
 /// # Examples
 ///
 /// ```
-/// use taffrail::cluster::transport::TcpTransport;
-/// use taffrail::types::NodeId;
+/// use taffrail::{NodeId, TcpTransport};
 ///
 /// let first = TcpTransport::builder(NodeId(1)).bind("127.0.0.1:0")?;
 /// let second = TcpTransport::builder(NodeId(2)).peer(NodeId(1), first.local_addr()).bind("127.0.0.1:0")?;

@@ -27,8 +27,8 @@ use crate::types::NodeId;
 ///
 /// ```no_run
 /// use std::fs::read;
-/// use taffrail::cluster::transport::{TcpTransport, TlsConfig};
-/// use taffrail::types::NodeId;
+/// use taffrail::cluster::transport::TlsConfig;
+/// use taffrail::{NodeId, TcpTransport};
 ///
 /// let tls = TlsConfig::from_pem(read("ca.pem")?, read("node-1.pem")?, read("node-1.key")?)?;
 /// let transport = TcpTransport::builder(NodeId(1)).tls(tls).peer(NodeId(2), "10.0.0.2:7400").bind("10.0.0.1:7400")?;

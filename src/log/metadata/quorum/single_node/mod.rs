@@ -31,8 +31,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// ```
 /// use bytes::Bytes;
 /// use taffrail::testkit::quorum::{MetadataQuorum, Output, RaftLog, SingleNodeQuorum};
-/// use taffrail::types::{LeaderEpoch, NodeId};
-/// use taffrail::Offset;
+/// use taffrail::types::LeaderEpoch;
+/// use taffrail::{NodeId, Offset};
 ///
 /// let mut quorum = SingleNodeQuorum::restore(NodeId(0), &RaftLog::default())?;
 /// let Some(Output::Persist(vote)) = quorum.poll() else { panic!("expected the vote") };
