@@ -161,7 +161,7 @@ pub(super) fn open_standalone(options: &mut NodeOptions) -> Result<(BaseComponen
     if let Some(id) = cluster_id {
         validate_cluster_id(id)?;
     }
-    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, cluster_id)?;
+    let log_dir = LogDir::open_standalone(Arc::clone(&options.storage), &options.directory, cluster_id)?;
     check_no_unfinished_repair(&log_dir)?;
     let meta = log_dir.read_meta_properties()?;
     check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id)?;

@@ -23,6 +23,20 @@ fn opening_a_cluster_node_names_the_feature_and_changes_nothing() {
     assert_eq!(read_tree(root.path()), before);
 }
 
+#[test]
+fn backup_of_a_cluster_node_is_refused_before_it_is_restored() {
+    let root = tempfile::tempdir().unwrap();
+    // A restore would create a lock file and remove the staged file.
+    for name in ["node.taffrail", "backup-unfinished.taffrail", "backup-0.staged"] {
+        fs::write(root.path().join(name), "").unwrap();
+    }
+    let before = read_tree(root.path());
+
+    let error = Log::open(root.path()).unwrap_err();
+    assert!(error.to_string().contains("feature `cluster`"), "{error}");
+    assert_eq!(read_tree(root.path()), before);
+}
+
 /// Returns the content of every file below `directory`, and `None` for every subdirectory.
 fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let mut tree = BTreeMap::new();

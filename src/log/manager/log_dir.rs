@@ -86,10 +86,31 @@ struct Locks {
 impl LogDir {
     /// Creates the directory if necessary, validates its contents and cluster id, and locks it.
     pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path, cluster_id: Option<&str>) -> Result<Self> {
+        Self::open_with(storage, directory, cluster_id, /* is_standalone */ false)
+    }
+
+    /// Like [`Self::open`], but rejects a backup that belongs to a cluster instead of restoring it.
+    pub(crate) fn open_standalone(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        cluster_id: Option<&str>,
+    ) -> Result<Self> {
+        Self::open_with(storage, directory, cluster_id, /* is_standalone */ true)
+    }
+
+    fn open_with(
+        storage: Arc<dyn Storage>,
+        directory: &Path,
+        cluster_id: Option<&str>,
+        is_standalone: bool,
+    ) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         let mut entries = list_or_create(&*storage, directory)?;
         check_no_import_needed(directory, &entries)?;
         if backup_dir::is_backup(&entries) {
+            if is_standalone && contains(&entries, NODE_STATE_FILE) {
+                return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::InCluster });
+            }
             backup_dir::restore(&storage, directory)?;
             entries = list(&*storage, directory)?;
         }
