@@ -370,10 +370,10 @@ impl TopicPartition {
         Ok(Self { topic: topic.to_owned(), partition })
     }
 
-    /// Derives the topic and index of a standalone partition from its directory name, which can be anything. Unless the
+    /// Derives the topic and index of an unmanaged partition from its directory name, which can be anything. Unless the
     /// name has the form `<topic>-<n>`, the index is 0 and the topic is the whole name, or `partition` if that is not a
     /// valid topic name.
-    pub(crate) fn of_standalone_directory(name: &str) -> Self {
+    pub(crate) fn of_unmanaged_directory(name: &str) -> Self {
         if let Ok(parsed) = Self::from_directory_name(name) {
             return parsed;
         }

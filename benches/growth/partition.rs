@@ -1,4 +1,4 @@
-//! Sweeps of a standalone partition. A *sweep* times the same operations at several sizes. These sweeps use
+//! Sweeps of an unmanaged partition. A *sweep* times the same operations at several sizes. These sweeps use
 //! `Durability::Os`, so that no fsync hides the cost of an append or a roll.
 
 use std::path::Path;

@@ -3,7 +3,7 @@
 //! | Type | Configures |
 //! |---|---|
 //! | [`TopicConfig`] | a topic in a [`Log`](crate::Log); keeps records for 7 days by default, like Kafka |
-//! | [`PartitionConfig`] | a standalone [`Partition`](crate::Partition); keeps all records by default |
+//! | [`PartitionConfig`] | an unmanaged [`Partition`](crate::Partition); keeps all records by default |
 //! | [`Retention`] | the age and size limits of either |
 //! | [`DiskQuota`] | the total size of a log |
 //! | [`JournalConfig`] | the journal that lets many partitions share one fsync |
@@ -63,7 +63,7 @@ pub use topic::TopicConfig;
 #[non_exhaustive]
 pub enum Durability {
     /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise.
-    /// The ISR size is checked for each acknowledgement. A standalone partition always syncs.
+    /// The ISR size is checked for each acknowledgement. An unmanaged partition always syncs.
     #[default]
     Auto,
     /// Records are synced to disk before they are acknowledged, so they survive power loss.

@@ -75,7 +75,7 @@ impl Retention {
     ///
     /// Compaction, [`delete_records`](crate::Partition::delete_records),
     /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
-    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A standalone partition has
+    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. An unmanaged partition has
     /// no groups and rejects this setting.
     ///
     /// To remove the hold, pass no groups and a `max_bytes` of 0. With any other arguments, creating or reconfiguring

@@ -320,7 +320,7 @@ pub enum LogDirProblem {
     #[error("a backup cannot be repaired; back up to a new directory, or open a copy as a log and repair the copy")]
     IsBackup,
     /// The directory to repair has partitions but no metadata log, like that of a Kafka broker.
-    #[error("a repair needs a metadata log; import the directory first, or repair each standalone partition")]
+    #[error("a repair needs a metadata log; import the directory first, or repair each unmanaged partition")]
     NoMetadataLog,
     /// The directory to repair is one partition of a log.
     #[error("a single partition of a log cannot be repaired; repair the log's directory")]

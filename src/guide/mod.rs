@@ -1,6 +1,6 @@
 //! The user guide. This module contains only documentation.
 //!
-//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and standalone partitions;
+//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and unmanaged partitions;
 //!    [async services](async_services);
 //!    [write-ahead logs](write_ahead_logs) for databases and Raft
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery

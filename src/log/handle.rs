@@ -237,7 +237,7 @@ impl LogBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as a standalone `Partition`.
+    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as an unmanaged `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
     ///   [Import](crate::guide::runbook#import).

@@ -10,7 +10,7 @@
 //! 2. Sync the source and capture its state.
 //! 3. Link and copy the segments.
 //! 4. Write the metadata files, then the clean-shutdown file.
-//! 5. Remove the marker.
+//! 5. Remove the marker file.
 //!
 //! A concurrent truncation can replace segment files or change the active segment. Each link is therefore created under
 //! the writer lock, after checking that no truncation has happened, and the check is repeated after copying. A later
@@ -59,7 +59,7 @@ impl Partition {
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
-        let target = PartitionDir::open_standalone(
+        let target = PartitionDir::open_unmanaged(
             Arc::clone(&inner.dir.storage),
             directory.as_ref(),
             CorruptionPolicy::default(),

@@ -65,7 +65,7 @@ impl Partition {
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append.
     /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
-    /// 6. Runs about 8 MiB of compaction I/O, if the partition is standalone and needs it.
+    /// 6. Runs about 8 MiB of compaction I/O, if the partition is unmanaged and needs it.
     ///
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
@@ -129,7 +129,7 @@ impl Partition {
         drop(view);
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);
         drop(oldest); // compaction can remove the segment only once it is unreferenced
-        report.compaction = inner.cleaner.compact_standalone(now);
+        report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
     }
 

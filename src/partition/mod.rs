@@ -1,11 +1,11 @@
 //! A single append-only log made of segments, the equivalent of Kafka's `UnifiedLog`.
 //!
-//! A [`Partition`] works standalone, for example as a write-ahead log, or as part of a [`Log`](crate::Log). This module
+//! A [`Partition`] works by itself, for example as a write-ahead log, or as part of a [`Log`](crate::Log). This module
 //! contains the options and results of its methods.
 //!
 //! # Terms
 //!
-//! - A *standalone* partition is one that does not belong to a `Log`.
+//! - An *unmanaged* partition is one that does not belong to a `Log`.
 //! - The *active* segment is the last one, and receives appends. All earlier segments are *sealed*.
 //! - A record is *synced* once an fsync has covered it, *durable* once it meets the partition's
 //!   [`Durability`](crate::config::Durability), and *committed* once it is below the high watermark.
@@ -67,7 +67,7 @@ use read::offset_location::AppendCounter;
 use replica::high_watermark::HighWatermark;
 use replica::role::Role;
 use retention::cleanup_stall::StallTracker;
-use retention::manager::RetentionManager;
+use retention::manager::PartitionRetention;
 use settings::AtomicSettings;
 use write::flusher::Flusher;
 use write::writer::Writer;
@@ -130,7 +130,7 @@ pub(crate) use self::{
     verify::verifier::{PartitionVerifier, VerifiedPartition},
 };
 
-/// A commit log stored in one directory, either standalone or as part of a [`Log`](crate::Log).
+/// A commit log stored in one directory, either by itself or as part of a [`Log`](crate::Log).
 ///
 /// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
 /// log, writes its checkpoints and records a clean shutdown.
@@ -281,7 +281,7 @@ impl Partition {
 ///
 /// ```text
 /// Cleaner                  compaction rounds and failures
-/// RetentionManager         how far the log start offset advances
+/// PartitionRetention         how far the log start offset advances
 /// Flusher                  syncs outside the writer lock
 /// Writer                   every change to the log; the writer lock guards it and its four parts:
 ///   LocalLog                 segment files
@@ -316,7 +316,7 @@ impl Partition {
 /// partition. Appends do not take it, so its holder can release the writer lock for an fsync.
 ///
 /// Flushes, rolls, retention and periodic checkpoints sync outside the writer lock. Truncation, compaction swaps,
-/// repairs, changes to the leader epochs, flags or journal marker, closing and reopening sync while holding it.
+/// repairs, changes to the leader epochs, flags or journal token, closing and reopening sync while holding it.
 struct Components {
     dir: Arc<PartitionDir>,
     clock: Arc<dyn Clock>,
@@ -330,7 +330,7 @@ struct Components {
     removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
     flusher: Arc<Flusher>,
-    retention: RetentionManager,
+    retention: PartitionRetention,
     retention_stall: StallTracker,
     cleaner: Cleaner,
     recovery: Mutex<Arc<RecoveryReport>>,
@@ -344,7 +344,7 @@ impl Components {
     fn new(handles: Handles, writer: Writer, cleaner: CleanerConfig, report: RecoveryReport) -> Self {
         let writer = Arc::new(Mutex::new(writer));
         let flusher = Arc::new(Flusher::new(&handles, &writer));
-        let retention = RetentionManager::new(&handles, &writer, &flusher);
+        let retention = PartitionRetention::new(&handles, &writer, &flusher);
         let cleaner = Cleaner::new(&handles, &writer, &flusher, cleaner);
         let removal_lock = Arc::clone(&handles.removal_lock);
         let Handles { dir, clock, clock_monitor, settings, published, health, high_watermark, role, producers, .. } =

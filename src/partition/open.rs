@@ -164,7 +164,7 @@ impl PartitionBuilder {
         }
         let storage = self.storage.unwrap_or_else(|| Arc::new(FileStorage::new()));
         let (dir, listener) = match self.log {
-            None => (PartitionDir::open_standalone(storage, &self.directory, self.corruption_policy)?, None),
+            None => (PartitionDir::open_unmanaged(storage, &self.directory, self.corruption_policy)?, None),
             Some(log) => {
                 let handling = if log.fail_on_corruption {
                     CorruptionHandling::Fail
@@ -238,14 +238,14 @@ impl Partition {
     }
 
     /// Returns whether the directory had its own lock file when the log opened it. That file and the directory's own
-    /// checkpoints are left behind when the partition is opened standalone.
-    pub(crate) fn has_standalone_files(&self) -> bool {
-        self.inner.dir.has_standalone_files()
+    /// checkpoints are left behind when the partition is opened without a log.
+    pub(crate) fn has_unmanaged_files(&self) -> bool {
+        self.inner.dir.has_unmanaged_files()
     }
 
-    /// Removes the files left by a standalone open. The log must have saved its checkpoints first.
-    pub(crate) fn remove_standalone_files(&self) -> Result<()> {
-        self.inner.dir.remove_standalone_files()
+    /// Removes the files left by an unmanaged open. The log must have saved its checkpoints first.
+    pub(crate) fn remove_unmanaged_files(&self) -> Result<()> {
+        self.inner.dir.remove_unmanaged_files()
     }
 
     /// Returns whether the partition rejects writes until it is reopened.

@@ -12,7 +12,7 @@ impl Partition {
         self.inner.writer.lock().config().clone()
     }
 
-    /// Replaces the configuration of a standalone partition.
+    /// Replaces the configuration of an unmanaged partition.
     ///
     /// Segment and index settings apply from the next segment, but a lower `segment_bytes` also limits the active one.
     /// Switching from [`Durability::Os`] to a stronger level syncs the log before returning.
@@ -26,7 +26,7 @@ impl Partition {
     /// - Any error from [`Partition::sync`]. On a poisoned partition, the call fails only if the change needs a sync.
     ///   In that case, the durability is unchanged, but all other settings are applied.
     pub fn set_config(&self, config: PartitionConfig) -> Result<()> {
-        if !self.inner.dir.is_standalone() {
+        if !self.inner.dir.is_unmanaged() {
             return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "cannot configure a partition that belongs to a log; use `Log::set_topic_config`",
             }));
@@ -35,7 +35,7 @@ impl Partition {
         self.apply_config(config)
     }
 
-    /// Replaces the configuration without the checks for standalone partitions.
+    /// Replaces the configuration without the checks for unmanaged partitions.
     pub(crate) fn apply_config(&self, mut config: PartitionConfig) -> Result<()> {
         let inner = &*self.inner;
         config.validate()?;
@@ -61,11 +61,11 @@ impl Partition {
     }
 }
 
-/// Rejects `hold_for_groups`, because a standalone partition has no consumer groups.
+/// Rejects `hold_for_groups`, because an unmanaged partition has no consumer groups.
 pub(super) fn check_no_group_hold(config: &PartitionConfig) -> Result<()> {
     if config.retention.held_groups.is_empty() {
         return Ok(());
     }
-    let reason = "a standalone partition has no consumer groups; use hold_for_groups on a topic".to_owned();
+    let reason = "an unmanaged partition has no consumer groups; use hold_for_groups on a topic".to_owned();
     Err(Error::InvalidConfig { setting: "retention", reason })
 }

@@ -99,7 +99,7 @@ pub(crate) fn lock_if_log(storage: &dyn Storage, directory: &Path) -> Result<Opt
 
 /// Locks the directory of a partition that is opened on its own. Fails if a log has it open, even if `directory` is a
 /// symbolic link from outside that log.
-pub(crate) fn lock_standalone_partition(
+pub(crate) fn lock_unmanaged_partition(
     storage: &dyn Storage,
     directory: &Path,
     entries: &[DirEntry],

@@ -1,10 +1,10 @@
-//! Measures the memory that an idle standalone partition uses, and the time to open many partitions.
+//! Measures the memory that an idle unmanaged partition uses, and the time to open many partitions.
 //!
 //! `TAFFRAIL_IDLE_PARTITIONS` sets the partition count (default 200), and `TAFFRAIL_IDLE_BYTES` the size of the large
 //! partition (default 32 MiB). For a full-size run, use 10000 and 209715200 with a release build. Pass `--nocapture` to
 //! see the measurements. Times are only printed, because they mostly depend on the disk.
 //!
-//! A standalone partition has no background threads, so the test thread makes all of its allocations.
+//! An unmanaged partition has no background threads, so the test thread makes all of its allocations.
 
 use std::collections::BTreeSet;
 use std::fs;

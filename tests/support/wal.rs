@@ -1,4 +1,4 @@
-//! Helpers that open a small standalone partition on in-memory storage, as an application's write-ahead log (WAL), and
+//! Helpers that open a small unmanaged partition on in-memory storage, as an application's write-ahead log (WAL), and
 //! that append to and read from any partition.
 
 use std::sync::Arc;

@@ -17,7 +17,7 @@ use crate::{Result, directory, settings};
 /// repair can be repeated. The exit status is 1 if a problem remains, or if a dry run finds any problem.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
-    /// The directory of a log, or of a standalone partition
+    /// The directory of a log, or of an unmanaged partition
     dir: PathBuf,
     /// Apply the repair
     #[arg(long)]

@@ -1,4 +1,4 @@
-//! Switches a replica between leading and following, and passes fetches, responses and timer events to its [`Leader`]
+//! Switches a replica between leading and following, and passes fetches, responses and timer events to its [`LeaderReplica`]
 //! or [`Follower`] state.
 //!
 //! # Locking
@@ -17,7 +17,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use super::follower::Follower;
-use super::leader::{Leader, SessionLink};
+use super::leader::{LeaderReplica, SessionLink};
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
@@ -109,7 +109,7 @@ struct WatchedOffsets {
 #[derive(Debug)]
 enum Role {
     Inactive,
-    Leader(Box<Leader>),
+    Leader(Box<LeaderReplica>),
     Follower(Follower),
     /// The replica may have lost records. It takes no role until the controller knows this and it has recovered.
     Failed,
@@ -254,7 +254,8 @@ impl ClusterReplica {
         if is_new_epoch {
             drop(state);
             let is_only_replica = assignment.state.replicas.len() == 1;
-            let result = Leader::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
+            let result =
+                LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
             state = self.state.lock();
             match result {
                 Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
@@ -492,7 +493,7 @@ impl ClusterReplica {
     fn with_leader<T>(
         &self,
         expected: Option<LeaderEpoch>,
-        operation: impl FnOnce(&mut Leader, &mut ReplicatedLog) -> Result<T>,
+        operation: impl FnOnce(&mut LeaderReplica, &mut ReplicatedLog) -> Result<T>,
     ) -> Result<T> {
         let state = &mut *self.state.lock();
         state.check_epoch(expected)?;

@@ -23,7 +23,7 @@ const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The leader's state within one leader epoch.
 #[derive(Debug)]
-pub(super) struct Leader {
+pub(super) struct LeaderReplica {
     state: PartitionState,
     min_isr: u32,
     epoch_start_offset: Offset,
@@ -44,7 +44,7 @@ pub(super) struct Leader {
     violation: Option<&'static str>,
 }
 
-impl Leader {
+impl LeaderReplica {
     /// Starts `epoch` in the partition. Blocks on the disk. `is_only_replica` means that no other log exists with which
     /// this one could be compared.
     pub(super) fn begin_epoch(

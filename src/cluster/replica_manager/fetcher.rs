@@ -19,7 +19,7 @@ use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 
 /// Fetches all partitions that one other node leads, with one request in flight, like Kafka's `ReplicaFetcherThread`.
-pub(super) struct Fetcher {
+pub(super) struct ReplicaFetcher {
     pub(super) node_id: NodeId,
     pub(super) leader: NodeId,
     pub(super) config: ClusterConfig,
@@ -39,7 +39,7 @@ struct Session {
     partitions: SortedMap<PartitionId, PartitionFetch>,
 }
 
-impl Fetcher {
+impl ReplicaFetcher {
     pub(super) async fn run(self) {
         loop {
             self.changed.ready().await;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  follower node                             leader node                          controller
-//!  ClusterReplica ◀─▶ Fetcher ─── Fetch ───▶ FetchSessions ◀─▶ ClusterReplica
+//!  ClusterReplica ◀─▶ ReplicaFetcher ─── Fetch ───▶ FetchSessions ◀─▶ ClusterReplica
 //!                                                              Reporter ────────▶ ISR changes, failed replicas
 //! ```
 //!
@@ -37,7 +37,7 @@ use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
 
 pub(crate) use fetch_sessions::FetchSessions;
-use fetcher::Fetcher;
+use fetcher::ReplicaFetcher;
 use registry::Registry;
 use repairer::Repairer;
 pub(crate) use reporter::ControllerChannel;
@@ -223,7 +223,7 @@ impl ReplicaManager {
     fn start_fetcher(&self, leader: NodeId) -> Arc<WorkQueue> {
         let executor = self.scheduler.executor();
         let changed = Arc::new(WorkQueue::default());
-        let fetcher = Fetcher {
+        let fetcher = ReplicaFetcher {
             node_id: self.env.node_id(),
             leader,
             config: self.config.clone(),

@@ -41,7 +41,7 @@ struct Epochs {
 
 #[derive(Debug)]
 enum Role {
-    Leader(Leader),
+    Leader(IsrLeader),
     // `has_fetched` is used only by a mutant, which is a deliberate bug that the tests must detect.
     Follower { has_fetched: bool },
 }
@@ -71,7 +71,7 @@ impl Replication for IsrReplication {
         let is_new_role = !is_same_leader_epoch || is_leader != was_leader;
         if is_new_role {
             self.role = if is_leader {
-                Role::Leader(Leader::new(self.node_id, self.max_lag, log))
+                Role::Leader(IsrLeader::new(self.node_id, self.max_lag, log))
             } else {
                 Role::Follower { has_fetched: false }
             };
@@ -134,7 +134,7 @@ impl Replication for IsrReplication {
 
 /// The state of a leader within one leader epoch.
 #[derive(Debug)]
-struct Leader {
+struct IsrLeader {
     id: NodeId,
     max_lag: Duration,
     /// `None` if this node is not active.
@@ -161,7 +161,7 @@ enum Proposal {
     },
 }
 
-impl Leader {
+impl IsrLeader {
     fn new(id: NodeId, max_lag: Duration, log: &LogView<'_>) -> Self {
         Self {
             id,

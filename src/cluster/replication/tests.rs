@@ -42,7 +42,7 @@ fn reconcile(leader: LogView<'_>, follower: LogView<'_>) -> FollowerAction {
     follower.follow(&response(leader.check_fetch(&follower.fetch_position()), &leader))
 }
 
-struct Leader {
+struct TestLeader {
     protocol: IsrReplication,
     log: LogView<'static>,
     state: PartitionState,
@@ -53,7 +53,7 @@ struct Leader {
     proposals: Vec<IsrChange>,
 }
 
-impl Leader {
+impl TestLeader {
     fn new(isr: &[u32]) -> Self {
         Self::with_log(isr, log(0, 0, &[(3, 0)]))
     }
@@ -166,8 +166,8 @@ fn position(offset: u64, durable: u64) -> FetchPosition {
 
 /// The log ends at 20 and the ISR is {1, 2}. Node 3 is at 12 and was caught up 5 s ago; the controller has just
 /// rejected its addition. Node 2 has not fetched yet.
-fn leader_with_recently_caught_up_follower() -> Leader {
-    let mut leader = Leader::new(&[1, 2]);
+fn leader_with_recently_caught_up_follower() -> TestLeader {
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.append_up_to(12);
     leader.fetch(3, 12);
     leader.append_up_to(20);
@@ -179,8 +179,8 @@ fn leader_with_recently_caught_up_follower() -> Leader {
 
 /// The log ends at 20, node 2 is at 15, and node 3 is at 12. Node 3 was fenced after the leader proposed adding it to
 /// the ISR.
-fn leader_with_pending_expansion() -> (Leader, IsrChange) {
-    let mut leader = Leader::new(&[1, 2]);
+fn leader_with_pending_expansion() -> (TestLeader, IsrChange) {
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.append_up_to(20);
     leader.fetch(3, 12);
     let change = leader.expect_proposal(&[1, 2, 3]);
@@ -209,7 +209,7 @@ fn high_watermark_waits_for_proposed_member_until_proposal_is_rejected() {
 
 #[test]
 fn high_watermark_waits_for_lagging_member_until_its_removal_is_confirmed() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.append_up_to(20);
     leader.fetch(2, 15);
     leader.advance_clock_to(MAX_LAG_MS);
@@ -235,7 +235,7 @@ fn high_watermark_is_frozen_below_min_isr() {
 
 #[test]
 fn single_replica_commits_its_durable_records() {
-    let mut leader = Leader::new(&[1]);
+    let mut leader = TestLeader::new(&[1]);
     leader.state.replicas = ids(&[1]);
     leader.min_isr = 2;
     leader.log.log_end_offset = Offset(9);
@@ -246,7 +246,7 @@ fn single_replica_commits_its_durable_records() {
 
 #[test]
 fn diverging_follower_truncates_by_epoch_and_does_not_advance_high_watermark() {
-    let mut leader = Leader::with_log(&[1, 2], log(0, 12, &[(1, 0), (3, 10)]));
+    let mut leader = TestLeader::with_log(&[1, 2], log(0, 12, &[(1, 0), (3, 10)]));
     let mut follower = protocol(2);
 
     let diverged = log(0, 15, &[(1, 0), (2, 10)]);
@@ -302,7 +302,7 @@ fn records_that_the_leader_cannot_verify_are_discarded() {
 
 #[test]
 fn lag_of_idle_follower_starts_at_first_missing_append() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.fetch(2, 0);
     assert_eq!(leader.deadline, None);
     leader.advance_clock_to(100_000);
@@ -317,7 +317,7 @@ fn lag_of_idle_follower_starts_at_first_missing_append() {
 
 #[test]
 fn follower_that_never_syncs_is_removed_until_it_syncs() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.min_isr = 2;
     for second in 0..=30 {
         leader.expect_no_proposal();
@@ -335,7 +335,7 @@ fn follower_that_never_syncs_is_removed_until_it_syncs() {
 
 #[test]
 fn slow_follower_delays_no_record_beyond_the_lag_limit() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     // Record n is appended at second n, and the follower copies at half that rate.
     for second in 0.. {
         leader.advance_clock_to(second * 1_000);
@@ -351,7 +351,7 @@ fn slow_follower_delays_no_record_beyond_the_lag_limit() {
 
 #[test]
 fn follower_joins_and_stays_without_ever_reaching_the_log_end() {
-    let mut leader = Leader::new(&[1]);
+    let mut leader = TestLeader::new(&[1]);
     leader.append_up_to(100);
     for second in 100..200 {
         leader.advance_clock_to(second * 1_000);
@@ -367,7 +367,7 @@ fn follower_joins_and_stays_without_ever_reaching_the_log_end() {
 
 #[test]
 fn stalled_follower_outside_isr_delays_commits_only_until_the_lag_limit() {
-    let mut leader = Leader::new(&[1]);
+    let mut leader = TestLeader::new(&[1]);
     leader.append_up_to(10);
     leader.fetch(2, 5);
     leader.append_up_to(20);
@@ -379,7 +379,7 @@ fn stalled_follower_outside_isr_delays_commits_only_until_the_lag_limit() {
 
 #[test]
 fn new_member_must_reach_the_start_of_the_leader_epoch() {
-    let mut leader = Leader::with_log(&[1, 2, 3], log(0, 10, &[(1, 0), (3, 10)]));
+    let mut leader = TestLeader::with_log(&[1, 2, 3], log(0, 10, &[(1, 0), (3, 10)]));
     leader.set_isr(&[1, 2]);
     leader.fetch(3, 9);
     leader.expect_no_proposal();
@@ -389,7 +389,7 @@ fn new_member_must_reach_the_start_of_the_leader_epoch() {
 
 #[test]
 fn caught_up_follower_joins_when_its_registration_arrives() {
-    let mut leader = Leader::new(&[1]);
+    let mut leader = TestLeader::new(&[1]);
     leader.receive_fetch(2, 7, position(0, 0));
     leader.advance_clock_to(10 * MAX_LAG_MS);
     leader.expect_no_proposal();
@@ -399,7 +399,7 @@ fn caught_up_follower_joins_when_its_registration_arrives() {
 
 #[test]
 fn rejected_retry_does_not_revert_an_expansion_with_unknown_outcome() {
-    let mut leader = Leader::new(&[1]);
+    let mut leader = TestLeader::new(&[1]);
     leader.fetch(2, 0);
     let first = leader.expect_proposal(&[1, 2]);
     leader.finish(&first, IsrOutcome::Unknown);
@@ -440,7 +440,7 @@ fn outcome_and_metadata_of_earlier_partition_epoch_are_ignored() {
 
 #[test]
 fn follower_that_restarts_with_less_data_must_catch_up_again() {
-    let mut leader = Leader::new(&[1, 2, 3]);
+    let mut leader = TestLeader::new(&[1, 2, 3]);
     leader.append_up_to(10);
     leader.fetch(2, 10);
     leader.receive_fetch(2, 2, position(4, 4));
@@ -458,7 +458,7 @@ fn follower_that_restarts_with_less_data_must_catch_up_again() {
 
 #[test]
 fn fetch_from_before_a_restart_does_not_add_follower_to_isr() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.fetch(2, 0);
     leader.register(2, 2);
     leader.set_isr(&[1]);
@@ -467,7 +467,7 @@ fn fetch_from_before_a_restart_does_not_add_follower_to_isr() {
 
 #[test]
 fn lower_durable_offset_alone_is_not_data_loss() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.append_up_to(10);
     leader.fetch(2, 10);
     leader.receive_fetch(2, 1, position(10, 0));
@@ -477,7 +477,7 @@ fn lower_durable_offset_alone_is_not_data_loss() {
 
 #[test]
 fn new_leader_epoch_resets_follower_progress() {
-    let mut leader = Leader::new(&[1, 2, 3]);
+    let mut leader = TestLeader::new(&[1, 2, 3]);
     leader.append_up_to(10);
     leader.fetch(2, 10);
     leader.advance_clock_to(1_000);
@@ -488,7 +488,7 @@ fn new_leader_epoch_resets_follower_progress() {
 
 #[test]
 fn invalid_fetches_do_not_commit_records() {
-    let mut leader = Leader::new(&[1, 2]);
+    let mut leader = TestLeader::new(&[1, 2]);
     leader.append_up_to(10);
     leader.fetch(1, 10);
     leader.fetch(9, 10);

@@ -174,7 +174,7 @@ fn manual_maintenance_respects_hold_but_deletion_ignores_it() {
 }
 
 #[test]
-fn standalone_partition_rejects_hold() {
+fn unmanaged_partition_rejects_hold() {
     let storage = crate::storage::MemoryStorage::new(0);
     let open = |config| Partition::builder("/alone-0").storage(storage.shared()).config(config).open();
     let config = PartitionConfig::new().retention(retention_with_hold(1));

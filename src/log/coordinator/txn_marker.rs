@@ -66,7 +66,7 @@ impl TxnMarkerEntry {
         }
     }
 
-    /// Appends one marker. If a standalone partition has a higher coordinator epoch and the transaction is still open,
+    /// Appends one marker. If a standalone log's partition has a higher coordinator epoch and the transaction is still open,
     /// retries with that epoch.
     fn append(
         self,

@@ -232,7 +232,7 @@ impl BackupDir {
         self.sync()?;
         write_framed(&*self.storage, &self.root.join(PENDING_FILE), VERSION, &new.encode())?;
         self.recover()?;
-        self.remove_marker(UNFINISHED_FILE)
+        self.remove_durably(UNFINISHED_FILE)
     }
 
     /// Completes an update that was committed, or undoes one that was not. Returns the resulting backup.
@@ -339,7 +339,7 @@ impl BackupDir {
         ignore_not_found(self.storage.remove(path)).map_err(|error| Error::io("remove", path, error))
     }
 
-    fn remove_marker(&self, name: &str) -> Result<()> {
+    fn remove_durably(&self, name: &str) -> Result<()> {
         self.remove(&self.root.join(name))?;
         self.sync()
     }
@@ -366,8 +366,8 @@ pub(crate) fn restore(storage: &Arc<dyn Storage>, root: &Path) -> Result<()> {
     if complete.is_none() {
         return Err(invalid(root, LogDirProblem::UnfinishedBackup));
     }
-    dir.remove_marker(UNFINISHED_FILE)?;
-    dir.remove_marker(COMPLETE_FILE)
+    dir.remove_durably(UNFINISHED_FILE)?;
+    dir.remove_durably(COMPLETE_FILE)
 }
 
 /// Rejects a backup whose files are not all in place.

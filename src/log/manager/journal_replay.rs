@@ -1,7 +1,6 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
 //!
-//! A *marker* here is a file in a partition's directory, which shows that the journal may hold data of that partition.
-//! It is unrelated to transaction markers.
+//! A *token* is a file in a partition's directory, which shows that the journal may hold data of that partition.
 
 use std::path::Path;
 
@@ -10,15 +9,15 @@ use super::log_dir::LogDir;
 use crate::error::Result;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::SYNC_FAILED_FILE;
-use crate::partition::journal::{JournalContents, LogMarkers, remove_files};
+use crate::partition::journal::{JournalContents, LogTokens, remove_files};
 use crate::storage::Storage;
 use crate::storage::directory::sync_directory;
 use crate::util::trace;
 
-/// Restores the segments of all partitions from the journal, and removes it. No partition with a marker may be open.
+/// Restores the segments of all partitions from the journal, and removes it. No partition with a token may be open.
 /// With a `scheduler`, the partitions are restored in parallel.
 ///
-/// After an error the journal is kept, and each partition that still has a marker repeats the replay when it is opened.
+/// After an error the journal is kept, and each partition that still has a token repeats the replay when it is opened.
 pub(crate) fn replay_journal(
     log_dir: &LogDir,
     reserve: Option<&DiskReserve>,
@@ -26,32 +25,32 @@ pub(crate) fn replay_journal(
 ) -> Result<()> {
     let storage = &*log_dir.storage;
     let directory = &log_dir.directory;
-    let Some(LogMarkers { markers, unmarked, error }) = LogMarkers::find(storage, directory)? else { return Ok(()) };
-    let contents = JournalContents::read(storage, directory, &markers)?;
-    for_each(scheduler, &markers, |marker| {
-        let replay = |storage: &dyn Storage| contents.replay(storage, marker, &|_| None);
+    let Some(LogTokens { tokens, without_token, error }) = LogTokens::find(storage, directory)? else { return Ok(()) };
+    let contents = JournalContents::read(storage, directory, &tokens)?;
+    for_each(scheduler, &tokens, |token| {
+        let replay = |storage: &dyn Storage| contents.replay(storage, token, &|_| None);
         let result = match reserve {
             Some(reserve) => reserve.run_recovery(replay),
             None => replay(storage),
         };
         if result.is_err() {
-            mark_failed_sync(storage, &marker.directory);
+            mark_failed_sync(storage, &token.directory);
         }
         result
     })?;
     if let Some(error) = error {
         return Err(error);
     }
-    // The previous process may have removed a marker without syncing its directory. If a power loss brought that marker
+    // The previous process may have removed a token without syncing its directory. If a power loss brought that token
     // back, the journal would look lost.
-    for_each(scheduler, &unmarked, |partition| {
+    for_each(scheduler, &without_token, |partition| {
         let result = sync_directory(storage, partition);
         if result.is_err() {
             mark_failed_sync(storage, partition);
         }
         result
     })?;
-    trace::info(directory, || format!("replayed the journal into {} partitions", markers.len()));
+    trace::info(directory, || format!("replayed the journal into {} partitions", tokens.len()));
     remove_files(storage, directory)
 }
 

@@ -190,14 +190,14 @@ impl LogManager {
         for partition in self.all_partitions(&topics) {
             partition.stage_checkpoints()?;
         }
-        if !self.all_partitions(&topics).into_iter().any(Partition::has_standalone_files) {
+        if !self.all_partitions(&topics).into_iter().any(Partition::has_unmanaged_files) {
             // Maintenance saves the checkpoints once there is space.
             skip_if_disk_full(self.checkpoints.save())?;
             return Ok(());
         }
         self.checkpoints.save()?;
         for partition in self.all_partitions(&topics) {
-            partition.remove_standalone_files()?;
+            partition.remove_unmanaged_files()?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@
 //! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted. If there is
 //! corruption in the middle of this partition, opening it fails, because truncating it would lose topics.
 //!
-//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its marker
+//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its snapshot marker
 //! has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
 
 use std::path::Path;
@@ -114,7 +114,7 @@ impl MetadataLog {
         let mut raft_log = replay.finish().map_err(|reason| self.corruption_error(offset, reason))?;
         let snapshot = self.load_snapshot(&raft_log)?;
         if let Some((last_included, _)) = snapshot {
-            // A crash may have prevented the marker from being written.
+            // A crash may have prevented the snapshot marker from being written.
             let result = raft_log.apply(raft_log.snapshot_marker(last_included));
             result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
         }
@@ -161,17 +161,17 @@ impl MetadataLog {
                 format!("the log ends here, but the snapshot includes entry {last_included}"),
             ));
         }
-        // The log start offset advances only after a snapshot marker has been written, so a missing marker means that
+        // The log start offset advances only after a snapshot marker has been written, so a missing one means that
         // data was lost.
         if self.partition.log_start_offset() > Offset::ZERO && raft_log.snapshot().is_none() {
             let reason =
                 format!("the log starts at offset {} but has no snapshot marker", self.partition.log_start_offset());
             return Err(self.corruption_error(self.partition.log_start_offset(), reason));
         }
-        if let Some(marker_id) = raft_log.snapshot() {
-            let is_covered = snapshot_id.is_some_and(|snapshot_id| snapshot_id >= marker_id);
+        if let Some(recorded_id) = raft_log.snapshot() {
+            let is_covered = snapshot_id.is_some_and(|snapshot_id| snapshot_id >= recorded_id);
             if !is_covered {
-                let reason = format!("the snapshot up to entry {marker_id} is missing");
+                let reason = format!("the snapshot up to entry {recorded_id} is missing");
                 return Err(self.corruption_error(raft_log.start_index(), reason));
             }
         }

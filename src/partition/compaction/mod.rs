@@ -71,7 +71,7 @@ pub(super) use segment_writer::CleanedSegmentWriter;
 
 /// `compact_all` gives up after this many interrupted rounds.
 const MAX_INTERRUPTIONS: usize = 16;
-/// I/O budget per step for `compact_all`, `force_step` and `compact_standalone`.
+/// I/O budget per step for `compact_all`, `force_step` and `compact_unmanaged`.
 const STEP_BYTES: u64 = 8 << 20;
 /// The partition becomes uncleanable after this many retriable failures in a row.
 const MAX_CONSECUTIVE_FAILURES: u32 = 10;
@@ -396,10 +396,10 @@ impl Cleaner {
         selected
     }
 
-    /// Runs one compaction step for a standalone partition (one that is not part of a `Log`), and returns the report if
+    /// Runs one compaction step for an unmanaged partition (one that is not part of a `Log`), and returns the report if
     /// a round finished. Errors are recorded rather than returned.
-    pub(super) fn compact_standalone(&self, now: ClockReading) -> Option<CompactionReport> {
-        if !self.dir.is_standalone() || self.is_uncleanable() {
+    pub(super) fn compact_unmanaged(&self, now: ClockReading) -> Option<CompactionReport> {
+        if !self.dir.is_unmanaged() || self.is_uncleanable() {
             return None;
         }
         // If compaction was disabled mid-round, run once more to abandon that round.

@@ -12,14 +12,14 @@
 //!
 //! # Invariants
 //!
-//! 1. Each entry carries the id of a [`Marker`], an empty file in the partition's directory. The entry applies only
+//! 1. Each entry carries the id of a [`JournalToken`], an empty file in the partition's directory. The entry applies only
 //!    while that file exists.
-//! 2. While a marker exists, the bytes that its entries describe never change. A partition syncs its segment and
-//!    removes the marker before it truncates or replaces a segment, and a new marker gets a new id. Any valid entry can
+//! 2. While a token exists, the bytes that its entries describe never change. A partition syncs its segment and
+//!    removes the token before it truncates or replaces a segment, and a new token gets a new id. Any valid entry can
 //!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.
-//! 3. An entry is overwritten only after its bytes are synced in the segment, or its marker is removed.
-//! 4. Both files are durable before a marker is created, and are removed only after the removal of every marker is
-//!    durable. A marker without both files therefore shows that entries may have been lost.
+//! 3. An entry is overwritten only after its bytes are synced in the segment, or its token is removed.
+//! 4. Both files are durable before a token is created, and are removed only after the removal of every token is
+//!    durable. A token without both files therefore shows that entries may have been lost.
 //!
 //! # Locks
 //!
@@ -46,12 +46,12 @@ use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex};
 
 use format::ENTRY_HEADER_BYTES;
-pub(crate) use format::{Entry, FILE_NAMES, Marker};
+pub(crate) use format::{Entry, FILE_NAMES, JournalToken};
 #[cfg(any(feature = "tools", feature = "internals"))]
 pub(crate) use replay::PendingReplays;
 #[cfg(feature = "tools")]
 pub(crate) use replay::check_exists;
-pub(crate) use replay::{JournalContents, LogMarkers, remove_files};
+pub(crate) use replay::{JournalContents, LogTokens, remove_files};
 
 /// The maximum size of a tail that goes into the journal. A larger tail is synced in its segment instead, because
 /// writing it twice would cost more than an fsync.
@@ -73,7 +73,7 @@ pub(crate) trait JournalClient: Send + Sync {
 
     /// Returns the unsynced tail for a commit. If there is one, the journal must later call [`Self::finish_commit`].
     /// Returns `None` if the partition is busy or must sync its own files.
-    fn begin_commit(&self) -> Option<Tail>;
+    fn begin_commit(&self) -> Option<UnsyncedTail>;
 
     /// Reports whether the entry from [`Self::begin_commit`] has become durable.
     fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool);
@@ -83,7 +83,7 @@ pub(crate) trait JournalClient: Send + Sync {
 }
 
 /// The unsynced bytes at the end of a partition.
-pub(crate) struct Tail {
+pub(crate) struct UnsyncedTail {
     pub(crate) entry: Entry,
     /// The offset after the entry's last record.
     pub(crate) end: Offset,
@@ -91,12 +91,12 @@ pub(crate) struct Tail {
     pub(crate) generation: u64,
 }
 
-/// The *dependents* of a journal file: the partitions that have entries in it, by marker id.
+/// The *dependents* of a journal file: the partitions that have entries in it, by token id.
 type Dependents = SortedMap<u64, Dependent>;
 
 #[derive(Clone)]
 struct Dependent {
-    marker: Marker,
+    token: JournalToken,
     client: Weak<dyn JournalClient>,
 }
 
@@ -119,11 +119,11 @@ impl Commit {
     /// Adds the tail of a partition, if it has one to commit, and adds the partition to `dependents`.
     fn add_tail(&mut self, weak_client: Weak<dyn JournalClient>, dependents: &mut Dependents) {
         let Some(client) = weak_client.upgrade() else { return };
-        let Some(Tail { entry, end, generation }) = client.begin_commit() else { return };
+        let Some(UnsyncedTail { entry, end, generation }) = client.begin_commit() else { return };
         entry.encode(&mut self.bytes);
-        if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.marker_id) {
-            let marker = Marker::new(client.directory(), entry.marker_id);
-            slot.insert(Dependent { marker, client: weak_client });
+        if let crate::util::collections::Entry::Vacant(slot) = dependents.entry(entry.token_id) {
+            let token = JournalToken::new(client.directory(), entry.token_id);
+            slot.insert(Dependent { token, client: weak_client });
             self.new_sources.push(client.directory().join(SegmentFileName::log(entry.base_offset).to_string()));
         }
         self.participants.push(Participant { client, end, generation });
@@ -221,12 +221,12 @@ impl Journal {
         self.random.lock().below(u64::MAX)
     }
 
-    /// Returns a marker with a new id, without creating its file.
-    pub(crate) fn new_marker(&self, directory: &Path) -> Marker {
-        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a marker left over
+    /// Returns a token with a new id, without creating its file.
+    pub(crate) fn new_token(&self, directory: &Path) -> JournalToken {
+        // A run with the same seed repeats the random numbers. Mix in the directory name, so that a token left over
         // from such a run cannot match the entries of another partition.
         let name = crc32fast::hash(directory.file_name().unwrap_or_default().as_encoded_bytes());
-        Marker::new(directory, self.new_key() ^ u64::from(name))
+        JournalToken::new(directory, self.new_key() ^ u64::from(name))
     }
 
     /// Includes a partition in the next commit.
@@ -285,7 +285,7 @@ impl Journal {
     }
 
     fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
-        // Create the files before any marker (invariant 4).
+        // Create the files before any token (invariant 4).
         if let Err(error) = self.current_file(writer) {
             self.record_failure(writer, &error);
             return;
@@ -413,17 +413,17 @@ impl Journal {
         };
         drop(state);
         let is_released = self.try_release(&dependent);
-        let marker_id = dependent.marker.id;
+        let token_id = dependent.token.id;
         let mut state = self.state.lock();
-        state.unsynced.remove(&marker_id);
+        state.unsynced.remove(&token_id);
         if !is_released {
-            state.failed.insert(marker_id, dependent);
+            state.failed.insert(token_id, dependent);
         }
         true
     }
 
     /// Asks a partition to sync its segment. Returns whether its entries are no longer needed, because the sync has
-    /// succeeded or the marker is gone.
+    /// succeeded or the token is gone.
     fn try_release(&self, dependent: &Dependent) -> bool {
         mutants::inject!(JOURNAL_RELEASED_EARLY, return true);
         if let Some(client) = dependent.client.upgrade() {
@@ -432,11 +432,11 @@ impl Journal {
                 return true;
             }
         }
-        dependent.marker.is_removed(&*self.storage)
+        dependent.token.is_removed(&*self.storage)
     }
 
-    /// Stops commits, and removes the files unless a partition may still have a marker. The partitions must be closed.
-    /// If one has failed to close, a power loss can bring back a marker that it has removed.
+    /// Stops commits, and removes the files unless a partition may still have a token. The partitions must be closed.
+    /// If one has failed to close, a power loss can bring back a token that it has removed.
     pub(crate) fn close(&self, all_closed_cleanly: bool) -> Result<()> {
         let mut state = self.state.lock();
         state.is_enabled = false;
@@ -451,10 +451,10 @@ impl Journal {
         if !is_used || !all_closed_cleanly {
             return Ok(());
         }
-        // Look at the directories, because a marker outlives the checkpoint of its entries. Recovery would take a marker
+        // Look at the directories, because a token outlives the checkpoint of its entries. Recovery would take a token
         // without a journal for a loss.
-        let Some(found) = LogMarkers::find(&*self.storage, &self.directory)? else { return Ok(()) };
-        if found.markers.is_empty() && found.error.is_none() {
+        let Some(found) = LogTokens::find(&*self.storage, &self.directory)? else { return Ok(()) };
+        if found.tokens.is_empty() && found.error.is_none() {
             remove_files(&*self.storage, &self.directory)?;
         }
         Ok(())

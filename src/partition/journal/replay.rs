@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use super::format::{Entry, FILE_NAMES, Marker, VERSION};
+use super::format::{Entry, FILE_NAMES, JournalToken, VERSION};
 use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
@@ -17,14 +17,14 @@ use crate::util::sort::sort_by_key;
 /// The maximum size of one of the two files: half of the largest configurable journal.
 const MAX_FILE_BYTES: u64 = 1 << 30;
 
-/// The journal entries that belong to a given set of markers.
+/// The journal entries that belong to a given set of tokens.
 pub(crate) struct JournalContents {
-    /// The entries by marker id, sorted by segment and position.
+    /// The entries by token id, sorted by segment and position.
     entries: SortedMap<u64, Vec<Entry>>,
     is_file_missing: bool,
 }
 
-/// The entries of one marker for one segment.
+/// The entries of one token for one segment.
 struct SegmentEntries<'a> {
     base_offset: Offset,
     /// The path of the segment's `.log` file.
@@ -33,11 +33,11 @@ struct SegmentEntries<'a> {
 }
 
 impl JournalContents {
-    /// Reads the entries of `markers` from the journal in a log directory. A missing file counts as empty.
-    pub(crate) fn read(storage: &dyn Storage, directory: &Path, markers: &[Marker]) -> Result<Self> {
-        let mut entries: SortedMap<_, _> = markers.iter().map(|marker| (marker.id, Vec::new())).collect();
+    /// Reads the entries of `tokens` from the journal in a log directory. A missing file counts as empty.
+    pub(crate) fn read(storage: &dyn Storage, directory: &Path, tokens: &[JournalToken]) -> Result<Self> {
+        let mut entries: SortedMap<_, _> = tokens.iter().map(|token| (token.id, Vec::new())).collect();
         let mut is_file_missing = false;
-        if markers.is_empty() {
+        if tokens.is_empty() {
             return Ok(Self { entries, is_file_missing });
         }
         for name in FILE_NAMES {
@@ -53,7 +53,7 @@ impl JournalContents {
                 return Err(error);
             }
             for entry in Entry::decode_all(&file, |id| entries.contains_key(&id)) {
-                entries.entry(entry.marker_id).or_default().push(entry);
+                entries.entry(entry.token_id).or_default().push(entry);
             }
         }
         for entries in entries.values_mut() {
@@ -62,20 +62,20 @@ impl JournalContents {
         Ok(Self { entries, is_file_missing })
     }
 
-    /// Writes a marker's entries into the segments, syncs them, and removes the marker. An interrupted call can be
+    /// Writes a token's entries into the segments, syncs them, and removes the token. An interrupted call can be
     /// repeated.
     ///
-    /// If a file of the journal was lost, the marker is the only evidence of that. It is then kept, and the partition's
+    /// If a file of the journal was lost, the token is the only evidence of that. It is then kept, and the partition's
     /// recovery removes it after recording the loss.
     ///
     /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
         &self,
         storage: &dyn Storage,
-        marker: &Marker,
+        token: &JournalToken,
         open_file: &dyn Fn(Offset) -> Option<Arc<dyn StorageFile>>,
     ) -> Result<()> {
-        for SegmentEntries { base_offset, path, entries } in self.segments(marker) {
+        for SegmentEntries { base_offset, path, entries } in self.segments(token) {
             let opened = match open_file(base_offset) {
                 Some(file) => Ok(file),
                 None => storage.open(&path, 0),
@@ -88,15 +88,15 @@ impl JournalContents {
             };
             write_and_sync(&*file, entries).map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
-        if self.is_file_missing && !marker.is_legacy {
+        if self.is_file_missing && !token.is_legacy {
             return Ok(());
         }
-        marker.remove(storage)
+        token.remove(storage)
     }
 
-    /// Returns whether the segments have the data of all of a marker's entries.
-    fn matches_segments(&self, storage: &dyn Storage, marker: &Marker) -> io::Result<bool> {
-        for SegmentEntries { path, entries, .. } in self.segments(marker) {
+    /// Returns whether the segments have the data of all of a token's entries.
+    fn matches_segments(&self, storage: &dyn Storage, token: &JournalToken) -> io::Result<bool> {
+        for SegmentEntries { path, entries, .. } in self.segments(token) {
             let file = match storage.open_read_only(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 result => result?,
@@ -111,15 +111,15 @@ impl JournalContents {
         Ok(true)
     }
 
-    /// Returns the entries of `marker`, grouped by segment.
-    fn segments<'a>(&'a self, marker: &'a Marker) -> impl Iterator<Item = SegmentEntries<'a>> {
-        let entries: &[Entry] = match self.entries.get(&marker.id) {
+    /// Returns the entries of `token`, grouped by segment.
+    fn segments<'a>(&'a self, token: &'a JournalToken) -> impl Iterator<Item = SegmentEntries<'a>> {
+        let entries: &[Entry] = match self.entries.get(&token.id) {
             Some(entries) => entries,
             None => &[],
         };
         entries.chunk_by(|a, b| a.base_offset == b.base_offset).map(|entries| {
             let base_offset = entries[0].base_offset;
-            let path = SegmentFileName::log(base_offset).path_in(&marker.directory);
+            let path = SegmentFileName::log(base_offset).path_in(&token.directory);
             SegmentEntries { base_offset, path, entries }
         })
     }
@@ -137,23 +137,23 @@ fn write_and_sync(file: &dyn StorageFile, entries: &[Entry]) -> io::Result<()> {
     file.sync()
 }
 
-/// The markers of all partitions in a log directory.
-pub(crate) struct LogMarkers {
-    pub(crate) markers: Vec<Marker>,
-    /// The directories of the partitions that have no marker.
-    pub(crate) unmarked: Vec<PathBuf>,
-    /// The error from a partition directory that could not be listed, and so may have another marker.
+/// The tokens of all partitions in a log directory.
+pub(crate) struct LogTokens {
+    pub(crate) tokens: Vec<JournalToken>,
+    /// The directories of the partitions that have no token.
+    pub(crate) without_token: Vec<PathBuf>,
+    /// The error from a partition directory that could not be listed, and so may have another token.
     pub(crate) error: Option<Error>,
 }
 
-impl LogMarkers {
+impl LogTokens {
     /// Returns `None` if the directory has no journal.
     pub(crate) fn find(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let entries = list(storage, directory)?;
         if !entries.iter().any(|entry| FILE_NAMES.contains(&entry.name.as_str())) {
             return Ok(None);
         }
-        let mut found = Self { markers: Vec::new(), unmarked: Vec::new(), error: None };
+        let mut found = Self { tokens: Vec::new(), without_token: Vec::new(), error: None };
         for entry in entries {
             if TopicPartition::from_directory_name(&entry.name).is_err() {
                 continue;
@@ -176,25 +176,25 @@ impl LogMarkers {
     }
 
     fn add_directory(&mut self, path: PathBuf, files: &[DirEntry]) {
-        let markers = Marker::find(&path, files);
+        let tokens = JournalToken::find(&path, files);
         // The directory of another program can be named like a partition.
         let is_partition = files.iter().any(|file| file.name.ends_with(".taffrail"));
-        if markers.is_empty() && is_partition {
-            self.unmarked.push(path);
+        if tokens.is_empty() && is_partition {
+            self.without_token.push(path);
         }
-        self.markers.extend(markers);
+        self.tokens.extend(tokens);
     }
 }
 
-/// Fails if `markers` refer to a journal that has lost a file. For code that reads a log without recovering it. The loss
+/// Fails if `tokens` refer to a journal that has lost a file. For code that reads a log without recovering it. The loss
 /// matters only after a reboot, because until then the segments have all data of the journal.
-pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers: &[Marker]) -> Result<()> {
-    let Some(marker) = markers.iter().find(|marker| !marker.is_legacy) else { return Ok(()) };
+pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, tokens: &[JournalToken]) -> Result<()> {
+    let Some(token) = tokens.iter().find(|token| !token.is_legacy) else { return Ok(()) };
     let entries = list(storage, log_directory)?;
     let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
     let Some(missing) = FILE_NAMES.into_iter().find(|name| !exists(name)) else { return Ok(()) };
-    // A log that another process has opened in the meantime removes the markers before the journal.
-    if marker.is_removed(storage) {
+    // A log that another process has opened in the meantime removes the tokens before the journal.
+    if token.is_removed(storage) {
         return Ok(());
     }
     let reason = "the journal is missing, and may have held acknowledged records; restore it, or open the log for \
@@ -205,7 +205,7 @@ pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, markers:
     })
 }
 
-/// Durably removes the journal's files. The entries of all markers must have been replayed.
+/// Durably removes the journal's files. The entries of all tokens must have been replayed.
 pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()> {
     for name in FILE_NAMES {
         let path = directory.join(name);
@@ -221,32 +221,32 @@ pub(crate) fn remove_files(storage: &dyn Storage, directory: &Path) -> Result<()
 /// The partitions whose segments lack data that is in the journal, as after a power loss. Code that reads a log without
 /// recovering it must reject these partitions, to avoid missing acknowledged records.
 #[derive(Debug, Default)]
-pub(crate) struct PendingReplays(OnceLock<Vec<Marker>>);
+pub(crate) struct PendingReplays(OnceLock<Vec<JournalToken>>);
 
 impl PendingReplays {
     /// Fails if the partition in `directory` needs a replay of the journal in `log_directory`. Another process may have
     /// the log open.
     ///
-    /// The journal is read only once, when the first partition with a marker is checked.
+    /// The journal is read only once, when the first partition with a token is checked.
     pub(crate) fn check(&self, storage: &dyn Storage, log_directory: &Path, directory: &Path) -> Result<()> {
         // If the partition cannot be listed, the caller cannot read it either.
-        let markers = Marker::find(directory, &storage.list(directory).unwrap_or_default());
-        if markers.is_empty() {
+        let tokens = JournalToken::find(directory, &storage.list(directory).unwrap_or_default());
+        if tokens.is_empty() {
             return Ok(());
         }
         let pending = self.get_or_find(storage, log_directory)?;
-        // A marker that has since been removed needs no replay. The process that has the log open removes it after a
+        // A token that has since been removed needs no replay. The process that has the log open removes it after a
         // replay, and also before any change that makes the segments differ from the journal.
         let is_pending =
-            |marker: &Marker| pending.iter().any(|other| other.id == marker.id) && !marker.is_removed(storage);
-        if markers.iter().any(is_pending) {
+            |token: &JournalToken| pending.iter().any(|other| other.id == token.id) && !token.is_removed(storage);
+        if tokens.iter().any(is_pending) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::UnreplayedJournal });
         }
         Ok(())
     }
 
     /// Returns the result of [`Self::find`], which is cached once it has succeeded.
-    fn get_or_find(&self, storage: &dyn Storage, log_directory: &Path) -> Result<&[Marker]> {
+    fn get_or_find(&self, storage: &dyn Storage, log_directory: &Path) -> Result<&[JournalToken]> {
         if let Some(pending) = self.0.get() {
             return Ok(pending);
         }
@@ -254,17 +254,17 @@ impl PendingReplays {
         Ok(self.0.get_or_init(|| found))
     }
 
-    /// Returns the markers whose entries differ from the segments.
-    fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<Marker>> {
-        let Some(LogMarkers { mut markers, .. }) = LogMarkers::find(storage, log_directory)? else {
+    /// Returns the tokens whose entries differ from the segments.
+    fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<JournalToken>> {
+        let Some(LogTokens { mut tokens, .. }) = LogTokens::find(storage, log_directory)? else {
             return Ok(Vec::new());
         };
-        let contents = JournalContents::read(storage, log_directory, &markers)?;
-        markers.retain(|marker| match contents.matches_segments(storage, marker) {
+        let contents = JournalContents::read(storage, log_directory, &tokens)?;
+        tokens.retain(|token| match contents.matches_segments(storage, token) {
             Ok(matches) => !matches,
             // A segment that cannot be read may lack data too.
             Err(_) => true,
         });
-        Ok(markers)
+        Ok(tokens)
     }
 }

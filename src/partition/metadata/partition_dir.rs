@@ -1,6 +1,6 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! A standalone partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
+//! An unmanaged partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
 //! partition also uses some files of the parent directory:
 //!
 //! ```text
@@ -25,7 +25,7 @@
 //! ```
 //!
 //! Inside a log, the lock file, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
-//! the partition was opened standalone. The partition's own files then take precedence over the log's, and are removed
+//! the partition was opened without a log. The partition's own files then take precedence over the log's, and are removed
 //! once the log has saved their contents.
 //!
 //! # `history.taffrail`
@@ -79,7 +79,7 @@ use crate::storage::checkpoint::{
 };
 use crate::storage::directory::{
     LOCK_FILE_NAME, META_PROPERTIES_FILE, PROBE_FILE_NAME, acquire_lock, file_exists, list, list_or_create,
-    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_standalone_partition, parent_of, sync_ancestors,
+    list_or_create_unsynced, lock_if_log, lock_partition_in_log, lock_unmanaged_partition, parent_of, sync_ancestors,
     sync_directory,
 };
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
@@ -280,15 +280,15 @@ pub(crate) struct PartitionDir {
 #[derive(Debug)]
 enum CheckpointStore {
     /// The partition owns them.
-    Standalone,
+    Unmanaged,
     Log {
         checkpoints: Arc<OffsetCheckpoints>,
     },
 }
 
 impl PartitionDir {
-    /// Locks the directory of a standalone partition, creating it if needed.
-    pub(crate) fn open_standalone(
+    /// Locks the directory of an unmanaged partition, creating it if needed.
+    pub(crate) fn open_unmanaged(
         storage: Arc<dyn Storage>,
         directory: &Path,
         policy: CorruptionPolicy,
@@ -298,7 +298,7 @@ impl PartitionDir {
             let reason = "the path must end in the name of the partition's directory";
             return Err(Error::InvalidName { name: directory.display().to_string(), reason });
         };
-        let name = TopicPartition::of_standalone_directory(&file_name.to_string_lossy());
+        let name = TopicPartition::of_unmanaged_directory(&file_name.to_string_lossy());
         // Lock the parent first, so that nothing is created inside a log that is open elsewhere.
         let parent_lock = match enclosing_log(directory) {
             Some(parent) => lock_if_log(&*storage, parent)?,
@@ -312,7 +312,7 @@ impl PartitionDir {
         if !had_lock_file {
             sync_ancestors(&*storage, directory)?;
         }
-        let local_lock = lock_standalone_partition(&*storage, directory, &entries)?;
+        let local_lock = lock_unmanaged_partition(&*storage, directory, &entries)?;
         let locks = match parent_lock {
             Some(parent_lock) => vec![local_lock, parent_lock],
             None => vec![local_lock],
@@ -326,7 +326,7 @@ impl PartitionDir {
             storage,
             path: directory.to_owned(),
             name,
-            store: CheckpointStore::Standalone,
+            store: CheckpointStore::Unmanaged,
             locks: Mutex::new(locks),
             had_lock_file,
             initial_entries: Mutex::new(Some(entries)),
@@ -350,7 +350,7 @@ impl PartitionDir {
         let entries = list_or_create_unsynced(&*storage, directory)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
-            // Take the lock only to check that the partition is not open standalone elsewhere.
+            // Take the lock only to check that the partition is not open without a log elsewhere.
             let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
             drop(lock);
         }
@@ -382,8 +382,8 @@ impl PartitionDir {
         })
     }
 
-    pub(crate) fn is_standalone(&self) -> bool {
-        matches!(self.store, CheckpointStore::Standalone)
+    pub(crate) fn is_unmanaged(&self) -> bool {
+        matches!(self.store, CheckpointStore::Unmanaged)
     }
 
     /// Returns whether recovery must fail, rather than truncate, on corruption that a torn write cannot explain.
@@ -503,14 +503,14 @@ impl PartitionDir {
         self.locks.lock().clear();
     }
 
-    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened standalone.
-    pub(crate) const fn has_standalone_files(&self) -> bool {
+    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened without a log.
+    pub(crate) const fn has_unmanaged_files(&self) -> bool {
         self.had_lock_file
     }
 
-    /// Removes the local checkpoints and then the lock file left by a standalone open. The log must have saved the
+    /// Removes the local checkpoints and then the lock file left by an unmanaged open. The log must have saved the
     /// offsets first.
-    pub(crate) fn remove_standalone_files(&self) -> Result<()> {
+    pub(crate) fn remove_unmanaged_files(&self) -> Result<()> {
         if !self.had_lock_file {
             return Ok(());
         }
@@ -633,7 +633,7 @@ impl PartitionDir {
         }
         match &self.store {
             CheckpointStore::Log { checkpoints } => Ok(checkpoints.had_clean_shutdown(&self.name)),
-            CheckpointStore::Standalone => {
+            CheckpointStore::Unmanaged => {
                 let parent_result = match self.parent_path(clean_shutdown_file::NAME) {
                     Some(path) => file_exists(&*self.storage, &path),
                     None => Ok(false),
@@ -657,7 +657,7 @@ impl PartitionDir {
         }
     }
 
-    /// Writes the clean-shutdown file if standalone. A log writes its own after closing all partitions.
+    /// Writes the clean-shutdown file if unmanaged. A log writes its own after closing all partitions.
     ///
     /// If a full disk has left the leader epoch checkpoint out of date, the shutdown is not marked as clean.
     pub(crate) fn write_clean_shutdown_file(&self) -> Result<()> {
@@ -666,8 +666,8 @@ impl PartitionDir {
                 checkpoints.record_close(&self.name, self.has_deferred_epochs());
                 Ok(())
             }
-            CheckpointStore::Standalone if self.has_deferred_epochs() => Ok(()),
-            CheckpointStore::Standalone => {
+            CheckpointStore::Unmanaged if self.has_deferred_epochs() => Ok(()),
+            CheckpointStore::Unmanaged => {
                 clean_shutdown_file::write(&*self.storage, &self.join(clean_shutdown_file::NAME))
             }
         }
@@ -685,12 +685,12 @@ impl PartitionDir {
     /// Reads an offset from the local checkpoint file, falling back to the parent's. A corrupt file counts as missing.
     fn read_checkpoint(&self, kind: CheckpointKind) -> Result<Option<Offset>> {
         let name = kind.file_name();
-        let may_have_local_file = self.is_standalone() || self.had_lock_file;
+        let may_have_local_file = self.is_unmanaged() || self.had_lock_file;
         if may_have_local_file && let Some(offsets) = kind.read(&*self.storage, &self.join(name))? {
             return Ok(local_entry(&offsets, &self.name));
         }
         match &self.store {
-            CheckpointStore::Standalone => {
+            CheckpointStore::Unmanaged => {
                 let Some(parent_path) = self.parent_path(name) else { return Ok(None) };
                 let Some(offsets) = kind.read(&*self.storage, &parent_path)? else { return Ok(None) };
                 Ok(offsets.get(&self.name).copied())
@@ -702,7 +702,7 @@ impl PartitionDir {
     /// Sets a checkpoint durably.
     pub(crate) fn write_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone => {
+            CheckpointStore::Unmanaged => {
                 let entries = SortedMap::from([(self.name.clone(), offset)]);
                 OffsetCheckpoint::write(&*self.storage, &self.join(kind.file_name()), &entries)
             }
@@ -713,7 +713,7 @@ impl PartitionDir {
     /// Sets a checkpoint that is safe to lose. Inside a log, the write is deferred and shared with other partitions.
     pub(crate) fn stage_checkpoint(&self, kind: CheckpointKind, offset: Offset) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone => self.write_checkpoint(kind, offset),
+            CheckpointStore::Unmanaged => self.write_checkpoint(kind, offset),
             CheckpointStore::Log { checkpoints } => {
                 checkpoints.stage(kind, &self.name, offset);
                 Ok(())
@@ -724,7 +724,7 @@ impl PartitionDir {
     /// Makes a checkpoint durable if it was only staged.
     pub(crate) fn save_staged_checkpoint(&self, kind: CheckpointKind) -> Result<()> {
         match &self.store {
-            CheckpointStore::Standalone => Ok(()),
+            CheckpointStore::Unmanaged => Ok(()),
             CheckpointStore::Log { checkpoints } => checkpoints.save_file(kind),
         }
     }
@@ -749,7 +749,7 @@ impl PartitionDir {
 
     pub(crate) fn write_epochs(&self, entries: &[(LeaderEpoch, Offset)]) -> Result<()> {
         let text = checkpoint::render_epochs(entries);
-        let bytes = if self.is_standalone() { text.into_bytes() } else { line_checksum::add(&text) };
+        let bytes = if self.is_unmanaged() { text.into_bytes() } else { line_checksum::add(&text) };
         self.write_file(EPOCH_CHECKPOINT_FILE, &bytes)?;
         self.has_deferred_epochs.store(false, Ordering::Relaxed);
         Ok(())

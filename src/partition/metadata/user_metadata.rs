@@ -1,4 +1,4 @@
-//! A small value that the application stores with a standalone partition.
+//! A small value that the application stores with an unmanaged partition.
 //!
 //! `user-metadata.taffrail` is a checksummed frame (see `storage::checkpoint::framed`) at version 1, whose content is
 //! the value. It is replaced by renaming a synced temporary file. A partition flag records that it exists, so that a
@@ -107,7 +107,7 @@ impl Partition {
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.
     pub fn set_user_metadata(&self, value: &[u8]) -> Result<()> {
-        if !self.inner.dir.is_standalone() {
+        if !self.inner.dir.is_unmanaged() {
             return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "cannot set user metadata on a partition that belongs to a log; store the value in a \
                          compacted topic",

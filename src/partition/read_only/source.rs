@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{DataError, Error, Result};
-use crate::partition::journal::{self, Marker, PendingReplays};
+use crate::partition::journal::{self, JournalToken, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
@@ -171,7 +171,7 @@ impl PartitionSource {
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let is_replica = matches!(self.visibility, Visibility::Replicated(_));
         if !is_from_current_boot && !is_replica {
-            journal::check_exists(storage, &self.log.directory, &Marker::find(&directory, &entries))?;
+            journal::check_exists(storage, &self.log.directory, &JournalToken::find(&directory, &entries))?;
         }
         let has_flags = exists(FLAGS_FILE);
         let mut segments = current_segments(storage, &directory, &entries);

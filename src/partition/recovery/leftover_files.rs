@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use super::merged_segments::swap_end_offset;
 use crate::error::{Error, Result};
-use crate::partition::journal::Marker;
+use crate::partition::journal::JournalToken;
 use crate::partition::metadata::partition_dir::{
     FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover,
 };
@@ -44,7 +44,7 @@ pub(crate) struct DirectoryContents {
     pub(crate) has_flags: bool,
     /// Whether `sync-failed.taffrail` exists.
     pub(crate) has_failed_sync: bool,
-    pub(crate) journal_markers: Vec<Marker>,
+    pub(crate) journal_tokens: Vec<JournalToken>,
     /// Whether the last segment has a transaction index.
     pub(crate) has_active_txn_index: bool,
 }
@@ -85,7 +85,7 @@ pub(crate) fn clean_up_directory(
         has_active_txn_index,
         has_flags,
         has_failed_sync,
-        journal_markers: Marker::find(&dir.path, &entries),
+        journal_tokens: JournalToken::find(&dir.path, &entries),
         snapshots: SnapshotFiles::from_entries(&entries),
     })
 }

@@ -29,7 +29,7 @@ use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, DataError, Error, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
-use crate::partition::journal::{JournalContents, Marker};
+use crate::partition::journal::{JournalContents, JournalToken};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -109,10 +109,10 @@ impl LogLoader<'_> {
             snapshots,
             has_flags,
             has_failed_sync,
-            journal_markers,
+            journal_tokens,
             has_active_txn_index,
         } = self.prepare_directory()?;
-        let has_lost_journal = self.has_lost_journal(&journal_markers)?;
+        let has_lost_journal = self.has_lost_journal(&journal_tokens)?;
         let mut checkpoints = self.dir.read_checkpoints()?;
         if segment_files.is_empty() && !has_flags {
             self.expect_lost_directory(&mut checkpoints);
@@ -169,9 +169,9 @@ impl LogLoader<'_> {
         }
         state.snapshots.remove_above(self.dir, end)?;
         let synced = self.sync_recovered(&mut state, verified_from, end)?;
-        // These markers were the only evidence of a lost journal until the findings were saved.
-        for marker in &journal_markers {
-            marker.remove(&*self.dir.storage)?;
+        // These tokens were the only evidence of a lost journal until the findings were saved.
+        for token in &journal_tokens {
+            token.remove(&*self.dir.storage)?;
         }
         if has_failed_sync && state.report.clean_shutdown {
             // An earlier open or close failed, but left no unsynced records to rewrite.
@@ -193,7 +193,7 @@ impl LogLoader<'_> {
         let is_reported = matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_));
         if let Some(recovery_point) = checkpoints.recovery_point
             && is_reported
-            && !self.dir.is_standalone()
+            && !self.dir.is_unmanaged()
         {
             let log_start = checkpoints.log_start.unwrap_or_default();
             let was_clean = self.dir.log_had_clean_shutdown();
@@ -205,7 +205,7 @@ impl LogLoader<'_> {
     /// Kafka broker and is opened for the first time, also splits the segments whose offsets do not fit in an index
     /// entry.
     ///
-    /// Journal markers remain only if a file of the journal is missing.
+    /// Journal tokens remain only if a file of the journal is missing.
     fn prepare_directory(&mut self) -> Result<DirectoryContents> {
         let mut is_replayed = false;
         // Each step that changes the segments starts over, with a new listing of the directory.
@@ -214,8 +214,8 @@ impl LogLoader<'_> {
             let result = clean_up_directory(self.dir, &mut replaced, &|base, len| self.open_segment(base, len));
             self.replaced.extend(replaced);
             let mut contents = result?;
-            if !is_replayed && !contents.journal_markers.is_empty() {
-                self.replay_journal(&contents.journal_markers)?;
+            if !is_replayed && !contents.journal_tokens.is_empty() {
+                self.replay_journal(&contents.journal_tokens)?;
                 is_replayed = true;
                 continue;
             }
@@ -253,9 +253,9 @@ impl LogLoader<'_> {
         Ok(!merges.is_empty())
     }
 
-    /// Returns whether records may have been lost with the journal, given the markers that remain after the replay.
+    /// Returns whether records may have been lost with the journal, given the tokens that remain after the replay.
     /// After a reboot, a replica's node assumes that anyway.
-    fn has_lost_journal(&self, remaining: &[Marker]) -> Result<bool> {
+    fn has_lost_journal(&self, remaining: &[JournalToken]) -> Result<bool> {
         if remaining.is_empty() || self.replicated {
             return Ok(false);
         }
@@ -271,15 +271,15 @@ impl LogLoader<'_> {
 
     /// Replays this partition's journal entries. A log replays the entries of all its partitions when it starts. This
     /// is therefore needed only if that replay failed, on a reopen, or if the partition is opened without its log.
-    fn replay_journal(&self, markers: &[Marker]) -> Result<()> {
+    fn replay_journal(&self, tokens: &[JournalToken]) -> Result<()> {
         let storage = &*self.dir.storage;
-        let contents = JournalContents::read(storage, self.log_directory(), markers)?;
+        let contents = JournalContents::read(storage, self.log_directory(), tokens)?;
         let open_file = |base| {
             let is_current = |reader: &&Arc<SegmentReader>| reader.base_offset() == base && !reader.is_deleted();
             self.open_segments.iter().find(is_current).map(|reader| Arc::clone(reader.log_file()))
         };
-        for marker in markers {
-            contents.replay(storage, marker, &open_file)?;
+        for token in tokens {
+            contents.replay(storage, token, &open_file)?;
         }
         Ok(())
     }
@@ -415,7 +415,7 @@ impl LogLoader<'_> {
     fn write_initial_flags(&self, is_unwritten: bool) -> Result<PartitionFlags> {
         let flags = if is_unwritten {
             // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
-            let expects_producers = !self.dir.is_standalone() && !self.dir.fails_on_corruption();
+            let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
             PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE }
         } else {
             PartitionFlags::UNKNOWN

@@ -22,7 +22,7 @@ use crate::util::sync::{Mutex, MutexGuard};
 use crate::util::{mutants, trace};
 
 /// Decides how far the log start offset advances, and has the [`Writer`] delete the segments below it.
-pub(crate) struct RetentionManager {
+pub(crate) struct PartitionRetention {
     pins: Arc<PinRegistry>,
     pending_deletes: Arc<PendingDeletes>,
     dir: Arc<PartitionDir>,
@@ -33,7 +33,7 @@ pub(crate) struct RetentionManager {
     flusher: Arc<Flusher>,
 }
 
-impl RetentionManager {
+impl PartitionRetention {
     pub(crate) fn new(handles: &Handles, writer: &Arc<Mutex<Writer>>, flusher: &Arc<Flusher>) -> Self {
         Self {
             pins: Arc::clone(&handles.pins),

@@ -26,7 +26,7 @@ pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -
     has_problem || is_last_segment
 }
 
-/// Repairs the problems in `verified`. `log` is `None` for a standalone partition.
+/// Repairs the problems in `verified`. `log` is `None` for an unmanaged partition.
 pub(crate) fn repair_partition(
     storage: &Arc<dyn Storage>,
     verified: &VerifiedPartition,
@@ -41,7 +41,7 @@ pub(crate) fn repair_partition(
             Arc::clone(&log.checkpoints),
             CorruptionHandling::Report(policy),
         )?,
-        None => PartitionDir::open_standalone(Arc::clone(storage), path, policy)?,
+        None => PartitionDir::open_unmanaged(Arc::clone(storage), path, policy)?,
     };
     prepare_recovery(&dir, verified)?;
     drop(dir);

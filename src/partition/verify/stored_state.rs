@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::problem::{Problem, ProblemKind};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
-use crate::partition::journal::{self, Marker};
+use crate::partition::journal::{self, JournalToken};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -28,7 +28,7 @@ use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
-/// The offset checkpoints and the clean-shutdown file of a log or a standalone partition.
+/// The offset checkpoints and the clean-shutdown file of a log or an unmanaged partition.
 #[derive(Default)]
 pub(crate) struct StoredCheckpoints {
     /// The entries of each checkpoint file, indexed by `CheckpointKind`. `None` if the file is missing or invalid.
@@ -110,7 +110,7 @@ impl StoredState {
         let boot_start = manifest.boot_start(storage);
         if boot_start.is_none() {
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
-            journal::check_exists(storage, log_directory, &Marker::find(path, &entries))?;
+            journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries))?;
         }
         let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
         let is_imported = !exists(FLAGS_FILE);

@@ -134,7 +134,7 @@ impl Partition {
     /// - [`RequestError::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log).
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
-        if !self.inner.dir.is_standalone() {
+        if !self.inner.dir.is_unmanaged() {
             return Err(Error::Request(RequestError::ManagedPartition {
                 reason: "cannot close a partition that belongs to a log; close the log instead",
             }));

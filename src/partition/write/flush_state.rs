@@ -62,7 +62,7 @@ pub(crate) struct PendingSync {
     /// Set if the directory needs a sync. Holds the active segment's base offset and a deletion counter, so it changes
     /// whenever a segment is created or deleted.
     pub(crate) directory_version: Option<(Offset, u64)>,
-    /// Whether the partition has a journal marker file. If so, the journal's checkpoint may sync the same segment
+    /// Whether the partition has a journal token file. If so, the journal's checkpoint may sync the same segment
     /// concurrently.
     pub(crate) uses_journal: bool,
     /// Identifies the roll that is waiting for this sync, if any.

@@ -21,7 +21,7 @@ use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
-use crate::partition::journal::{JournalClient, Tail};
+use crate::partition::journal::{JournalClient, UnsyncedTail};
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::producers::snapshot_files;
 use crate::partition::published::PublishedState;
@@ -305,7 +305,7 @@ impl JournalClient for Flusher {
         &self.dir.path
     }
 
-    fn begin_commit(&self) -> Option<Tail> {
+    fn begin_commit(&self) -> Option<UnsyncedTail> {
         // Waiting for the lock would let one slow partition delay all the others.
         let Some(mut writer) = self.writer.try_lock() else {
             self.state.offer_to_journal();

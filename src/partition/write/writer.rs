@@ -34,7 +34,7 @@ use crate::error::{ClusterError, Error, RequestError, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
-use crate::partition::journal::{MAX_TAIL_BYTES, Tail};
+use crate::partition::journal::{MAX_TAIL_BYTES, UnsyncedTail};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
@@ -630,7 +630,7 @@ impl Writer {
     /// Syncs all segments under the writer lock. A failure poisons the partition.
     fn sync_segments(&mut self) -> Result<()> {
         self.log.sync_segments().map_err(|error| self.health.poison(error))?;
-        if self.journal.has_marker() {
+        if self.journal.has_token() {
             self.flush.wait_for_segment_syncs();
             self.health.check_open()?;
             self.journal.mark_synced(self.published.log_end());
@@ -674,7 +674,7 @@ impl Writer {
             roll_request: if is_for_roll { Some(self.roll_requests) } else { None },
             active,
             directory_version: self.log.unsynced_directory_version(),
-            uses_journal: self.journal.has_marker(),
+            uses_journal: self.journal.has_token(),
         }
     }
 
@@ -720,7 +720,7 @@ impl Writer {
     }
 
     /// Returns the unsynced tail for a commit of the journal, or `None` if the partition must sync its own files.
-    pub(crate) fn take_journal_tail(&mut self) -> Option<Tail> {
+    pub(crate) fn take_journal_tail(&mut self) -> Option<UnsyncedTail> {
         let journal = &self.flush.journal()?.journal;
         if !self.can_journal() {
             return None;
@@ -737,7 +737,7 @@ impl Writer {
         };
         self.flush.clear_timer_for_journal_commit();
         self.log.restart_preallocation();
-        Some(Tail { entry, end, generation: self.flush.generation() })
+        Some(UnsyncedTail { entry, end, generation: self.flush.generation() })
     }
 
     /// Records that the journal failed to commit the last tail. The next entry starts at the beginning of the segment,
@@ -753,7 +753,7 @@ impl Writer {
         if self.has_journal_only_records() {
             self.sync_segments()?;
         }
-        self.journal.remove_marker(&self.dir).map_err(|error| self.health.poison(error))
+        self.journal.remove_token(&self.dir).map_err(|error| self.health.poison(error))
     }
 
     /// Prepares for the removal of records from the end of the log.
@@ -1193,7 +1193,7 @@ impl Writer {
             && self.log.unsynced_directory_version().is_none();
         // A log can have thousands of idle partitions, so skip the fsync if nothing changed.
         let has_outdated_epochs = self.dir.has_deferred_epochs() || self.metadata.has_forgotten_epochs();
-        if was_trimmed || !is_synced || self.dir.is_standalone() || has_outdated_epochs {
+        if was_trimmed || !is_synced || self.dir.is_unmanaged() || has_outdated_epochs {
             self.log.sync_segments()?;
             self.dir.sync_directory()?;
             skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
@@ -1237,8 +1237,8 @@ impl Writer {
     /// Recovers the log from disk and replaces the in-memory state with the result.
     pub(crate) fn reload(&mut self) -> Result<RecoveryReport> {
         let _suspended = self.high_watermark.suspend_requests();
-        if self.journal.has_marker() {
-            // Recovery removes the journal marker, so a journal commit in progress must not acknowledge its entry.
+        if self.journal.has_token() {
+            // Recovery removes the journal token, so a journal commit in progress must not acknowledge its entry.
             self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
             // A concurrent sync could receive the error that the replay's own sync must see.
             self.flush.wait_for_segment_syncs();

@@ -138,7 +138,7 @@ impl FileStorage {
     ///
     /// By default, all storages in the process share one limit: half of the process's soft limit on open files (`ulimit
     /// -n`), clamped to between 8 and 16,384. Up to a quarter of the limit holds locks on the directories of
-    /// partitions. Not counted are two descriptors that lock each log or standalone partition, and one for each further
+    /// partitions. Not counted are two descriptors that lock each log or unmanaged partition, and one for each further
     /// partition that is a symbolic link or a mount point.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with

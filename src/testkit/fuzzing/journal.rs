@@ -4,14 +4,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, Marker, PendingReplays};
+use crate::partition::journal::{Entry, FILE_NAMES, JournalContents, JournalToken, PendingReplays};
 use crate::storage::{MemoryStorage, Storage};
 use crate::types::Offset;
 
 const SEGMENT_NAME: &str = "00000000000000000000.log";
 
 /// Replays `bytes` as a journal file, together with a second file of valid entries that are derived from `bytes`.
-/// Checks that the replay removes the marker, creates no file, and leaves other partitions unchanged.
+/// Checks that the replay removes the token, creates no file, and leaves other partitions unchanged.
 ///
 /// # Panics
 ///
@@ -28,24 +28,24 @@ pub fn journal(bytes: &[u8]) {
     let root = Path::new("/");
     let journaled_directory = root.join("journaled-0");
     let other_directory = root.join("other-0");
-    let marker = Marker::new(&journaled_directory, 1);
+    let token = JournalToken::new(&journaled_directory, 1);
     storage.create_directory(&journaled_directory).expect("failed to create the directory");
     storage.create_directory(&other_directory).expect("failed to create the directory");
     let other_segment = other_directory.join(SEGMENT_NAME);
     create_file(&storage, &journaled_directory.join(SEGMENT_NAME), b"data");
     create_file(&storage, &other_segment, b"data");
-    create_file(&storage, &marker.path(), b"");
+    create_file(&storage, &token.path(), b"");
     create_file(&storage, &root.join(FILE_NAMES[0]), bytes);
     create_file(&storage, &root.join(FILE_NAMES[1]), &valid);
 
     let file_count = storage.paths().len();
     let pending = PendingReplays::default();
     // Before the replay, the check may fail. It only must not panic.
-    let _ = pending.check(&storage, root, &marker.directory);
+    let _ = pending.check(&storage, root, &token.directory);
     // The only error is an unsupported version.
-    let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&marker)) else { return };
-    contents.replay(&storage, &marker, &|_| None).expect("failed to replay");
-    pending.check(&storage, root, &marker.directory).expect("the replay is still pending");
+    let Ok(contents) = JournalContents::read(&storage, root, std::slice::from_ref(&token)) else { return };
+    contents.replay(&storage, &token, &|_| None).expect("failed to replay");
+    pending.check(&storage, root, &token.directory).expect("the replay is still pending");
     assert_eq!(storage.paths().len(), file_count - 1);
     assert_eq!(storage.contents(other_segment).as_deref(), Some(&b"data"[..]));
 }
@@ -55,9 +55,9 @@ fn create_file(storage: &MemoryStorage, path: &Path, contents: &[u8]) {
 }
 
 fn derive_entry(bytes: &[u8]) -> Option<Entry> {
-    let (&[marker, segment, position], data) = bytes.split_first_chunk()?;
+    let (&[token, segment, position], data) = bytes.split_first_chunk()?;
     Some(Entry {
-        marker_id: (marker % 2).into(),
+        token_id: (token % 2).into(),
         base_offset: Offset((segment % 2).into()),
         position: position.into(),
         data: Bytes::copy_from_slice(data),

@@ -113,11 +113,11 @@ impl Host {
         Ok(())
     }
 
-    fn store_snapshot(&mut self, marker: RaftRecord, snapshot: Bytes, history: &mut History) -> Result<(), String> {
+    fn store_snapshot(&mut self, record: RaftRecord, snapshot: Bytes, history: &mut History) -> Result<(), String> {
         self.sync(usize::MAX, history);
-        self.disk.append(&marker);
+        self.disk.append(&record);
         self.disk.snapshot = snapshot;
-        self.log.apply(marker)
+        self.log.apply(record)
     }
 
     /// Checks and handles all outputs, and returns the messages to send.

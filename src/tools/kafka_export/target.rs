@@ -17,7 +17,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartiti
 use crate::util::collections::SortedMap;
 
 /// The name of `meta.properties` during an export.
-const MARKER_FILE: &str = "meta.properties.taffrail";
+const UNFINISHED_FILE: &str = "meta.properties.taffrail";
 /// The bootstrap snapshot, in the metadata directory (KIP-1170).
 const SNAPSHOT_FILE: &str = "00000000000000000000-0000000000.checkpoint";
 /// The bootstrap snapshot of older Kafka versions, in the log directory.
@@ -59,7 +59,7 @@ impl<'a> Target<'a> {
         let storage = self.storage;
         let lock = acquire_lock(storage, &self.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
         if check_unused(storage, self.directory)? == META_PROPERTIES_FILE {
-            self.rename(META_PROPERTIES_FILE, MARKER_FILE)?;
+            self.rename(META_PROPERTIES_FILE, UNFINISHED_FILE)?;
         }
         for entry in list(storage, self.directory)? {
             if entry.is_directory && !FORMATTED_ENTRIES.contains(&entry.name.as_str()) {
@@ -112,7 +112,7 @@ impl<'a> Target<'a> {
         let mut footer = footer.clone();
         set_base_offset(&mut footer, end);
         write_atomically(self.storage, path, &[&batches[..], &added, &footer].concat())?;
-        self.rename(MARKER_FILE, META_PROPERTIES_FILE)
+        self.rename(UNFINISHED_FILE, META_PROPERTIES_FILE)
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -181,8 +181,8 @@ fn check_unused(storage: &dyn Storage, directory: &Path) -> Result<&'static str>
     let metadata_files = list_if_exists(&directory.join(KAFKA_METADATA_DIR))?;
     if !metadata_files.iter().all(|file| file.name.starts_with(SNAPSHOT_FILE)) {
         Err(invalid(directory))
-    } else if contains(MARKER_FILE) && !contains(META_PROPERTIES_FILE) {
-        Ok(MARKER_FILE)
+    } else if contains(UNFINISHED_FILE) && !contains(META_PROPERTIES_FILE) {
+        Ok(UNFINISHED_FILE)
     } else if entries.iter().all(|entry| FORMATTED_ENTRIES.contains(&entry.name.as_str())) {
         Ok(META_PROPERTIES_FILE)
     } else {

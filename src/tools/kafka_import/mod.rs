@@ -289,9 +289,9 @@ fn prepare_target(options: &ImportOptions) -> Result<LogDir> {
     leftover_partitions(storage, directory)?;
     let target = LogDir::lock_for_import(Arc::clone(&options.storage), directory)?;
     let leftovers = leftover_partitions(storage, directory)?;
-    let marker = target.path(IMPORT_MARKER_FILE);
-    let created = storage.open(&marker, 0).or_else(|_| storage.create(&marker, 0));
-    created.and_then(|file| file.sync()).map_err(|error| Error::io("create", marker, error))?;
+    let import_marker = target.path(IMPORT_MARKER_FILE);
+    let created = storage.open(&import_marker, 0).or_else(|_| storage.create(&import_marker, 0));
+    created.and_then(|file| file.sync()).map_err(|error| Error::io("create", import_marker, error))?;
     target.sync()?;
     for path in leftovers.iter().map(|name| target.path(name)) {
         for file in list(storage, &path)? {
@@ -323,8 +323,8 @@ fn leftover_partitions(storage: &dyn Storage, target: &Path) -> Result<Vec<Strin
     let mut entries = list_or_create(storage, target)?;
     entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
     let invalid = || Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget };
-    let has_marker = entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
-    if !entries.is_empty() && !has_marker {
+    let has_import_marker = entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
+    if !entries.is_empty() && !has_import_marker {
         return Err(invalid());
     }
     let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();

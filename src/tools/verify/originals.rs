@@ -13,8 +13,8 @@ use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
 
-const MARKER_VERSION: u16 = 0;
-const MAX_MARKER_BYTES: u64 = 255;
+const REPAIR_MARKER_VERSION: u16 = 0;
+const MAX_REPAIR_MARKER_BYTES: u64 = 255;
 const COPY_BYTES: u64 = 1 << 20;
 
 /// The directory for the original files of one repair.
@@ -37,7 +37,8 @@ impl<'a> Originals<'a> {
     /// Returns the directory with the original files of a repair that was interrupted while it replaced the metadata
     /// log.
     pub(super) fn find_unfinished(storage: &dyn Storage, root: &Path) -> Result<Option<PathBuf>> {
-        let name = read_framed(storage, &root.join(REPAIR_MARKER_FILE), MARKER_VERSION, MAX_MARKER_BYTES)?;
+        let name =
+            read_framed(storage, &root.join(REPAIR_MARKER_FILE), REPAIR_MARKER_VERSION, MAX_REPAIR_MARKER_BYTES)?;
         let Some(name) = name else { return Ok(None) };
         let path = root.join(&*String::from_utf8_lossy(&name));
         // Fail if the directory is missing or unreadable.
@@ -50,7 +51,7 @@ impl<'a> Originals<'a> {
     }
 
     pub(super) fn mark_unfinished(&self) -> Result<()> {
-        write_framed(self.storage, &self.root.join(REPAIR_MARKER_FILE), MARKER_VERSION, self.name.as_bytes())
+        write_framed(self.storage, &self.root.join(REPAIR_MARKER_FILE), REPAIR_MARKER_VERSION, self.name.as_bytes())
     }
 
     /// Durably saves the selected files of `directory`, which is the root or one of its subdirectories.

@@ -22,7 +22,7 @@ use crate::partition::{
     is_affected_by_repair, repair_partition,
 };
 use crate::storage::Storage;
-use crate::storage::directory::{list, list_or_create, lock_standalone_partition, parent_of, sync_directory};
+use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, sync_directory};
 use crate::tools::progress::Progress;
 use crate::types::TopicPartition;
 use crate::util::trace;
@@ -52,7 +52,7 @@ pub(crate) fn repair(
     if mode == RepairMode::Write {
         if is_partition {
             let entries = list(&**storage, path)?;
-            partition_lock = Some(lock_standalone_partition(&**storage, path, &entries)?);
+            partition_lock = Some(lock_unmanaged_partition(&**storage, path, &entries)?);
         } else {
             log_dir = Some(LogDir::open(Arc::clone(storage), path, None)?);
         }

@@ -174,7 +174,7 @@ impl<'a> Scanner<'a> {
         let entries = list(self.storage, &self.path)?;
         if self.layout == Layout::SinglePartition {
             let name =
-                TopicPartition::of_standalone_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
+                TopicPartition::of_unmanaged_directory(&self.path.file_name().unwrap_or_default().to_string_lossy());
             return Ok([(name, size(&entries))].into());
         }
         let mut sizes = SortedMap::new();
@@ -247,8 +247,8 @@ impl<'a> Scanner<'a> {
             Ok(partition)
         })?;
         if unfinished.is_some() {
-            let marker = self.path.join(REPAIR_MARKER_FILE);
-            partition.problems.push(Problem::new(ProblemKind::Metadata, &marker, "a repair was interrupted"));
+            let repair_marker = self.path.join(REPAIR_MARKER_FILE);
+            partition.problems.push(Problem::new(ProblemKind::Metadata, &repair_marker, "a repair was interrupted"));
         }
         if metadata.image.is_cluster() {
             self.layout = Layout::ClusterNode;

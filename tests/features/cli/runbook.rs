@@ -92,7 +92,7 @@ fn topics_reports_missing_segments() {
 }
 
 #[test]
-fn dump_accepts_a_standalone_partition_of_any_name() {
+fn dump_accepts_an_unmanaged_partition_of_any_name() {
     let workspace = Workspace::new();
     taffrail::Partition::open(workspace.path("wal"), taffrail::PartitionConfig::new()).unwrap().close().unwrap();
     workspace.ok("dump wal");

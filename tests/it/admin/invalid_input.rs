@@ -520,7 +520,7 @@ fn rejects_cluster_id_that_contradicts_metadata_log() {
 }
 
 #[test]
-fn directory_cannot_be_open_as_both_log_and_standalone_partition() {
+fn directory_cannot_be_open_as_both_log_and_unmanaged_partition() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();

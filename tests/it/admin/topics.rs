@@ -192,7 +192,7 @@ fn producer_uses_current_topic_config(mode: Mode) {
 }
 
 #[test]
-fn standalone_partition_cannot_be_created_in_open_log() {
+fn unmanaged_partition_cannot_be_created_in_open_log() {
     let temp_dir = tempfile::tempdir().unwrap();
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();

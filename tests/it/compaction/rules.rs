@@ -442,7 +442,7 @@ fn dirty_ratio_and_max_lag_trigger_compaction() {
 
 /// With the `CompactAndDelete` policy, maintenance also applies retention to the compacted segments.
 #[test]
-fn maintenance_compacts_standalone_partition() {
+fn maintenance_compacts_unmanaged_partition() {
     let compact_and_delete =
         config().cleanup_policy(CleanupPolicy::CompactAndDelete).retention(Retention::forever().age(HUNDRED_MS));
     let (partition, _storage, clock) = new_partition(compact_and_delete);

@@ -42,7 +42,7 @@ on_both_disks! {
     log_is_usable_with_400_kib_free,
     log_is_usable_with_nothing_free,
     log_without_reserve_opens_and_deletes_records,
-    standalone_partition_frees_space_on_a_full_disk,
+    unmanaged_partition_frees_space_on_a_full_disk,
     topic_creation_on_a_full_disk_does_not_prevent_opening,
     offset_commits_leave_room_to_delete_a_topic,
     default_segment_size_adapts_to_the_retention_size,
@@ -152,7 +152,7 @@ fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     assert!(disk.open().recovery_problems().is_empty());
 }
 
-fn standalone_partition_frees_space_on_a_full_disk(disk: &Disk) {
+fn unmanaged_partition_frees_space_on_a_full_disk(disk: &Disk) {
     let config = PartitionConfig::new().segment_bytes(1 << 20).retention(Retention::forever().bytes(8 * MIB));
     let open = || {
         let builder = Partition::builder(disk.path("wal-0")).config(config.clone());

@@ -1,5 +1,5 @@
 //! Tests that a log imports (adopts in place) partition directories that are missing from its cluster metadata: a Kafka
-//! broker's topics and standalone partitions.
+//! broker's topics and unmanaged partitions.
 //!
 //! The Kafka fixture has log end offset 354 and leader epoch 6. `copy_fixture(to, true)` copies it together with the
 //! broker's checkpoints and clean-shutdown file. `copy_fixture(to, false)` copies only the partition directory.
@@ -212,12 +212,12 @@ fn values(partition: &Partition) -> Vec<String> {
     values
 }
 
-/// Returns storage in which `orders-0` was opened standalone and left with offsets 7 to 9.
+/// Returns storage in which `orders-0` was opened without a log and left with offsets 7 to 9.
 ///
 /// If `created_by_log` is set, a `Log` creates the topic and writes the first 6 records, so that the log's checkpoints
-/// are stale after the standalone use. If `closed_cleanly` is set, the standalone partition is closed before the
+/// are stale after the unmanaged use. If `closed_cleanly` is set, the unmanaged partition is closed before the
 /// process is killed.
-fn storage_after_standalone_use(created_by_log: bool, closed_cleanly: bool) -> MemoryStorage {
+fn storage_after_unmanaged_use(created_by_log: bool, closed_cleanly: bool) -> MemoryStorage {
     let storage = MemoryStorage::new(1);
     if created_by_log {
         let log = open_log(&storage).unwrap();
@@ -229,34 +229,34 @@ fn storage_after_standalone_use(created_by_log: bool, closed_cleanly: bool) -> M
         log.close().unwrap();
     }
     let config = PartitionConfig::new().durability(Durability::Sync).segment_bytes(300);
-    let standalone = Partition::builder("data/orders-0").config(config).storage(storage.shared()).open().unwrap();
-    for offset in standalone.log_end_offset().0..10 {
-        append(&standalone, &offset.to_string());
+    let unmanaged = Partition::builder("data/orders-0").config(config).storage(storage.shared()).open().unwrap();
+    for offset in unmanaged.log_end_offset().0..10 {
+        append(&unmanaged, &offset.to_string());
     }
-    standalone.advance_log_start_offset(Offset(7)).unwrap();
+    unmanaged.advance_log_start_offset(Offset(7)).unwrap();
     if closed_cleanly {
-        standalone.close().unwrap();
+        unmanaged.close().unwrap();
     } else {
-        std::mem::forget(standalone);
+        std::mem::forget(unmanaged);
     }
     storage.kill()
 }
 
-/// Returns the names of the files in `orders-0` that only a standalone partition keeps in its own directory.
-fn standalone_files(storage: &MemoryStorage) -> Vec<String> {
+/// Returns the names of the files in `orders-0` that only an unmanaged partition keeps in its own directory.
+fn unmanaged_files(storage: &MemoryStorage) -> Vec<String> {
     let names = [".lock", ".kafka_cleanshutdown"].into_iter().chain(CHECKPOINTS);
     let names = names.filter(|name| storage.contents(format!("data/orders-0/{name}")).is_some());
     names.map(str::to_owned).collect()
 }
 
-/// Asserts that a log imports the partition that `storage_after_standalone_use` left, and can append to it and reopen
+/// Asserts that a log imports the partition that `storage_after_unmanaged_use` left, and can append to it and reopen
 /// it.
 fn assert_imported(storage: &MemoryStorage, context: &str) {
     let log = open_log(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
     let partition = log.raw_partition("orders", 0).unwrap();
     assert_eq!(values(&partition), ["7", "8", "9"], "{context}");
     assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(7), Offset(10)), "{context}");
-    assert_eq!(standalone_files(storage), Vec::<String>::new(), "{context}");
+    assert_eq!(unmanaged_files(storage), Vec::<String>::new(), "{context}");
     assert_eq!(append(&partition, "10"), Offset(10), "{context}");
     log.close().unwrap_or_else(|error| panic!("{context}: {error}"));
     let log = open_log(storage).unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -266,8 +266,8 @@ fn assert_imported(storage: &MemoryStorage, context: &str) {
 
 /// Simulates a power loss at every storage operation of the `open` call that imports the partition.
 fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool) {
-    let before = storage_after_standalone_use(created_by_log, closed_cleanly);
-    assert!(standalone_files(&before).contains(&".lock".to_owned()) && standalone_files(&before).len() >= 2);
+    let before = storage_after_unmanaged_use(created_by_log, closed_cleanly);
+    assert!(unmanaged_files(&before).contains(&".lock".to_owned()) && unmanaged_files(&before).len() >= 2);
     let uninterrupted = before.snapshot();
     let log = open_log(&uninterrupted).unwrap();
     let recovered_cleanly = log.partition("orders", 0).unwrap().recovery().clean_shutdown;
@@ -292,7 +292,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
                 "created by log: {created_by_log}, clean: {closed_cleanly}, crash at {crash_point} of {operations}, \
                  seed {seed}"
             );
-            let names = standalone_files(&survivor);
+            let names = unmanaged_files(&survivor);
             assert!(names.is_empty() || names[0] == ".lock", "{context}: the lock file was removed before {names:?}");
             assert_imported(&survivor, &context);
         }
@@ -300,7 +300,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
 }
 
 #[test]
-fn closed_standalone_partition_is_imported() {
+fn closed_unmanaged_partition_is_imported() {
     let closed_cleanly = true;
     for created_by_log in [true, false] {
         check_import_at_every_crash_point(created_by_log, closed_cleanly);
@@ -308,7 +308,7 @@ fn closed_standalone_partition_is_imported() {
 }
 
 #[test]
-fn crashed_standalone_partition_is_imported() {
+fn crashed_unmanaged_partition_is_imported() {
     let closed_cleanly = false;
     for created_by_log in [true, false] {
         check_import_at_every_crash_point(created_by_log, closed_cleanly);
@@ -316,16 +316,16 @@ fn crashed_standalone_partition_is_imported() {
 }
 
 #[test]
-fn open_standalone_partition_blocks_log_open() {
-    let storage = storage_after_standalone_use(/* created_by_log */ true, /* closed_cleanly */ true);
-    let standalone = Partition::builder("data/orders-0").storage(storage.shared()).open().unwrap();
+fn open_unmanaged_partition_blocks_log_open() {
+    let storage = storage_after_unmanaged_use(/* created_by_log */ true, /* closed_cleanly */ true);
+    let unmanaged = Partition::builder("data/orders-0").storage(storage.shared()).open().unwrap();
     let before = snapshot_storage(&storage);
     let error = open_log(&storage).unwrap_err();
     assert!(matches!(&error, Error::Locked { path, .. } if path.ends_with(".lock")), "{error}");
     let changed: Vec<_> =
         snapshot_storage(&storage).into_iter().filter(|(path, bytes)| before.get(path) != Some(bytes)).collect();
     assert!(changed.is_empty(), "{changed:?}");
-    standalone.close().unwrap();
+    unmanaged.close().unwrap();
     assert_imported(&storage, "afterwards");
 }
 

@@ -191,7 +191,7 @@ fn append_and_close_wake_waiting_reader() {
     });
 }
 
-/// A standalone partition has no background thread, so a waiting reader performs the scheduled flush itself.
+/// An unmanaged partition has no background thread, so a waiting reader performs the scheduled flush itself.
 #[test]
 fn waiting_reader_flushes_unsynced_append() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Tests a standalone partition whose directory name does not have the form `<topic>-<partition>`.
+//! Tests an unmanaged partition whose directory name does not have the form `<topic>-<partition>`.
 
 use taffrail::error::LogDirProblem;
 use taffrail::storage::MemoryStorage;

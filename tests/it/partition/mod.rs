@@ -1,4 +1,4 @@
-//! A standalone partition: appends, reads, retention and truncation.
+//! An unmanaged partition: appends, reads, retention and truncation.
 
 mod appends_during_sync;
 mod blocking_reads;

@@ -1,4 +1,4 @@
-//! Regression tests for standalone partitions.
+//! Regression tests for unmanaged partitions.
 //!
 //! `append(partition, count, value)` writes one batch of `count` records. `leader_batch(offset, value, leader_epoch)`
 //! encodes a one-record batch for a follower append.

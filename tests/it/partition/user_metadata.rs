@@ -1,4 +1,4 @@
-//! Tests user metadata: a small value that an application can store with a standalone partition.
+//! Tests user metadata: a small value that an application can store with an unmanaged partition.
 
 use taffrail::error::RequestError;
 use taffrail::partition::TruncateMode;

@@ -2,7 +2,7 @@
 //!
 //! A journal *commit* copies each partition's unsynced bytes (its *tail*) into an *entry* in one of two journal files,
 //! and syncs only that file. After a crash, the *replay* writes the entries back into the segments. Entries are
-//! replayed only while their partition's *marker* file exists. That file is unrelated to transaction markers.
+//! replayed only while their partition's *token* file exists.
 //!
 //! In these tests, a *round* appends one record to each partition and then syncs all partitions.
 //!
@@ -183,7 +183,7 @@ impl Model {
             assert_verifies(&crashed, "data", context);
             assert_verifies(storage, "data", &format!("{context}, then recovered"));
         }
-        assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its markers");
+        assert_eq!(journal_files(storage), 0, "{context}: recovery must remove the journal and its tokens");
         if log.list_topics().is_empty() {
             return assert!(self.required.iter().all(BTreeSet::is_empty), "{context}: the topic was lost");
         }
@@ -191,7 +191,7 @@ impl Model {
     }
 }
 
-/// Returns the number of journal files and marker files.
+/// Returns the number of journal files and token files.
 fn journal_files(storage: &MemoryStorage) -> usize {
     storage.paths().iter().filter(|path| path.to_string_lossy().contains("/journal")).count()
 }
@@ -598,8 +598,8 @@ fn loss_of_either_journal_file_is_reported() {
     }
 }
 
-/// Gives the markers the names that earlier versions used.
-fn use_legacy_markers(storage: &MemoryStorage) {
+/// Gives the tokens the names that earlier versions used.
+fn use_legacy_tokens(storage: &MemoryStorage) {
     for path in files_in(storage, "data") {
         let legacy = path.to_str().unwrap().replace("journaled-v2-", "journaled-");
         if path != Path::new(&legacy) {
@@ -612,18 +612,18 @@ fn use_legacy_markers(storage: &MemoryStorage) {
 #[test]
 fn journal_of_an_earlier_version_is_replayed() {
     let (storage, model) = only_in_journal();
-    use_legacy_markers(&storage);
+    use_legacy_tokens(&storage);
     remove_durably(&storage, &[SECOND_FILE]);
     model.check(&storage, "earlier version");
 }
 
-/// Earlier versions created a marker before the journal, and could remove the journal before the marker.
+/// Earlier versions created a token before the journal, and could remove the journal before the token.
 #[test]
-fn marker_of_an_earlier_version_needs_no_journal() {
+fn token_of_an_earlier_version_needs_no_journal() {
     let storage = MemoryStorage::new(1);
     let (_log, model) = start(builder(&storage), 2);
     let storage = reboot(&storage);
-    use_legacy_markers(&storage);
+    use_legacy_tokens(&storage);
     remove_durably(&storage, &[FIRST_FILE, SECOND_FILE]);
     assert_verifies(&storage, "data", "earlier version");
     assert!(builder(&storage.snapshot()).open().unwrap().recovery_problems().is_empty());
@@ -631,10 +631,10 @@ fn marker_of_an_earlier_version_needs_no_journal() {
 }
 
 #[test]
-fn marker_that_a_killed_process_removed_does_not_outlive_the_journal() {
+fn token_that_a_killed_process_removed_does_not_outlive_the_journal() {
     let storage = MemoryStorage::new(1);
     let (log, _) = start(builder(&storage), 2);
-    // Stop the close between the removal of a marker and the sync of its directory.
+    // Stop the close between the removal of a token and the sync of its directory.
     storage.fail_when(|operation| (operation.path == Path::new("data/t-0")).then_some(Fault::Io));
     log.close().unwrap_err();
     let killed = storage.kill();
@@ -714,7 +714,7 @@ fn running_log_can_be_read_verified_and_backed_up() {
 fn partition_that_is_opened_without_its_log_replays_its_entries() {
     let (storage, mut model) = only_in_journal();
     let partition = Partition::builder("data/t-0").storage(storage.shared()).open().unwrap();
-    model.check_partition(&partition, "standalone");
+    model.check_partition(&partition, "unmanaged");
     partition.truncate_to(Offset(1), TruncateMode::Force).unwrap();
     partition.close().unwrap();
     model.allowed[0].remove(&Offset(1));

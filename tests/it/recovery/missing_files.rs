@@ -105,7 +105,7 @@ fn partition_with_deleted_files_resumes_at_previous_end() {
 }
 
 #[test]
-fn standalone_partition_reports_external_truncation() {
+fn unmanaged_partition_reports_external_truncation() {
     for durability in [Durability::Sync, Durability::Os] {
         let storage = MemoryStorage::new(1);
         let config = PartitionConfig::new().durability(durability);

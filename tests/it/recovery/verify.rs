@@ -365,7 +365,7 @@ fn interrupted_repair_can_be_repeated() {
 }
 
 #[test]
-fn standalone_partition_keeps_its_intact_batches() {
+fn unmanaged_partition_keeps_its_intact_batches() {
     let open = |storage: &MemoryStorage| {
         let config = PartitionConfig::new().durability(Durability::Os);
         Partition::builder("wal-0").config(config).storage(storage.shared()).open().unwrap()

@@ -62,7 +62,7 @@ fn durable_writes_fail_once_their_segment_is_truncated() {
 }
 
 #[test]
-fn standalone_partition_fails_once_its_directory_is_removed() {
+fn unmanaged_partition_fails_once_its_directory_is_removed() {
     for durability in [Durability::Sync, Durability::Os] {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("wal");

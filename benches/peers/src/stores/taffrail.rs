@@ -1,4 +1,4 @@
-//! The adapter for taffrail. A workload with one log uses a standalone `Partition`. A workload with several logs uses a
+//! The adapter for taffrail. A workload with one log uses an unmanaged `Partition`. A workload with several logs uses a
 //! `Producer`, and a topic with one partition per log.
 
 use std::path::Path;

@@ -6,7 +6,7 @@
 //! - `partition.metadata` holds the topic id.
 //! - `history.taffrail` holds state that cannot be derived from the records.
 //!
-//! The offset checkpoints and `.kafka_cleanshutdown` are in the partition directory if the partition is standalone, and
+//! The offset checkpoints and `.kafka_cleanshutdown` are in the partition directory if the partition is unmanaged, and
 //! in its parent otherwise.
 
 use std::fs;
@@ -91,7 +91,7 @@ impl PartitionFiles {
         let file_names = list_files(&path)?;
         let name = match TopicPartition::from_directory_name(&directory_name) {
             Ok(name) => name,
-            // A standalone partition's directory can have any name.
+            // An unmanaged partition's directory can have any name.
             Err(_) if file_names.iter().any(|name| is_segment_file(name)) => {
                 TopicPartition::from((&*directory_name, 0))
             }
@@ -168,12 +168,12 @@ impl PartitionFiles {
         Ok(())
     }
 
-    /// Returns whether the clean-shutdown file exists. A standalone partition, which has its own lock file, ignores a
+    /// Returns whether the clean-shutdown file exists. An unmanaged partition, which has its own lock file, ignores a
     /// clean-shutdown file in the parent directory.
     fn is_clean(&self) -> bool {
-        let is_standalone = self.path.join(".lock").exists();
+        let is_unmanaged = self.path.join(".lock").exists();
         self.path.join(CLEAN_SHUTDOWN_FILE).exists()
-            || (!is_standalone && self.path_in_parent(CLEAN_SHUTDOWN_FILE).exists())
+            || (!is_unmanaged && self.path_in_parent(CLEAN_SHUTDOWN_FILE).exists())
     }
 
     fn path_in_parent(&self, file: &str) -> PathBuf {

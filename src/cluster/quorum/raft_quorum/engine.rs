@@ -380,8 +380,8 @@ impl Engine {
         outbox.on_snapshot(last_included);
         let store = self.node.mut_store();
         store.snapshot = snapshot;
-        let marker = store.log.snapshot_marker(last_included);
-        store.log.apply(marker)
+        let record = store.log.snapshot_marker(last_included);
+        store.log.apply(record)
     }
 
     /// Passes the pending writes and the resulting state to `outbox`, and returns the messages to send.

@@ -9,7 +9,7 @@
 //! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
 //! advances to that copy. After a crash, the log start offset can revert to the start of its segment, so a replay may
 //! begin at any record before the copy, and miss the first entries. [`RaftLogLoader::finish`] checks that a *snapshot
-//! marker* covers those entries. A marker is a record that names the last entry in a snapshot.
+//! marker* covers those entries. It is a record that names the last entry in a snapshot.
 //!
 //! Invariants:
 //!
@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn conflicting_snapshot_replaces_entries() {
         let old = [hard_state(5), entry(0, 1), entry(1, 1), entry(2, 1)];
-        let replay_with = |marker: RaftRecord| replay(&[&old[..], &[marker]].concat()).unwrap();
+        let replay_with = |record: RaftRecord| replay(&[&old[..], &[record]].concat()).unwrap();
         assert_eq!(ids(&replay_with(snapshot_marker(1, 1))), [id(2, 1)]);
         assert_eq!(ids(&replay_with(snapshot_marker(1, 3))), []);
         assert_eq!(ids(&replay_with(snapshot_marker(0, 3))), []);

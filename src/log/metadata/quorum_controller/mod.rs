@@ -515,9 +515,9 @@ impl QuorumController {
         Ok(())
     }
 
-    fn log_after_snapshot(&self, marker: RaftRecord) -> Result<RaftLog> {
+    fn log_after_snapshot(&self, record: RaftRecord) -> Result<RaftLog> {
         let mut raft_log = self.raft_log.clone();
-        if let Err(reason) = raft_log.apply(marker) {
+        if let Err(reason) = raft_log.apply(record) {
             return Err(self.metadata_log.corruption_error(self.raft_log.end_index(), reason));
         }
         Ok(raft_log)

@@ -1,4 +1,4 @@
-//! An openraft log store on a standalone partition.
+//! An openraft log store on an unmanaged partition.
 //!
 //! Each entry is a record whose offset is the entry's index, and small entries share a batch. The vote and the id of the
 //! last purged entry are the partition's user metadata.

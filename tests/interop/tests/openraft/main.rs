@@ -1,4 +1,4 @@
-//! Runs openraft's storage test suite on a log store that is built on a standalone partition.
+//! Runs openraft's storage test suite on a log store that is built on an unmanaged partition.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod log_store;
