@@ -9,7 +9,7 @@ use crate::config::Ratio;
 use crate::types::{Offset, TopicPartition};
 
 /// The remaining retention at which a monitor raises [`LagAlert::NearRetentionLimit`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RetentionMargin {
     /// A fraction of the topic's retention time or retention size, whichever is reached first. For example, 0.25 raises

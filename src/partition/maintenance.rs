@@ -34,7 +34,7 @@ pub struct MaintenanceReport {
 }
 
 /// Point-in-time statistics for a partition.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct PartitionStats {
     /// The number of segments.

@@ -53,6 +53,7 @@ mod partition_ext;
 pub mod quorum;
 #[cfg(feature = "cluster")]
 mod replication;
+mod sealed;
 #[cfg(feature = "cluster")]
 mod single_voter;
 mod storage;

@@ -1,11 +1,12 @@
 //! Maintenance of a partition at a time that a test chooses.
 
+use super::sealed::Sealed;
 use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::partition::{CompactionReport, CompactionStatus, MaintenanceReport, Partition};
 
 /// Runs the maintenance of a [`Partition`] at a given time, without changing its clock.
-pub trait PartitionTestExt {
+pub trait PartitionTestExt: Sealed {
     /// Runs [`Partition::maintain`] as if the clock read `now`.
     ///
     /// # Errors
@@ -29,6 +30,8 @@ pub trait PartitionTestExt {
 }
 
 // Each method calls the private inherent method of the same name.
+impl Sealed for Partition {}
+
 impl PartitionTestExt for Partition {
     fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
         Self::maintain_at(self, now)

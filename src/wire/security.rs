@@ -47,7 +47,7 @@ impl<F: Fn(&Access<'_>) -> bool + Send + Sync + 'static> Authorizer for F {
 }
 
 /// A client's attempt to use a resource.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Access<'a> {
     /// The authenticated user name, or `ANONYMOUS` if the server has no [`Authenticator`].

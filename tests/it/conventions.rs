@@ -25,7 +25,7 @@ macro_rules! assert_impl {
 #[test]
 fn handles_and_results_can_move_between_threads() {
     assert_impl!([Send + Sync + Debug + Clone]
-        taffrail::admin::PartitionHandle,
+        taffrail::admin::PartitionHandle, taffrail::cluster::Cluster, taffrail::ClusterConfig, tools::BackupOptions,
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
         consumer::TransactionOffsets, partition::FetchData, record::Batches, record::RecordView<'_>,
         taffrail::Record<'_>, transport::Frame, transport::InProcessNetwork, storage::MemoryStorage,
@@ -48,6 +48,7 @@ fn values_have_the_common_traits() {
     assert_impl!([Clone + Debug + Eq + Hash + Default]
         Offset, Timestamp, consumer::Position, taffrail::TopicConfig, taffrail::PartitionConfig, taffrail::ReadOptions,
         config::Retention, config::GroupConfig, config::CleanerConfig, producer::BufferFullPolicy, storage::ReadMode,
+        config::JournalConfig, partition::PartitionStats, tools::Progress,
     );
     assert_impl!([std::error::Error + Send + Sync + Clone + 'static]
         Error, ParseError, quorum::VoterChangeError, <config::Ratio as std::str::FromStr>::Err,

@@ -31,7 +31,7 @@ pub struct ClusterDescription {
 }
 
 /// A node of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct NodeDescription {
     /// The node id.
@@ -53,7 +53,7 @@ pub struct NodeDescription {
 /// offsets.
 ///
 /// If there were several elections since the last acknowledgement, the offsets span the losses of all of them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct DataLoss {
     /// The affected partition.

@@ -6,7 +6,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// The state of the metadata quorum, as the controller last reported it to this node. Equivalent to Kafka's
 /// `QuorumInfo`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[doc(alias = "describeMetadataQuorum")]
 pub struct QuorumDescription {
@@ -24,7 +24,7 @@ pub struct QuorumDescription {
 }
 
 /// A voter or learner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct QuorumMember {
     /// The node id.

@@ -3,7 +3,7 @@
 use crate::types::{LeaderEpoch, NodeId, Offset};
 
 /// A follower's fetch for one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Fetch {
     /// The node that sent the fetch.
@@ -23,7 +23,7 @@ impl Fetch {
 }
 
 /// The state of a follower's log, as reported to the leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct FetchPosition {
     /// The first offset to fetch.
@@ -37,7 +37,7 @@ pub struct FetchPosition {
 }
 
 /// The leader's decision on how to respond to a fetch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FetchDecision {
     /// Send the records from the fetch offset onwards, as soon as there are any.
     Serve,
@@ -62,7 +62,7 @@ impl FetchDecision {
 }
 
 /// The leader's response for one partition, without the records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct FetchResponse {
     /// The leader's decision.
@@ -89,7 +89,7 @@ impl FetchResponse {
 }
 
 /// The action that a follower takes on a response before it fetches again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FollowerAction {
     /// Append the response's records, if any, and then advance the high watermark and the log start offset.
     #[non_exhaustive]

@@ -12,7 +12,7 @@ use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
 
 /// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct GroupListing {
     /// The group id.
@@ -99,7 +99,7 @@ named_variants!(MemberState {
 });
 
 /// A group's committed offset for one partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct GroupOffset {
     /// The partition.

@@ -37,7 +37,7 @@ pub struct TopicDescription {
 }
 
 /// The result of [`Log::ensure_topic`](crate::Log::ensure_topic).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct EnsureTopicResult {
     /// Whether this call created the topic.
@@ -47,7 +47,7 @@ pub struct EnsureTopicResult {
 }
 
 /// The result of [`Log::add_partitions`](crate::Log::add_partitions).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct PartitionsAdded {
     /// The partition count before the call.

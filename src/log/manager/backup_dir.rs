@@ -39,7 +39,7 @@ pub(crate) const COPY_BYTES: u64 = 1 << 20;
 
 /// Describes a backup. Returned by [`ReadOnlyLog::backup_info`](crate::tools::ReadOnlyLog::backup_info).
 #[cfg(feature = "tools")]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct BackupInfo {
     /// The time at which the backup was started, in milliseconds since the Unix epoch.

@@ -48,7 +48,7 @@ pub struct ReadOnlyPartition {
 }
 
 /// The offsets and size of a partition, returned by [`ReadOnlyPartition::status`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct PartitionStatus {
     /// The first offset that can be read.

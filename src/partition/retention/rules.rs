@@ -34,7 +34,7 @@ pub enum DeletionReason {
 }
 
 /// A segment that was deleted from the start of the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct DeletedSegment {
     /// The segment's base offset.
@@ -56,7 +56,7 @@ impl DeletedSegment {
 
 /// The offsets and size of a segment, such as a candidate for
 /// [`Partition::delete_segments_while`](crate::Partition::delete_segments_while).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct SegmentSummary {
     /// The segment's base offset.
