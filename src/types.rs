@@ -331,6 +331,8 @@ impl Sequence {
 
 /// A topic name and a partition index.
 ///
+/// Methods take a partition as one argument: either a pair such as `("orders", 3)`, or a `&TopicPartition`.
+///
 /// ```
 /// use taffrail::TopicPartition;
 /// let partition = TopicPartition::from(("orders", 3));

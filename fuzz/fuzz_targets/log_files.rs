@@ -116,7 +116,7 @@ fuzz_target!(|data: &[u8]| {
         let description = log.describe_topic(name).expect("a listed topic should exist");
         for index in 0..description.partitions.len() {
             let partition = log
-                .partition(name, u32::try_from(index).expect("the value is within limits"))
+                .partition((name, u32::try_from(index).expect("the value is within limits")))
                 .expect("the partition should be open");
             // The read may fail, but it must not panic.
             let _ = partition.try_read(Offset(0), ReadOptions::new());

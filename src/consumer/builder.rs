@@ -20,7 +20,7 @@ use crate::log::group::state_machine::{
     Assignor, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberDetails, Subscription, check_group_id,
 };
 use crate::log::node::Node;
-use crate::types::IsolationLevel;
+use crate::types::{IsolationLevel, TopicPartition};
 use crate::util::collections::SortedSet;
 
 /// Builder for a [`Consumer`], created by [`Log::consumer`](crate::Log::consumer).
@@ -96,8 +96,11 @@ impl ConsumerBuilder {
     ///
     /// A consumer with a manual assignment does not join its group or take part in rebalances. It starts from the
     /// group's committed offsets, and can commit while the group has no members.
-    pub fn assign(mut self, partitions: impl IntoIterator<Item = (impl Into<String>, u32)>) -> Self {
-        self.partitions.extend(partitions.into_iter().map(|(topic, partition)| (topic.into(), partition)));
+    pub fn assign(mut self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Self {
+        for partition in partitions {
+            let TopicPartition { topic, partition } = partition.into();
+            self.partitions.insert((topic, partition));
+        }
         self
     }
 

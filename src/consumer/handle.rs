@@ -495,8 +495,9 @@ impl Consumer {
     ///   transactional offset commit is pending.
     /// - Any error of [`Reader::position`](crate::Reader::position).
     /// - Any error from looking up the committed offset or resolving the start offset.
-    pub fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
-        self.core.position(topic, partition)
+    pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.core.position(&topic, partition)
     }
 
     /// Sets a partition's fetch position to an [`Offset`](crate::Offset) or a saved [`Position`].
@@ -510,8 +511,9 @@ impl Consumer {
     /// - [`RequestError::NotAssigned`] if it is not currently assigned to this consumer.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
-    pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
-        self.core.fetcher.seek(topic, partition, position.into())
+    pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.core.fetcher.seek(&topic, partition, position.into())
     }
 
     /// Seeks to the log start offset, which is evaluated lazily by the next fetch.

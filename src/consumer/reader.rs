@@ -61,8 +61,11 @@ impl ReaderBuilder {
 
     /// Adds `(topic, partition)` pairs to the assignment.
     #[doc(alias = "assign")]
-    pub fn partitions(mut self, partitions: impl IntoIterator<Item = (impl Into<String>, u32)>) -> Self {
-        self.partitions.extend(partitions.into_iter().map(|(topic, partition)| (topic.into(), partition)));
+    pub fn partitions(mut self, partitions: impl IntoIterator<Item = impl Into<TopicPartition>>) -> Self {
+        for partition in partitions {
+            let TopicPartition { topic, partition } = partition.into();
+            self.partitions.push((topic, partition));
+        }
         self
     }
 
@@ -198,8 +201,8 @@ impl fmt::Debug for ReaderBuilder {
 /// assert_eq!(count, 1);
 ///
 /// // Save a position and resume from it later.
-/// let saved = reader.position("orders", 3)?;
-/// reader.seek("orders", 3, saved)?;
+/// let saved = reader.position(("orders", 3))?;
+/// reader.seek(("orders", 3), saved)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[doc(alias = "KafkaConsumer")]
@@ -269,8 +272,9 @@ impl Reader {
     /// - [`RequestError::NotAssigned`] if it is not assigned to this reader.
     /// - [`Error::OffsetOutOfRange`] if the offset is 2^63 or greater.
     /// - [`Error::Closed`] if the log is closed.
-    pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
-        self.fetcher.seek(topic, partition, position.into())
+    pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.fetcher.seek(&topic, partition, position.into())
     }
 
     /// Seeks to the log start offset, which is evaluated lazily by the next fetch.
@@ -330,8 +334,9 @@ impl Reader {
     ///
     /// In a cluster, a position that no poll has resolved to an offset yet is looked up on the leader, which can fail
     /// like [`Reader::seek_to_end`].
-    pub fn position(&self, topic: &str, partition: u32) -> Result<Position> {
-        let position = self.fetcher.position(topic, partition)?;
+    pub fn position(&self, partition: impl Into<TopicPartition>) -> Result<Position> {
+        let TopicPartition { topic, partition } = partition.into();
+        let position = self.fetcher.position(&topic, partition)?;
         // A reader's positions are always initialized, because they do not depend on committed offsets.
         Ok(position.unwrap_or_default())
     }
@@ -379,7 +384,7 @@ impl Reader {
     /// # let log = Log::open(directory.path().join("data"))?;
     /// # log.ensure_topic("orders", TopicConfig::new().partitions(4))?;
     /// let mut reader = log.reader().topics(["orders"]).open()?;
-    /// reader.seek("orders", 2, Offset(1000))?;
+    /// reader.seek(("orders", 2), Offset(1000))?;
     /// assert!(matches!(reader.try_poll(), Err(Error::OffsetOutOfRange { .. })));
     /// if let Some(partition) = reader.last_error_partition().cloned() {
     ///     assert_eq!(partition.to_string(), "orders-2");

@@ -14,6 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use super::committed_offset::{CommittedOffset, to_partition_offsets};
 use super::core::ConsumerCore;
 use super::position::Position;
+use super::subscription_state::PartitionSelector;
 #[cfg(doc)]
 use crate::error::GroupError;
 use crate::error::Result;
@@ -154,8 +155,9 @@ impl RebalanceContext<'_> {
     /// # Errors
     ///
     /// Returns the same errors as [`Consumer::position`](crate::Consumer::position).
-    pub fn position(&mut self, topic: &str, partition: u32) -> Result<Position> {
-        self.core.position(topic, partition)
+    pub fn position(&mut self, partition: impl Into<TopicPartition>) -> Result<Position> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.core.position(&topic, partition)
     }
 
     /// Sets a partition's fetch position.
@@ -163,17 +165,18 @@ impl RebalanceContext<'_> {
     /// # Errors
     ///
     /// Returns the same errors as [`Consumer::seek`](crate::Consumer::seek).
-    pub fn seek(&mut self, topic: &str, partition: u32, position: impl Into<Position>) -> Result<()> {
-        self.core.fetcher.seek(topic, partition, position.into())
+    pub fn seek(&mut self, partition: impl Into<TopicPartition>, position: impl Into<Position>) -> Result<()> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.core.fetcher.seek(&topic, partition, position.into())
     }
 
-    /// Stops fetching from a partition until [`Consumer::resume`](crate::Consumer::resume) is called.
+    /// Stops fetching from the selected partitions until [`Consumer::resume`](crate::Consumer::resume) is called.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Consumer::pause`](crate::Consumer::pause).
-    pub fn pause(&mut self, topic: &str, partition: u32) -> Result<()> {
-        self.core.fetcher.set_paused((topic, partition).into(), /* paused */ true)
+    pub fn pause<'p>(&mut self, partitions: impl Into<PartitionSelector<'p>>) -> Result<()> {
+        self.core.fetcher.set_paused(partitions.into(), /* paused */ true)
     }
 
     fn check_not_lost(&self) -> Result<()> {

@@ -370,7 +370,7 @@ pub enum CloseReason {
 /// # let directory = tempfile::tempdir()?;
 /// # let log = taffrail::Log::open(directory.path())?;
 /// match log.describe_topic("orders") {
-///     Ok(topic) => println!("{} partitions", topic.config.partitions),
+///     Ok(topic) => println!("{} partitions", topic.config.get_partitions()),
 ///     Err(Error::UnknownTopic { name, .. }) => {
 ///         log.create_topic(&name, TopicConfig::new())?;
 ///     }

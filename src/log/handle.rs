@@ -600,8 +600,9 @@ impl Log {
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] if the partition does not exist, or
     /// [`Error::Closed`] if the log is closed. In a cluster, returns [`ClusterError::NotLeader`] if this node has no
     /// open replica of the partition.
-    pub fn partition(&self, topic: &str, partition: u32) -> Result<PartitionHandle> {
-        self.raw_partition(topic, partition).map(PartitionHandle::new)
+    pub fn partition(&self, partition: impl Into<TopicPartition>) -> Result<PartitionHandle> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.raw_partition(&topic, partition).map(PartitionHandle::new)
     }
 
     /// Returns the partition behind [`Log::partition`].
@@ -623,8 +624,9 @@ impl Log {
     /// # Errors
     ///
     /// Returns the errors of [`Log::partition`] and [`Partition::reopen`].
-    pub fn reopen_partition(&self, topic: &str, partition: u32) -> Result<()> {
-        let partition = self.raw_partition(topic, partition)?;
+    pub fn reopen_partition(&self, partition: impl Into<TopicPartition>) -> Result<()> {
+        let TopicPartition { topic, partition } = partition.into();
+        let partition = self.raw_partition(&topic, partition)?;
         if partition.is_replicated() { Ok(()) } else { partition.reopen() }
     }
 
@@ -637,8 +639,9 @@ impl Log {
     /// # Errors
     ///
     /// Returns the errors of [`Log::partition`] and [`Partition::compact_all`].
-    pub fn compact(&self, topic: &str, partition: u32) -> Result<CompactionReport> {
-        self.node().log_manager().cleaner().compact(topic, partition)
+    pub fn compact(&self, partition: impl Into<TopicPartition>) -> Result<CompactionReport> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.node().log_manager().cleaner().compact(&topic, partition)
     }
 
     /// Returns all groups that have members or unexpired committed offsets, sorted by name.
@@ -753,11 +756,9 @@ impl Log {
     pub fn delete_group_offsets(
         &self,
         name: &str,
-        partitions: impl IntoIterator<Item = (impl Into<String>, u32)>,
+        partitions: impl IntoIterator<Item = impl Into<TopicPartition>>,
     ) -> Result<()> {
-        let partitions = partitions.into_iter();
-        let partitions =
-            partitions.map(|(topic, partition)| TopicPartition { topic: topic.into(), partition }).collect();
+        let partitions = partitions.into_iter().map(Into::into).collect();
         self.node().groups().delete_offsets(name, partitions)
     }
 

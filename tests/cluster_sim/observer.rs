@@ -24,7 +24,7 @@ struct Observer {
 /// partition.
 pub(crate) fn create(model: &SharedModel, context: &ReplicationContext) -> Box<dyn Replication> {
     let inner = IsrReplication::new(context);
-    let name = &context.topic_partition;
+    let name = &context.partition;
     let node = context.node_id.0;
     let has_disk_errors = model.lock().damaged.get(&node) == Some(&Damage::DiskErrors);
     match model.lock().partitions.iter_mut().find(|(id, _)| **id == (name.topic.as_str(), name.partition)) {

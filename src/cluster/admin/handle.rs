@@ -82,8 +82,9 @@ impl Cluster {
     /// - [`Error::Closed`] if the log is closed.
     /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
     ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The outcome is unknown.
-    pub fn elect_unclean_leader(&self, topic: &str, partition: u32) -> Result<Option<DataLoss>> {
-        let id = self.node.find_topic(topic, Some(partition))?.id;
+    pub fn elect_unclean_leader(&self, partition: impl Into<TopicPartition>) -> Result<Option<DataLoss>> {
+        let TopicPartition { topic, partition } = partition.into();
+        let id = self.node.find_topic(&topic, Some(partition))?.id;
         let was_elected = self.member.elect_unclean_leader((id, partition))?;
         if !was_elected {
             return Ok(None);

@@ -159,7 +159,7 @@ pub struct ReplicationContext {
     /// The node that holds the replica.
     pub node_id: NodeId,
     /// The partition to replicate.
-    pub topic_partition: TopicPartition,
+    pub partition: TopicPartition,
     /// The maximum time that a follower may lack a record and still be in sync (Kafka: `replica.lag.time.max.ms`).
     pub max_lag: Duration,
 }
@@ -167,8 +167,8 @@ pub struct ReplicationContext {
 impl ReplicationContext {
     /// Creates a context.
     #[must_use]
-    pub fn new(node_id: NodeId, topic_partition: TopicPartition, max_lag: Duration) -> Self {
-        Self { node_id, topic_partition, max_lag }
+    pub fn new(node_id: NodeId, partition: TopicPartition, max_lag: Duration) -> Self {
+        Self { node_id, partition, max_lag }
     }
 }
 

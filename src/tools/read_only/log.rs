@@ -56,7 +56,7 @@ use crate::util::sync::Mutex;
 /// # let directory = tempfile::tempdir()?;
 /// let writer = Log::open(&directory)?;
 /// writer.create_topic("orders", TopicConfig::new())?;
-/// let mut orders = Log::open_read_only(&directory)?.partition("orders", 0)?;
+/// let mut orders = Log::open_read_only(&directory)?.partition(("orders", 0))?;
 ///
 /// writer.producer().open()?.send("orders", Record::new("placed"))?.wait()?;
 /// for record in &orders.read(ReadOptions::new().max_wait(Duration::from_secs(1)))? {
@@ -134,8 +134,9 @@ impl ReadOnlyLog {
     /// - [`Error::UnknownPartition`] if the partition does not exist.
     /// - [`Error::InvalidLogDir`] if this node of a cluster has no replica of it.
     /// - Any error from [`topic`](Self::topic).
-    pub fn partition(&self, topic: &str, partition: u32) -> Result<ReadOnlyPartition> {
-        self.log.partition(&self.topic(topic)?, partition)
+    pub fn partition(&self, partition: impl Into<TopicPartition>) -> Result<ReadOnlyPartition> {
+        let TopicPartition { topic, partition } = partition.into();
+        self.log.partition(&self.topic(&topic)?, partition)
     }
 
     /// Returns the consumer groups, sorted by name.

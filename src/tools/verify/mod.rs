@@ -27,11 +27,11 @@ use std::sync::Arc;
 use self::repair::repair;
 pub use self::report::{LostSettings, RepairMode, RepairReport, VerifyReport};
 use self::scan::Scanner;
+#[cfg(doc)]
 use crate::error::Error;
 use crate::error::Result;
 pub use crate::partition::verify::problem::{PartitionSummary, Problem, ProblemKind};
 use crate::storage::{FileStorage, ReadMode, Storage};
-#[cfg(doc)]
 use crate::tools::progress::Progress;
 
 /// Verifies or repairs the directory of a log, of a Kafka broker, or of one partition.
