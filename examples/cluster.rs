@@ -123,7 +123,7 @@ fn read_all(log: &Log) -> AppResult<Vec<u32>> {
 fn positions(reader: &Reader) -> AppResult<Vec<Offset>> {
     let mut offsets = Vec::new();
     for partition in 0..PARTITIONS {
-        offsets.push(reader.position(TOPIC, partition)?.offset);
+        offsets.push(reader.position((TOPIC, partition))?.offset);
     }
     Ok(offsets)
 }

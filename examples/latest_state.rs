@@ -55,8 +55,8 @@ fn run(path: &str) -> AppResult<()> {
 
     for partition in 0..PARTITIONS {
         // The active segment is never compacted, so roll it first.
-        log.partition(TOPIC, partition)?.roll()?;
-        let report = log.compact(TOPIC, partition)?;
+        log.partition((TOPIC, partition))?.roll()?;
+        let report = log.compact((TOPIC, partition))?;
         println!("partition {partition}: {report}");
     }
     log.close()?;

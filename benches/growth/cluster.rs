@@ -39,10 +39,10 @@ pub(crate) fn replica_lag(directory: &Path, records: u32) -> Result<Costs> {
             // yet.
             evict(directory)?;
         }
-        let end = leader.partition(TOPIC, 0)?.log_end_offset();
+        let end = leader.partition((TOPIC, 0))?.log_end_offset();
         let follower = open(FOLLOWER)?;
         let started = Instant::now();
-        while !follower.partition(TOPIC, 0).is_ok_and(|replica| replica.log_end_offset() == end) {
+        while !follower.partition((TOPIC, 0)).is_ok_and(|replica| replica.log_end_offset() == end) {
             if started.elapsed() > TIMEOUT {
                 return Err("the follower did not catch up".into());
             }

@@ -118,7 +118,7 @@ pub(crate) fn segments(directory: &Path, count: u32) -> Result<Costs> {
     let [roll, checkpoint, delete, truncate] = medians(21, || {
         log.append()?;
         let roll = time(|| log.partition.roll())?.0;
-        log.clock.advance(log.config.checkpoint_interval);
+        log.clock.advance(log.config.get_checkpoint_interval());
         let checkpoint = time(|| log.partition.maintain())?.0;
         let start = log.partition.log_start_offset();
         let (delete, deleted) = time(|| log.partition.delete_segments_while(|segment| segment.base_offset <= start))?;

@@ -48,7 +48,7 @@ impl Cluster {
         nodes[0]
             .cluster()
             .expect("the log is standalone")
-            .wait_for_nodes(NODES.len(), config.api_timeout)
+            .wait_for_nodes(NODES.len(), config.get_api_timeout())
             .expect("failed to form the cluster");
         let topic = TopicConfig::new().partitions(partitions).replication_factor(3);
         nodes[0].create_topic(TOPIC, topic).expect("failed to create the topic");
@@ -150,7 +150,7 @@ pub(crate) fn idle_summary(duration: Duration) -> String {
     // A partition's first write leaves background work for its next sync. Sync now, so that this work is not measured.
     for node in &cluster.nodes {
         for index in 0..IDLE_PARTITIONS {
-            node.partition(TOPIC, index).and_then(|partition| partition.sync()).expect("failed to sync a partition");
+            node.partition((TOPIC, index)).and_then(|partition| partition.sync()).expect("failed to sync a partition");
         }
     }
     // Lets the followers learn the final high watermarks.

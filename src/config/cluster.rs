@@ -74,6 +74,13 @@ impl ClusterConfig {
         }
     }
 
+    /// Replaces the voters that were passed to [`new`](Self::new).
+    #[doc(alias = "controller.quorum.bootstrap.servers")]
+    pub fn voters(mut self, voters: impl IntoIterator<Item = NodeId>) -> Self {
+        self.voters = voters.into_iter().collect();
+        self
+    }
+
     /// Sets how long the active controller may be silent before the voters elect another one. It should be several
     /// times as long as a network round trip plus an fsync, and must be at least 10 ms.
     /// Default: 1 s. Kafka: `controller.quorum.election.timeout.ms`.
@@ -198,10 +205,94 @@ impl ClusterConfig {
         &self.id
     }
 
-    /// Returns the voters that were passed to [`new`](Self::new).
+    /// Returns the voters that create the cluster, and through which a new node finds it.
     #[must_use]
     pub fn get_voters(&self) -> &[NodeId] {
         &self.voters
+    }
+
+    /// Returns the value of [`election_timeout`](Self::election_timeout()).
+    #[must_use]
+    pub const fn get_election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// Returns the value of [`metadata_snapshot_interval`](Self::metadata_snapshot_interval()).
+    #[must_use]
+    pub const fn get_metadata_snapshot_interval(&self) -> u64 {
+        self.metadata_snapshot_interval
+    }
+
+    /// Returns the value of [`heartbeat_interval`](Self::heartbeat_interval()).
+    #[must_use]
+    pub const fn get_heartbeat_interval(&self) -> Duration {
+        self.heartbeat_interval
+    }
+
+    /// Returns the value of [`session_timeout`](Self::session_timeout()).
+    #[must_use]
+    pub const fn get_session_timeout(&self) -> Duration {
+        self.session_timeout
+    }
+
+    /// Returns the value of [`max_replica_lag`](Self::max_replica_lag()).
+    #[must_use]
+    pub const fn get_max_replica_lag(&self) -> Duration {
+        self.max_replica_lag
+    }
+
+    /// Returns the value of [`max_fetch_wait`](Self::max_fetch_wait()).
+    #[must_use]
+    pub const fn get_max_fetch_wait(&self) -> Duration {
+        self.max_fetch_wait
+    }
+
+    /// Returns the value of [`request_timeout`](Self::request_timeout()).
+    #[must_use]
+    pub const fn get_request_timeout(&self) -> Duration {
+        self.request_timeout
+    }
+
+    /// Returns the value of [`api_timeout`](Self::api_timeout()).
+    #[must_use]
+    pub const fn get_api_timeout(&self) -> Duration {
+        self.api_timeout
+    }
+
+    /// Returns the value of [`retry_backoff`](Self::retry_backoff()).
+    #[must_use]
+    pub const fn get_retry_backoff(&self) -> Duration {
+        self.retry_backoff
+    }
+
+    /// Returns the value of [`shutdown_timeout`](Self::shutdown_timeout()).
+    #[must_use]
+    pub const fn get_shutdown_timeout(&self) -> Duration {
+        self.shutdown_timeout
+    }
+
+    /// Returns the value of [`offsets_topic_partitions`](Self::offsets_topic_partitions()).
+    #[must_use]
+    pub const fn get_offsets_topic_partitions(&self) -> u32 {
+        self.offsets_topic_partitions
+    }
+
+    /// Returns the value of [`transaction_topic_partitions`](Self::transaction_topic_partitions()).
+    #[must_use]
+    pub const fn get_transaction_topic_partitions(&self) -> u32 {
+        self.transaction_topic_partitions
+    }
+
+    /// Returns the value of [`internal_topic_durability`](Self::internal_topic_durability()).
+    #[must_use]
+    pub const fn get_internal_topic_durability(&self) -> Durability {
+        self.internal_topic_durability
+    }
+
+    /// Returns the value of [`fetch_from_followers`](Self::fetch_from_followers()).
+    #[must_use]
+    pub const fn get_fetch_from_followers(&self) -> bool {
+        self.fetch_from_followers
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

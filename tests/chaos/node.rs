@@ -125,7 +125,7 @@ pub(crate) fn run_if_child(acks: Acks) {
             ["stop-clients"] => clients.stop(),
             ["close"] => log.clone().close().unwrap(),
             ["wait-until-intact", topic, partition] => {
-                let verify = || log.partition(topic, partition.parse().unwrap())?.verify();
+                let verify = || log.partition((topic, partition.parse().unwrap()))?.verify();
                 while !verify().is_ok_and(|corrupt_ranges| corrupt_ranges.is_empty()) {
                     thread::sleep(10 * CHECK_INTERVAL);
                 }

@@ -90,13 +90,13 @@ fn clean(world: &World, rng: &mut Rng, process: &Process) -> Result<()> {
     let log = &process.log;
     if world.plan.is_compacted(CLEANED) {
         let is_corrupt = world.model.lock().damaged.get(&process.node) == Some(&Damage::Corruption);
-        return match log.compact(CLEANED, 0) {
+        return match log.compact((CLEANED, 0)) {
             // Compaction stops at injected corruption that the node has yet to repair.
             Err(Error::Corrupt { .. }) if is_corrupt => Ok(()),
             result => result.map(drop),
         };
     }
-    let partition = log.partition(CLEANED, 0)?;
+    let partition = log.partition((CLEANED, 0))?;
     let offset = rng.between(partition.log_start_offset().0, partition.high_watermark().0);
     partition.delete_records(Some(taffrail::Offset(offset))).map(drop)
 }

@@ -420,8 +420,8 @@ fn start(world: &World, node: u32) {
     let mut config = cluster.config().clone();
     // If the node is configured as the only voter, give it the current voters instead. With an empty disk, it could
     // not find the cluster otherwise.
-    if config.voters == [NodeId(node)] {
-        config.voters = world.model.lock().metadata.voters().into_iter().map(NodeId).collect();
+    if config.get_voters() == [NodeId(node)] {
+        config = config.voters(world.model.lock().metadata.voters().into_iter().map(NodeId));
     }
     match cluster.try_restart(node, config) {
         Ok(()) => {

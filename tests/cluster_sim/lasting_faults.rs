@@ -235,7 +235,7 @@ fn write(world: &World, rng: &mut Rng, process: &Process, partition: PartitionId
 fn read(world: &World, process: &Process, partition: PartitionId, offset: Offset) -> Option<()> {
     let opened = process.log.reader().partitions([partition]).isolation_level(ReadUncommitted).open();
     let mut reader = world.success(process, format_args!("round opens a reader"), opened)?;
-    world.success(process, format_args!("round seeks to {offset}"), reader.seek(partition.0, partition.1, offset))?;
+    world.success(process, format_args!("round seeks to {offset}"), reader.seek(partition, offset))?;
     let records = world.success(process, format_args!("round reads {partition:?}"), reader.poll(millis(1_000)))?;
     if records.is_empty() {
         return None;

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use taffrail::clock::MonotonicTime;
+use taffrail::error::ClusterError;
 use taffrail::testkit::quorum::{
     EntryId, InvalidMessage, MetadataQuorum, NotLeader, Output, Persist, PersistSeq, QuorumContext, QuorumStatus,
     ReplicaKey, VoterChange, VoterChangeError,
 };
-use taffrail::error::ClusterError;
 use taffrail::types::{LeaderEpoch, NodeId};
 use taffrail::{Error, Offset};
 

@@ -110,7 +110,7 @@ impl Session {
             // This tests a seek past the high watermark of a former leader, if the reader still fetches from one.
             1 | 2 => self.seek(world, id, visible_end),
             _ => {
-                let result = self.reader.seek_to_end(id).and_then(|()| self.reader.position(id.0, id.1));
+                let result = self.reader.seek_to_end(id).and_then(|()| self.reader.position(id));
                 let latest = world.success(&self.process, format_args!("reader looks up the end of {id:?}"), result);
                 if let Some(Position { offset, .. }) = latest {
                     let allowed = visible_end..=world.model.lock().partitions[&id].log.end();
@@ -125,7 +125,7 @@ impl Session {
         world.success(
             &self.process,
             format_args!("reader seeks to {offset} in {id:?}"),
-            self.reader.seek(id.0, id.1, offset),
+            self.reader.seek(id, offset),
         )?;
         self.positions.insert(id, offset);
         Some(())

@@ -24,7 +24,7 @@ impl DiskCopies {
     pub(crate) fn new(world: &World) -> Self {
         let model = world.model.lock();
         let mut copies = BTreeMap::new();
-        for voter in &world.cluster.config().voters {
+        for voter in world.cluster.config().get_voters() {
             let storage = world.cluster.formatted_storage(voter.0);
             copies.insert(voter.0, vec![DiskCopy { storage, identities: model.metadata.identities(voter.0) }]);
         }

@@ -53,7 +53,7 @@ fn large_cluster_survives_node_failure() {
         metadata_bytes(&cluster) - metadata_before,
     );
     let config = cluster.config();
-    assert!(pause <= config.session_timeout + 2 * config.election_timeout + Duration::from_secs(1));
+    assert!(pause <= config.get_session_timeout() + 2 * config.get_election_timeout() + Duration::from_secs(1));
     for (index, state) in (0..).zip(cluster.log(0).partition_states(EVENTS).unwrap()) {
         assert!(state.isr.len() >= 2 && !state.isr.contains(&NodeId(victim)), "{state:?}");
         for node in state.isr {

@@ -162,7 +162,7 @@ fn publish_with_failover_and_replay(root: &Path, flights: &[Flight]) {
     assert!(by_key(&read) == by_key(flights), "the flights read differ from those published");
 
     for (partition, offset) in (0..).zip(start_offsets) {
-        reader.seek(TOPIC, partition, offset).unwrap();
+        reader.seek((TOPIC, partition), offset).unwrap();
     }
     let replayed = read_to_end(&log, &mut reader);
     assert!(by_key(&replayed) == by_key(flights), "the replay by offset differs from the first read");
@@ -221,7 +221,7 @@ fn open_at_end(log: &Log) -> Reader {
 }
 
 fn positions(reader: &Reader) -> Vec<Offset> {
-    (0..PARTITIONS).map(|partition| reader.position(TOPIC, partition).unwrap().offset).collect()
+    (0..PARTITIONS).map(|partition| reader.position((TOPIC, partition)).unwrap().offset).collect()
 }
 
 /// Reads all committed records after the reader's positions.

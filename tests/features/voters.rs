@@ -91,7 +91,7 @@ fn pause_after_the_controller_fails_is_bounded() {
         write(&producer, "b");
         // The election overlaps with the old controller's session timeout, so it does not add to the pause.
         let pause = cluster.now().since(failed_at);
-        assert!(pause <= cluster.config().session_timeout + SECOND, "{pause:?} with seed {seed}");
+        assert!(pause <= cluster.config().get_session_timeout() + SECOND, "{pause:?} with seed {seed}");
         assert_eq!(active_nodes(&cluster.log(0)).len(), 3);
         assert!(quorum(&cluster).epoch > epoch);
         assert_eq!(quorum(&cluster).leader, Some(NodeId(cluster.controller())));
@@ -107,14 +107,14 @@ fn pause_is_bounded_if_the_controller_can_send_but_not_receive() {
         write(&producer, "a");
         // The controller checks once per election timeout whether it has heard from a majority. Each seed starts the
         // fault at a different point of that period.
-        cluster.run_for(config.election_timeout * seed / 8);
+        cluster.run_for(config.get_election_timeout() * seed / 8);
         let old = cluster.controller();
         let failed_at = cluster.now();
         (0..=3).for_each(|node| cluster.block(node, old));
         write(&producer, "b");
         let pause = cluster.now().since(failed_at);
         assert!(
-            pause <= config.session_timeout + 2 * config.election_timeout + SECOND / 4,
+            pause <= config.get_session_timeout() + 2 * config.get_election_timeout() + SECOND / 4,
             "{pause:?} with seed {seed}"
         );
     }
@@ -220,7 +220,7 @@ fn isolated_leader_acknowledges_nothing() {
     cluster.isolate(old);
     let delivery = producer.send("t", Record::new("isolated").partition(index)).unwrap();
     write(&cluster.log(0).producer().open().unwrap(), "b");
-    cluster.run_for(cluster.config().max_replica_lag * 2);
+    cluster.run_for(cluster.config().get_max_replica_lag() * 2);
     assert!(delivery.try_wait().is_none());
 
     cluster.heal();
@@ -288,7 +288,7 @@ fn rolling_restart_shows_no_error_to_any_client() {
     under_load(&|| {});
     for id in [1, 2, 3, 3, 2, 1] {
         let duration = under_load(&|| cluster.stop(id));
-        assert!(duration < cluster.config().election_timeout, "{duration:?}");
+        assert!(duration < cluster.config().get_election_timeout(), "{duration:?}");
         under_load(&|| cluster.restart(id));
         wait_until_healthy(&cluster, id);
     }
@@ -325,7 +325,7 @@ fn voters_run_on_background_threads() {
     let logs = [1, 2, 3, 4].map(NodeId).map(|id| {
         let storage = MemoryStorage::new(1);
         let builder = || Log::builder(DIRECTORY).storage(storage.shared());
-        if config.voters.contains(&id) {
+        if config.get_voters().contains(&id) {
             builder().format(id, &config).unwrap();
         }
         builder().cluster(id, config.clone(), network.join(id)).open().unwrap()

@@ -60,7 +60,7 @@ fn assert_panic_fails_the_log(thread_name: &'static str) {
     let mut consumer = log.consumer("g").subscribe(["idle"]).open().unwrap();
     let report = sender.clone();
     std::thread::spawn(move || report.send(("the consumer", consumer.poll(HOUR).is_err())));
-    let partition = log.partition("idle", 0).unwrap();
+    let partition = log.partition(("idle", 0)).unwrap();
     let options = ReadOptions::new().max_wait(HOUR);
     std::thread::spawn(move || sender.send(("the read", partition.read(Offset(0), options).is_err())));
 
@@ -77,7 +77,7 @@ fn assert_panic_fails_the_log(thread_name: &'static str) {
 
     let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
     assert!(log.recovery_problems().is_empty());
-    let data = log.partition("busy", 0).unwrap().try_read(Offset(0), ReadOptions::new()).unwrap();
+    let data = log.partition(("busy", 0)).unwrap().try_read(Offset(0), ReadOptions::new()).unwrap();
     assert_eq!(data.records().next().unwrap().value_str(), Some("acknowledged"));
 }
 
@@ -139,7 +139,7 @@ impl Fixture {
         let producer = log.producer().open().unwrap();
         for _ in 0..2 {
             producer.send("t", Record::new("v").key("k")).unwrap().wait().unwrap();
-            log.partition("t", 0).unwrap().roll().unwrap();
+            log.partition(("t", 0)).unwrap().roll().unwrap();
         }
         Self { log, storage, clock }
     }
@@ -233,7 +233,7 @@ fn failed_background_sync_is_reported() {
     producer.send("t", Record::new("v")).unwrap().wait().unwrap();
     fixture.assert_reported("02.log");
     fixture.storage.clear_faults();
-    fixture.log.reopen_partition("t", 0).unwrap();
+    fixture.log.reopen_partition(("t", 0)).unwrap();
     fixture.assert_recovers();
 }
 
@@ -278,7 +278,7 @@ fn failing_producer_snapshots_are_reported() {
     let fixture = Fixture::new(TopicConfig::new());
     fixture.fail(OperationKind::Create, ".snapshot");
     send(&fixture.log, "v").unwrap();
-    fixture.log.partition("t", 0).unwrap().roll().unwrap();
+    fixture.log.partition(("t", 0)).unwrap().roll().unwrap();
     fixture.assert_reported(".snapshot");
     fixture.assert_recovers();
 }

@@ -31,7 +31,7 @@ fn source(builder: LogBuilder) -> Log {
     let log = builder.open().unwrap();
     log.create_topic("t", TopicConfig::new().retention(Retention::forever())).unwrap();
     append_numbers(&log, "t", 0..10);
-    log.partition("t", 0).unwrap().roll().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
     append_numbers(&log, "t", 10..20);
     log
 }
@@ -133,7 +133,7 @@ fn repeated_backup_copies_only_the_changes() {
     backup();
     log.set_topic_config("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
     partition.roll().unwrap();
-    log.compact("t", 0).unwrap();
+    log.compact(("t", 0)).unwrap();
     backup();
     log.delete_topic("t").unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
@@ -148,8 +148,8 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
         log.create_topic("deleted", TopicConfig::new()).unwrap();
         let old = has_previous.then(|| log.backup("backup").map(|_| contents(&log)).unwrap());
         append_numbers(&log, "t", 20..25);
-        log.partition("t", 0).unwrap().roll().unwrap();
-        log.partition("t", 0).unwrap().delete_records(Some(Offset(10))).unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+        log.partition(("t", 0)).unwrap().delete_records(Some(Offset(10))).unwrap();
         log.delete_topic("deleted").unwrap();
         log.create_topic("new", TopicConfig::new()).unwrap();
         let new = contents(&log);
@@ -182,7 +182,7 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
             if has_previous && !is_new {
                 let reader = builder(&storage, "backup").open_read_only().unwrap();
                 assert_eq!(reader.backup_info().unwrap().unwrap().was_interrupted, has_marker);
-                assert_eq!(read_values(&mut reader.partition("t", 0).unwrap(), 1000).unwrap(), numbers(0..20));
+                assert_eq!(read_values(&mut reader.partition(("t", 0)).unwrap(), 1000).unwrap(), numbers(0..20));
             }
             backup(&storage).unwrap();
             assert_eq!(contents(&restore(&storage.crash(step)).unwrap()), new, "{fault} at {step}");
@@ -196,7 +196,7 @@ fn corruption_fails_the_backup_and_keeps_the_previous_one() {
     let log = source(builder(&storage, "data"));
     log.backup("backup").unwrap();
     let previous = contents(&log);
-    log.partition("t", 0).unwrap().roll().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
     append_numbers(&log, "t", 20..21);
     // Byte 65 is in the first record, after the 61-byte batch header.
     storage.flip_bit("data/t-0/00000000000000000020.log", 65, 0).unwrap();

@@ -58,7 +58,7 @@ fn record_becomes_visible_once_it_is_committed() {
         let mut batch = BatchBuilder::new();
         batch.push(&Record::new("30")).unwrap();
         let appended = partition.append(&mut batch).unwrap();
-        let mut reader = open(&writer).partition("t", 0).unwrap();
+        let mut reader = open(&writer).partition(("t", 0)).unwrap();
         assert_eq!(read(&mut reader), numbers(0..visible));
         assert_eq!(reader.status().unwrap().log_end_offset, Offset(31));
         appended.wait().unwrap();
@@ -71,7 +71,7 @@ fn record_becomes_visible_once_it_is_committed() {
 #[test]
 fn open_and_aborted_transactions_are_hidden() {
     let writer = writer(TopicConfig::new());
-    let mut reader = open(&writer).partition("t", 0).unwrap();
+    let mut reader = open(&writer).partition(("t", 0)).unwrap();
     assert_eq!(read(&mut reader), numbers(0..30));
     let mut producer = writer.log.transactional_producer("id").open().unwrap();
     let transaction = producer.begin().unwrap();
@@ -94,7 +94,7 @@ fn open_and_aborted_transactions_are_hidden() {
 #[test]
 fn retention_truncation_and_topic_deletion_are_reported() {
     let writer = writer(TopicConfig::new());
-    let mut reader = open(&writer).partition("t", 0).unwrap();
+    let mut reader = open(&writer).partition(("t", 0)).unwrap();
     let first = reader.read(ReadOptions::new().max_bytes(1)).unwrap();
     writer.partition("t", 0).delete_records(Some(Offset(15))).unwrap();
     let error = read_values(&mut reader, 1).unwrap_err();
@@ -122,9 +122,9 @@ fn every_intermediate_state_of_a_compaction_is_readable() {
     for step in 0.. {
         let writer = ClientFixture::standalone(original.storage.snapshot());
         writer.storage.kill_at(writer.storage.operation_count() + step);
-        let is_complete = writer.log.compact("t", 0).is_ok();
+        let is_complete = writer.log.compact(("t", 0)).is_ok();
         let log = Log::builder("data").storage(writer.storage.kill().shared()).open_read_only().unwrap();
-        let values = read_values(&mut log.partition("t", 0).unwrap(), 1000).unwrap();
+        let values = read_values(&mut log.partition(("t", 0)).unwrap(), 1000).unwrap();
         assert!(values.ends_with(&numbers(20..30)), "step {step}: {values:?}");
         if is_complete {
             return assert_eq!(values.len(), 10);
@@ -138,10 +138,10 @@ fn compaction_or_retention_during_a_read_is_not_an_error() {
         let writer = writer(if compacts { compacted() } else { TopicConfig::new() });
         let storage = HookedStorage::new(writer.storage.shared());
         let mut reader =
-            Log::builder("data").storage(storage.shared()).open_read_only().unwrap().partition("t", 0).unwrap();
+            Log::builder("data").storage(storage.shared()).open_read_only().unwrap().partition(("t", 0)).unwrap();
         let mut reads = 0..;
         storage.set_non_reentrant_hook(HookPoint::BeforeRead, move |_| match reads.next() == Some(step) {
-            true if compacts => _ = writer.log.compact("t", 0).unwrap(),
+            true if compacts => _ = writer.log.compact(("t", 0)).unwrap(),
             true => _ = writer.partition("t", 0).delete_records(Some(Offset(20))).unwrap(),
             false => {}
         });
@@ -161,7 +161,7 @@ fn corrupt_and_missing_data_is_reported_with_its_offsets() {
         // Byte 65 is in the first record, after the 61-byte batch header.
         writer.storage.flip_bit(segment(base), 65, 0).unwrap();
     }
-    let mut reader = open(&writer).partition("t", 0).unwrap();
+    let mut reader = open(&writer).partition(("t", 0)).unwrap();
     for expected in [0..10, 20..21, 30..31] {
         let Err(Error::Corrupt { offsets, .. }) = read_values(&mut reader, 1000) else { panic!("{expected:?}") };
         assert_eq!(offsets.start.0..offsets.end.0, expected);
@@ -182,7 +182,7 @@ fn topics_groups_and_lag_match_the_writer_and_nothing_is_written() {
         writer.clock.advance(Duration::from_secs(1));
         // Panic if the read-only log writes anything.
         writer.storage.fail_when(|operation| operation.kind.is_mutating().then(|| panic!("{operation:?}")));
-        assert_eq!(read(&mut open(&writer).partition("t", 0).unwrap())[..30], numbers(0..30));
+        assert_eq!(read(&mut open(&writer).partition(("t", 0)).unwrap())[..30], numbers(0..30));
         let groups = log.list_groups().unwrap();
         let group = log.describe_group("g").unwrap();
         let lag = log.lag("g").unwrap();
@@ -197,8 +197,8 @@ fn topics_groups_and_lag_match_the_writer_and_nothing_is_written() {
     }
     assert_eq!(log.topic("t").unwrap().config, writer.log.describe_topic("t").unwrap().config);
     assert!(matches!(log.lag("other"), Err(Error::UnknownGroup { .. })));
-    assert!(matches!(log.partition("other", 0), Err(Error::UnknownTopic { .. })));
-    assert!(matches!(log.partition("t", 2), Err(Error::UnknownPartition { .. })));
+    assert!(matches!(log.partition(("other", 0)), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(log.partition(("t", 2)), Err(Error::UnknownPartition { .. })));
 }
 
 #[test]
@@ -226,11 +226,11 @@ fn cluster_node_shows_only_committed_records() {
     let _ = cluster.log(leader).raw_partition("t", 0).unwrap().append(&mut batch).unwrap();
 
     let open = |id| Log::builder(DIRECTORY).storage(cluster.storage(id).shared()).open_read_only().unwrap();
-    let mut reader = open(leader).partition("t", 0).unwrap();
+    let mut reader = open(leader).partition(("t", 0)).unwrap();
     assert_eq!((read(&mut reader), reader.status().unwrap().log_end_offset), (numbers(0..5), Offset(6)));
     // Only node 0, the voter, stores the topic configs, and it has no replicas. The leader's directory has no metadata,
     // so the topic is known only from its partition directory. That is what `imported` means here.
     assert!(open(leader).topic("t").unwrap().imported);
-    assert_eq!(open(0).topic("t").unwrap().config.replication_factor, Some(3));
-    assert!(matches!(open(0).partition("t", 0), Err(Error::InvalidLogDir { reason: LogDirProblem::NoReplica, .. })));
+    assert_eq!(open(0).topic("t").unwrap().config.get_replication_factor(), Some(3));
+    assert!(matches!(open(0).partition(("t", 0)), Err(Error::InvalidLogDir { reason: LogDirProblem::NoReplica, .. })));
 }

@@ -124,7 +124,7 @@ fn topic_accepts_kafka_spellings() {
 fn flush_limits_never_weaken_durability() {
     let effective = |settings| {
         let config = topic(settings).partition_config();
-        (config.durability, config.flush_interval.as_millis())
+        (config.get_durability(), config.get_flush_interval().as_millis())
     };
     assert_eq!(effective("flush.messages=1"), (Durability::Sync, 5));
     assert_eq!(effective("flush.ms=60000"), (Durability::Sync, 5));
@@ -147,8 +147,8 @@ fn flush_limits_survive_a_restart() {
     log.close().unwrap();
     let log = Log::open(directory.path()).unwrap();
     assert_eq!(log.describe_topic("orders").unwrap().config.settings(), config.settings());
-    let applied = log.partition("orders", 0).unwrap().config();
-    assert_eq!((applied.durability, applied.flush_interval), (Durability::Sync, Duration::from_millis(2)));
+    let applied = log.partition(("orders", 0)).unwrap().config();
+    assert_eq!((applied.get_durability(), applied.get_flush_interval()), (Durability::Sync, Duration::from_millis(2)));
 }
 
 #[test]
@@ -292,9 +292,9 @@ fn settings_without_an_effect_survive_a_restart_and_a_backup() {
     for directory in ["data", "backup"] {
         let log = builder(directory).open().unwrap();
         assert_eq!(log.describe_topic("t").unwrap().config, config);
-        let effective = log.partition("t", 0).unwrap().config();
-        assert_eq!(effective.retention, Retention::forever());
-        assert_eq!(effective.max_timestamp_before, None);
+        let effective = log.partition(("t", 0)).unwrap().config();
+        assert_eq!(effective.get_retention(), &Retention::forever());
+        assert_eq!(effective.get_max_timestamp_before(), None);
     }
 }
 
@@ -334,8 +334,8 @@ fn store_and_reopen(key: &str, value: &str) -> Result<TopicConfig> {
     let log = open()?;
     log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::CompactAndDelete).set(key, value)?)?;
     log.producer().open()?.send("t", taffrail::Record::tombstone("k"))?.wait()?;
-    log.partition("t", 0)?.roll()?;
-    log.compact("t", 0)?;
+    log.partition(("t", 0))?.roll()?;
+    log.compact(("t", 0))?;
     log.close()?;
     Ok(open()?.describe_topic("t")?.config)
 }

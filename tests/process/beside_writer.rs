@@ -38,7 +38,7 @@ fn tailing_and_backups_work_beside_a_writer_process() {
     wait_until("the topics exist", || Log::open_read_only(&source).and_then(|log| log.topic("last")).is_ok());
     let log = Log::open_read_only(&source).unwrap();
     // The pipeline writes consecutive numbers to `input`, and to a single key of the compacted topic `last`.
-    let [mut input, mut last] = ["input", "last"].map(|topic| log.partition(topic, 0).unwrap());
+    let [mut input, mut last] = ["input", "last"].map(|topic| log.partition((topic, 0)).unwrap());
     let mut seen = Vec::new();
     for _ in 0..env_count("TAFFRAIL_BACKUPS", 4) {
         let previous_count = seen.len();

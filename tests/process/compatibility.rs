@@ -79,7 +79,7 @@ fn group_keeps_its_committed_offsets() {
 fn open_transaction_is_aborted_by_the_next_producer() {
     with_fixture(|log| {
         let mut expected = vec!["0:order-0", "1:order-2", "2:order-4", "3:committed"];
-        assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(7));
+        assert_eq!(log.partition(("orders", 0)).unwrap().last_stable_offset(), Offset(7));
         assert_eq!(read_committed(log, "orders", 0), expected);
 
         log.transactional_producer("checkout").open().unwrap().close().unwrap();
@@ -103,9 +103,9 @@ fn fixture_becomes_the_first_node_of_a_cluster() {
     with_fixture_opened_by(convert, |log| {
         assert_eq!(log.list_topics(), ["orders", "profiles"]);
         assert_eq!(log.cluster().unwrap().describe().unwrap().possible_loss, []);
-        assert_eq!(log.describe_topic("profiles").unwrap().config.partition.cleanup_policy, CleanupPolicy::Compact);
+        assert_eq!(log.describe_topic("profiles").unwrap().config.get_cleanup_policy(), CleanupPolicy::Compact);
         assert_eq!(log.describe_group("billing").unwrap().offsets[0].committed.offset, Offset(2));
-        let orders = log.partition("orders", 0).unwrap();
+        let orders = log.partition(("orders", 0)).unwrap();
         assert_eq!(orders.last_stable_offset(), Offset(7));
         log.transactional_producer("checkout").open().unwrap().close().unwrap();
         let mut reader = log.reader().partitions([("orders", 0)]).open().unwrap();

@@ -53,7 +53,7 @@ fn peak_open_files(run: impl FnOnce() + Send) -> usize {
 
 fn assert_records(log: &Log, count: usize, label: &str) {
     for index in (0..count).step_by(WRITE_STRIDE) {
-        let partition = log.partition("orders", u32::try_from(index).unwrap()).unwrap();
+        let partition = log.partition(("orders", u32::try_from(index).unwrap())).unwrap();
         let fetched = partition.read(Offset(0), ReadOptions::new()).unwrap();
         let values: Vec<_> = fetched.records().map(|record| record.value_str().unwrap().to_owned()).collect();
         assert_eq!(values, [index.to_string()], "{label}");
@@ -84,7 +84,7 @@ fn run_workload(path: &Path, count: usize) {
         println!("memory per partition: {memory} bytes");
         assert!(memory < MAX_IDLE_BYTES, "an idle partition uses {memory} bytes");
         for index in 0..partitions {
-            assert!(log.partition("orders", index).unwrap().recovery().clean_shutdown);
+            assert!(log.partition(("orders", index)).unwrap().recovery().clean_shutdown);
         }
         assert_records(&log, count, round);
         timed("closed untouched", || log.close().unwrap());

@@ -60,7 +60,7 @@ fn log_ignores_a_file_system_that_is_mounted_over_it() {
         let log = open_with_topic(&path);
         send(&log, "a").unwrap();
         mount_empty_disk(&path);
-        log.partition("t", 0).unwrap().roll().unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
         send(&log, "b").unwrap();
         log.close().unwrap();
         assert!(names(&path).is_empty());

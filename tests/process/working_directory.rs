@@ -101,7 +101,7 @@ fn append(log: &Log, value: &str) {
 
 /// Returns the log start offset and log end offset of `orders-0`.
 fn offsets(log: &Log) -> (Offset, Offset) {
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.partition(("orders", 0)).unwrap();
     (partition.log_start_offset(), partition.log_end_offset())
 }
 

@@ -21,7 +21,7 @@ impl World {
                 }
             }
             (4 | 5, Some(current)) => self.add_partitions(name, &current),
-            (_, Some(current)) => self.set_topic_config(name, &config.partitions(current.partitions)),
+            (_, Some(current)) => self.set_topic_config(name, &config.partitions(current.get_partitions())),
         }
     }
 
@@ -104,7 +104,7 @@ impl World {
     }
 
     fn add_partitions(&mut self, name: &str, current: &TopicConfig) {
-        let total = current.partitions + u32::try_from(self.rng.below(3)).unwrap_or(0);
+        let total = current.get_partitions() + u32::try_from(self.rng.below(3)).unwrap_or(0);
         if total > 6 {
             return;
         }
@@ -114,12 +114,12 @@ impl World {
             Ok(added) => {
                 // After a fault, `previous_count` can differ from the described count, because an earlier failed
                 // attempt may have added partitions.
-                let is_valid = added.previous_count == current.partitions || self.errors_allowed;
+                let is_valid = added.previous_count == current.get_partitions() || self.errors_allowed;
                 assert!(is_valid && added.new_count == total, "unexpected result {added:?} for {current:?}");
                 self.trace.count("partitions added");
             }
             Err(Error::Request(RequestError::InvalidPartitions { .. }))
-                if total == current.partitions || self.errors_allowed =>
+                if total == current.get_partitions() || self.errors_allowed =>
             {
                 return;
             }

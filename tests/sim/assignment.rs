@@ -18,7 +18,7 @@ impl World {
     pub(super) fn check_member_positions(&mut self, group_index: usize, member_index: usize) {
         let keys: Vec<_> = self.groups[group_index].members[member_index].assignment.keys().cloned().collect();
         for (topic, partition) in keys {
-            let actual = self.groups[group_index].members[member_index].consumer().position(&topic, partition);
+            let actual = self.groups[group_index].members[member_index].consumer().position((&topic, partition));
             let topic_partition = TopicPartition { topic, partition };
             let assigned = self.assigned_partition(group_index, member_index, &topic_partition);
             match actual {

@@ -34,7 +34,7 @@ impl World {
         if self.rng.one_in(3) {
             self.roll(name, partition_id, &partition);
         }
-        let result = self.log().compact(name, partition_id.1);
+        let result = self.log().compact((name, partition_id.1));
         self.trace.log(format_args!("compacts {name}-{}: {result:?}", partition_id.1));
         match result {
             Ok(report) => {
@@ -65,7 +65,7 @@ impl World {
     pub(super) fn run_final_compaction(&mut self) {
         let topics: Vec<_> = self.topic_names().iter().filter_map(|name| self.describe_topic(name)).collect();
         let compacted: Vec<_> =
-            topics.into_iter().filter(|topic| topic.config.partition.cleanup_policy.compacts()).collect();
+            topics.into_iter().filter(|topic| topic.config.get_cleanup_policy().compacts()).collect();
         if compacted.is_empty() {
             return;
         }
@@ -90,7 +90,7 @@ impl World {
         if round == 0 {
             self.roll(name, partition_id, &partition);
         }
-        let report = match self.log().compact(name, partition_id.1) {
+        let report = match self.log().compact((name, partition_id.1)) {
             Err(error) => {
                 assert!(is_corrupt, "failed to compact {name}-{}: {error}", partition_id.1);
                 return;

@@ -74,7 +74,7 @@ impl World {
             let Some(topic) = self.observe_topic(name) else { continue };
             let count = topic.partitions.len();
             for index in (0..).take(count) {
-                let is_poisoned = self.log().partition(name, index).is_ok_and(|partition| partition.sync().is_err());
+                let is_poisoned = self.log().partition((*name, index)).is_ok_and(|partition| partition.sync().is_err());
                 if is_poisoned {
                     self.reopen_partition(name, index);
                 }
@@ -84,7 +84,7 @@ impl World {
 
     pub(super) fn reopen_partition(&mut self, name: &str, index: u32) {
         self.partition_reopened = true;
-        let result = self.log().reopen_partition(name, index);
+        let result = self.log().reopen_partition((name, index));
         self.trace.log(format_args!("reopens {name}-{index}: {result:?}"));
         match result {
             Ok(()) => self.trace.count("reopened partitions"),

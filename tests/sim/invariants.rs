@@ -39,7 +39,7 @@ impl World {
     }
 
     fn check_topic(&mut self, topic: &TopicDescription) {
-        let expected = topic.config.partitions as usize;
+        let expected = topic.config.get_partitions() as usize;
         let open_count = topic.partitions.len();
         assert!(
             open_count == expected || self.errors_allowed,
@@ -150,8 +150,8 @@ impl World {
         let may_have_shrunk =
             self.model.partition(partition_id).may_be_truncated || self.model.is_compacted(partition_id.0);
         let allows_deletion = |config: &TopicConfig| {
-            let retention = &config.partition.retention;
-            let age = retention.age.map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
+            let retention = config.get_retention();
+            let age = retention.get_age().map(|age| i64::try_from(age.as_millis()).unwrap_or(i64::MAX));
             let is_old = |record: &KnownRecord| age.is_some_and(|age| record.timestamp.0 < now.saturating_sub(age));
             let expired_count = deleted.iter().rev().take_while(|(_, record)| is_old(record)).count();
             // A log that is now below its size limit may still have exceeded it. Size-based retention runs first, and
@@ -160,7 +160,7 @@ impl World {
             let has_unseen = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
             let exceeded_size_limit =
                 |retention_bytes| expired_count > 0 || has_unseen || stats.bytes >= retention_bytes || may_have_shrunk;
-            expired_count == deleted.len() || retention.bytes.is_some_and(exceeded_size_limit)
+            expired_count == deleted.len() || retention.get_bytes().is_some_and(exceeded_size_limit)
         };
         let configs = self.model.configs(partition_id.0);
         let earlier_configs = self.model.configs_when_poisoned(partition_id);

@@ -98,13 +98,12 @@ fn fetch_positions<'a>(
     context: &mut RebalanceContext<'_>,
     partitions: impl Iterator<Item = &'a TopicPartition>,
 ) -> Positions {
-    let mut position_of =
-        |topic_partition: &TopicPartition| match context.position(&topic_partition.topic, topic_partition.partition) {
-            Ok(position) => Some(position.offset.0),
-            Err(Error::Request(RequestError::NotAssigned { .. })) => {
-                panic!("{topic_partition} should be assigned during the callback")
-            }
-            Err(_) => None,
-        };
+    let mut position_of = |topic_partition: &TopicPartition| match context.position(topic_partition) {
+        Ok(position) => Some(position.offset.0),
+        Err(Error::Request(RequestError::NotAssigned { .. })) => {
+            panic!("{topic_partition} should be assigned during the callback")
+        }
+        Err(_) => None,
+    };
     partitions.map(|topic_partition| (topic_partition.clone(), position_of(topic_partition))).collect()
 }

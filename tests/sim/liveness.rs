@@ -61,9 +61,9 @@ impl World {
         let mut all_open = true;
         for name in self.topic_names() {
             let Some(topic) = self.observe_topic(name) else { continue };
-            all_open &= topic.partitions.len() == topic.config.partitions as usize;
+            all_open &= topic.partitions.len() == topic.config.get_partitions() as usize;
             for index in (0..).take(topic.partitions.len()) {
-                let partition = self.log().partition(name, index);
+                let partition = self.log().partition((*name, index));
                 let partition = partition.unwrap_or_else(|error| panic!("{name}-{index} is missing: {error}"));
                 match partition.sync() {
                     Ok(())
@@ -105,7 +105,7 @@ impl World {
         self.producers.push(ProducerActor::with_acks(producer_id, Acks::All));
         for name in self.topic_names() {
             let topic = self.observe_topic(name).unwrap();
-            for partition in 0..topic.config.partitions {
+            for partition in 0..topic.config.get_partitions() {
                 let timestamp = self.clock.wall();
                 // `send_record` sets `topic` and clears `rejected` once the producer accepts the record.
                 let sent = SentRecord {
@@ -145,7 +145,7 @@ impl World {
         for name in self.topic_names() {
             let Some(topic) = self.observe_topic(name) else { continue };
             for index in (0..).take(topic.partitions.len()) {
-                let recovery = self.log().partition(name, index).unwrap().recovery();
+                let recovery = self.log().partition((*name, index)).unwrap().recovery();
                 assert!(recovery.clean_shutdown, "{name}-{index} needed recovery after a clean shutdown: {recovery:?}");
             }
         }

@@ -222,7 +222,7 @@ impl World {
             .filter(|state| except != Some((state.topic_partition.topic.as_str(), state.topic_partition.partition)))
         {
             let consumer = self.groups[group_index].members[member_index].consumer();
-            if let Ok(position) = consumer.position(&state.topic_partition.topic, state.topic_partition.partition) {
+            if let Ok(position) = consumer.position((&state.topic_partition.topic, state.topic_partition.partition)) {
                 self.check_member_skip(group_index, member_index, state, position.offset.0);
             }
         }
@@ -369,11 +369,9 @@ impl World {
         topic_partition: &TopicPartition,
         target: u64,
     ) {
-        let result = self.groups[group_index].members[member_index].consumer().seek(
-            &topic_partition.topic,
-            topic_partition.partition,
-            Offset(target),
-        );
+        let result = self.groups[group_index].members[member_index]
+            .consumer()
+            .seek((&topic_partition.topic, topic_partition.partition), Offset(target));
         self.trace.log(format_args!(
             "{} seeks to {target} in {topic_partition}: {result:?}",
             self.groups[group_index].members[member_index]

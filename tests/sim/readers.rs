@@ -110,7 +110,7 @@ impl World {
     }
 
     fn is_topic_open(&self, name: &str) -> bool {
-        self.describe_topic(name).is_some_and(|topic| topic.partitions.len() == topic.config.partitions as usize)
+        self.describe_topic(name).is_some_and(|topic| topic.partitions.len() == topic.config.get_partitions() as usize)
     }
 
     fn reader(&mut self, index: usize) -> &mut Reader {
@@ -131,7 +131,7 @@ impl World {
     }
 
     fn seek_reader_to(&mut self, index: usize, topic_partition: &TopicPartition, position: Position) {
-        let result = self.reader(index).seek(&topic_partition.topic, topic_partition.partition, position);
+        let result = self.reader(index).seek((&topic_partition.topic, topic_partition.partition), position);
         self.trace.log(format_args!("reader {index} seeks to {position:?} in {topic_partition}: {result:?}"));
         if result.is_ok() {
             self.readers[index]
@@ -185,7 +185,7 @@ impl World {
             self.readers[index].expected_offsets.remove(&key);
             return;
         }
-        let Ok(position) = self.reader(index).position(&topic_partition.topic, topic_partition.partition) else {
+        let Ok(position) = self.reader(index).position((&topic_partition.topic, topic_partition.partition)) else {
             return;
         };
         self.readers[index].expected_offsets.insert(key, position.offset.0);
@@ -264,7 +264,7 @@ impl World {
     fn reader_fetch_states(&mut self, index: usize) -> Vec<FetchState> {
         let mut states = Vec::new();
         for topic_partition in self.reader_assignment(index) {
-            let Ok(position) = self.reader(index).position(&topic_partition.topic, topic_partition.partition) else {
+            let Ok(position) = self.reader(index).position((&topic_partition.topic, topic_partition.partition)) else {
                 continue;
             };
             let Some(partition_id) = self.partition_id(&topic_partition) else { continue };
@@ -325,7 +325,7 @@ impl World {
         self.trace.log(format_args!("reader {index} reads {name}-{partition_index} from {from} to {next}"));
         self.readers[index].expected_offsets.insert((name.to_owned(), partition_index), next);
         if self.rng.one_in(2) {
-            let position = self.reader(index).position(name, partition_index).unwrap();
+            let position = self.reader(index).position((name, partition_index)).unwrap();
             let saved = SavedPosition { position, durable, may_be_truncated: false };
             self.readers[index].saved_positions.insert(partition_id, saved);
         }
@@ -378,7 +378,7 @@ impl World {
             if except == Some((&state.topic, state.partition_id.1)) {
                 continue;
             }
-            let Ok(position) = self.reader(index).position(&state.topic, state.partition_id.1) else { continue };
+            let Ok(position) = self.reader(index).position((&state.topic, state.partition_id.1)) else { continue };
             let topic_exists = self.describe_topic(&state.topic).is_some_and(|topic| topic.id == state.partition_id.0);
             if !topic_exists {
                 continue;
@@ -404,7 +404,7 @@ impl World {
         let partition_id = self
             .partition_id(&topic_partition)
             .unwrap_or_else(|| panic!("{topic_partition} returned records, but is not open"));
-        let partition = self.log().partition(name, partition_index).unwrap();
+        let partition = self.log().partition((name, partition_index)).unwrap();
         (partition_id, partition.log_start_offset().0)
     }
 

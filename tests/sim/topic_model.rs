@@ -52,14 +52,14 @@ impl TopicModel {
 
     /// Returns whether every possible config fsyncs records before acknowledging or exposing them.
     pub(super) fn syncs_before_ack(&self) -> bool {
-        self.configs.iter().all(|config| config.partition.durability != Durability::Os)
+        self.configs.iter().all(|config| config.get_durability() != Durability::Os)
     }
 
     /// Adds the config of an operation whose outcome is unknown.
     pub(super) fn add_possible_config(&mut self, config: &TopicConfig) {
         self.may_use_append_time |= uses_append_time(config);
         self.is_compacted |= is_compacted(config);
-        self.min_delete_retention = self.min_delete_retention.min(config.partition.delete_retention);
+        self.min_delete_retention = self.min_delete_retention.min(config.get_delete_retention());
         if !self.configs.contains(config) {
             self.configs.push(config.clone());
         }
@@ -85,7 +85,7 @@ impl TopicModel {
         self.may_be_new = false;
         self.may_use_append_time = self.configs.iter().any(uses_append_time);
         self.is_compacted = self.configs.iter().any(is_compacted);
-        let min_retention = self.configs.iter().map(|config| config.partition.delete_retention).min();
+        let min_retention = self.configs.iter().map(|config| config.get_delete_retention()).min();
         self.min_delete_retention = min_retention.unwrap_or_default();
     }
 
@@ -127,9 +127,9 @@ impl TopicModel {
 }
 
 fn is_compacted(config: &TopicConfig) -> bool {
-    config.partition.cleanup_policy.compacts()
+    config.get_cleanup_policy().compacts()
 }
 
 fn uses_append_time(config: &TopicConfig) -> bool {
-    config.partition.timestamp_type == taffrail::config::TimestampType::LogAppendTime
+    config.get_timestamp_type() == taffrail::config::TimestampType::LogAppendTime
 }

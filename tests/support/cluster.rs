@@ -49,7 +49,7 @@ impl TestClusterBuilder {
 
     /// Sets the initial voters of the metadata quorum. Node 0 runs even if it is not among them.
     pub fn voters(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
-        self.config.voters = ids.into_iter().map(NodeId).collect();
+        self.config = self.config.voters(ids.into_iter().map(NodeId));
         self
     }
 
@@ -78,7 +78,8 @@ impl TestClusterBuilder {
         };
         let mut cluster =
             TestCluster { world: Arc::new(world), disks: Mutex::default(), formatted: BTreeMap::new(), options: self };
-        for voter in cluster.config().voters.clone() {
+        let config = cluster.config().clone();
+        for voter in config.get_voters() {
             cluster.format(voter.0).unwrap();
             cluster.formatted.insert(voter.0, cluster.storage(voter.0).snapshot());
         }

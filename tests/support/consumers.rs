@@ -63,7 +63,7 @@ impl RebalanceListener for RecordingListener {
 /// Asserts that `partitions` are assigned while the callback runs.
 fn assert_assigned(context: &mut RebalanceContext<'_>, partitions: &[TopicPartition]) {
     for TopicPartition { topic, partition } in partitions {
-        let position = context.position(topic, *partition);
+        let position = context.position((topic, *partition));
         assert!(matches!(position, Ok(_) | Err(Error::UnknownTopic { .. })), "{position:?}");
     }
 }

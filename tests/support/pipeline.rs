@@ -56,8 +56,8 @@ impl Pipeline {
     }
 
     pub(crate) fn compact(&self) {
-        self.log.partition("last", 0).unwrap().roll().unwrap();
-        self.log.compact("last", 0).unwrap();
+        self.log.partition(("last", 0)).unwrap().roll().unwrap();
+        self.log.compact(("last", 0)).unwrap();
     }
 
     fn write(&mut self, value: &str, commit: bool) {
@@ -73,7 +73,7 @@ impl Pipeline {
 /// number of values in each partition of `input`.
 pub(crate) fn check_restored(log: &Log) -> usize {
     assert!(log.recovery_problems().is_empty(), "{:?}", log.recovery_problems());
-    let end = log.partition("input", 0).unwrap().log_end_offset();
+    let end = log.partition(("input", 0)).unwrap().log_end_offset();
     // Opening a producer ends any open transaction with the same transactional id.
     for id in ["counter", "copier"] {
         log.transactional_producer(id).open().unwrap();
@@ -99,7 +99,7 @@ pub(crate) fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
 
 /// Returns the committed values below `end`.
 pub(crate) fn values_below(log: &Log, topic: &str, index: u32, end: Offset) -> Vec<String> {
-    let partition = log.partition(topic, index).unwrap();
+    let partition = log.partition((topic, index)).unwrap();
     let mut values = Vec::new();
     let mut offset = partition.log_start_offset();
     while offset < partition.last_stable_offset() {

@@ -42,7 +42,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         return Err("specify --retention, --retention-size or --set; `taffrail topics` shows the settings".into());
     }
     let new = arguments.settings.apply(old.clone())?;
-    if new.partitions != old.partitions || new.replication_factor != old.replication_factor {
+    if new.get_partitions() != old.get_partitions() || new.get_replication_factor() != old.get_replication_factor() {
         return Err("this command cannot change the partition count or the replication factor".into());
     }
     let (deletions, mut freed_bytes) = estimate_retention(&log, topic, &new)?;
@@ -51,8 +51,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if *write {
         let paused = PausedLog::open(dir)?;
         paused.log.set_topic_config(topic, new.clone())?;
-        for index in 0..new.partitions {
-            let partition = paused.log.partition(topic, index)?;
+        for index in 0..new.get_partitions() {
+            let partition = paused.log.partition((topic, index))?;
             let report = partition.maintain()?;
             deleted.extend(report.deleted_segments);
         }
@@ -85,14 +85,15 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> Result<(Deletions, u64)> {
     let mut deletions = Deletions::new();
     let mut freed_bytes = 0;
-    if !config.partition.cleanup_policy.deletes() {
+    if !config.get_cleanup_policy().deletes() {
         return Ok((deletions, freed_bytes));
     }
-    let retention = config.partition_config().retention;
-    for index in 0..config.partitions {
-        let mut partition = log.partition(topic, index)?;
+    let effective = config.partition_config();
+    let retention = effective.get_retention();
+    for index in 0..config.get_partitions() {
+        let mut partition = log.partition((topic, index))?;
         let status = partition.status()?;
-        let first_unexpired = match retention.age {
+        let first_unexpired = match retention.get_age() {
             Some(age) => first_unexpired_offset(&mut partition, &status, age),
             None => Offset::ZERO,
         };
@@ -101,7 +102,7 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
         for segment in partition.segments()? {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
             let is_expired = segment.end_offset <= first_unexpired;
-            let is_beyond_size_limit = retention.bytes.is_some_and(|limit| remaining_bytes >= limit);
+            let is_beyond_size_limit = retention.get_bytes().is_some_and(|limit| remaining_bytes >= limit);
             if !is_expired && !is_beyond_size_limit {
                 break;
             }

@@ -33,7 +33,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, partitions, .. } = arguments;
     let config = arguments.settings.apply(TopicConfig::new().partitions(*partitions))?;
-    let partitions = config.partitions;
+    let partitions = config.get_partitions();
     if directory::is_unused(dir) {
         if !arguments.create_log {
             return Err(format!("{} contains no log; check the path, or add --create-log", dir.display()).into());

@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let log = directory::preview(&arguments.dir)?;
     let topic = &arguments.selector.topic;
-    if log.topic(topic)?.config.partition.cleanup_policy == CleanupPolicy::Compact {
+    if log.topic(topic)?.config.get_cleanup_policy() == CleanupPolicy::Compact {
         return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());
     }
     let mut deletions = Deletions::new();
@@ -75,7 +75,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 /// Deletes the records, and adds a row for each partition that is done. Stops at the first error.
 fn delete(log: &Log, deletions: &Deletions, rows: &mut Vec<Row>) -> Result<()> {
     for (name, offsets) in deletions {
-        let partition = log.partition(&name.topic, name.partition)?;
+        let partition = log.partition((&name.topic, name.partition))?;
         let bytes_before = partition.stats().bytes;
         partition.delete_records(Some(offsets.end))?;
         let freed_bytes = bytes_before.saturating_sub(partition.stats().bytes);

@@ -32,7 +32,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let mut size_bytes = 0;
     for &index in &stored.partitions {
         // An unreadable partition must not prevent the deletion.
-        if let Ok(mut partition) = log.partition(topic, index)
+        if let Ok(mut partition) = log.partition((topic, index))
             && let Ok(status) = partition.status()
         {
             size_bytes += status.size_bytes;

@@ -187,7 +187,7 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
     };
     let partitions = match selector {
         Some(selector) => selector.open(&log)?,
-        None => committed.keys().map(|name| log.partition(&name.topic, name.partition)).collect::<Result<_, _>>()?,
+        None => committed.keys().map(|name| log.partition(name)).collect::<Result<_, _>>()?,
     };
     let mut offsets = Vec::new();
     for mut partition in partitions {

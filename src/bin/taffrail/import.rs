@@ -73,5 +73,5 @@ fn print_problem(problem: &str, names: &[String], out: Output) -> Result<()> {
 }
 
 fn topic_to_json(topic: &ImportedTopic) -> Value {
-    json!({"topic": topic.name, "partitions": topic.config.partitions, "settings": settings::to_json(&topic.config)})
+    json!({"topic": topic.name, "partitions": topic.config.get_partitions(), "settings": settings::to_json(&topic.config)})
 }

@@ -35,7 +35,7 @@ impl Selector {
         };
         let mut readers = Vec::new();
         for index in indexes {
-            readers.push(log.partition(&self.topic, index)?);
+            readers.push(log.partition((&self.topic, index))?);
         }
         Ok(readers)
     }

@@ -52,7 +52,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<PartitionStatus>> {
     let mut statuses = Vec::new();
     for &index in &topic.partitions {
-        let mut partition = log.partition(&topic.name, index)?;
+        let mut partition = log.partition((&topic.name, index))?;
         if !partition.missing_offsets()?.is_empty() {
             note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
             *is_complete = false;
@@ -68,7 +68,8 @@ fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
         let offsets = status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
         records = records.saturating_add(offsets);
     }
-    let retention = topic.config.partition_config().retention;
+    let effective = topic.config.partition_config();
+    let retention = effective.get_retention();
     let policy = match topic.config.settings().into_iter().find(|(name, _)| *name == "cleanup.policy") {
         Some((_, policy)) => policy,
         None => "delete".to_owned(),
@@ -78,8 +79,8 @@ fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
         ("partitions", Cell::count(statuses.len())),
         ("records", Cell::Number(records)),
         ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.size_bytes).sum())),
-        ("retention_ms", retention.age.into()),
-        ("retention_size_bytes", retention.bytes.map(Cell::Bytes).into()),
+        ("retention_ms", retention.get_age().into()),
+        ("retention_size_bytes", retention.get_bytes().map(Cell::Bytes).into()),
         ("cleanup_policy", Cell::Text(policy)),
     ]
 }
@@ -110,7 +111,12 @@ fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitC
         }))?;
         return Ok(exit_code(is_complete));
     }
-    out.text(format_args!("topic {}, id {}, {}", topic.name, topic.id, plural(topic.config.partitions, "partition")))?;
+    out.text(format_args!(
+        "topic {}, id {}, {}",
+        topic.name,
+        topic.id,
+        plural(topic.config.get_partitions(), "partition")
+    ))?;
     // `imported` means that the topic is known only from its partition directories.
     if topic.imported {
         out.text("this directory has no settings for the topic")?;

@@ -157,11 +157,11 @@ impl ReplicaManager {
     pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
         self.registry.set_node_epoch(node_epoch);
         let mut node_epochs = SortedMap::new();
-        let mut active_nodes = BTreeMap::new();
+        let mut active_nodes = ActiveNodes::default();
         for node in image.nodes() {
             node_epochs.insert(node.registration.id, node.epoch);
             if node.is_active() {
-                active_nodes.insert(node.registration.id, node.epoch);
+                active_nodes.epochs.insert(node.registration.id, node.epoch);
             }
         }
         self.sessions.set_node_epochs(node_epochs);

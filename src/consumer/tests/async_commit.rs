@@ -47,7 +47,7 @@ fn setup(events: &Events) -> (GroupFixture, Consumer) {
 
 fn seek_all(consumer: &mut Consumer, offset: u64) {
     for partition in 0..2 {
-        consumer.seek("t", partition, Offset(offset)).unwrap();
+        consumer.seek(("t", partition), Offset(offset)).unwrap();
     }
 }
 

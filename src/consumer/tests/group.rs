@@ -114,7 +114,7 @@ fn waits_for_unstable_offset() {
         let mut consumer = fixture.consumer().start_offset(StartOffset::Earliest).open().unwrap();
         assert_eq!(first_offsets(&mut consumer), [(1, 0)]);
         assert_eq!(consumer.assignment().len(), 2);
-        let error = consumer.position("t", 0).unwrap_err();
+        let error = consumer.position(("t", 0)).unwrap_err();
         assert!(
             matches!(
                 &error,
@@ -139,7 +139,7 @@ fn seek_overrides_unstable_offset() {
     let producer = fixture.begin_offset_transaction(6);
     let mut consumer = fixture.consumer().open().unwrap();
     assert_eq!(first_offsets(&mut consumer), [(1, 0)]);
-    consumer.seek("t", 0, Offset(2)).unwrap();
+    consumer.seek(("t", 0), Offset(2)).unwrap();
     assert_eq!(first_offsets(&mut consumer), [(0, 2)]);
     fixture.end_transaction(producer, TransactionResult::Committed);
     fixture.clock.advance(Duration::from_secs(1));

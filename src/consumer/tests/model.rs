@@ -276,12 +276,12 @@ impl Model {
         model.start = model.partition.advance_log_start_offset(Offset(to)).unwrap().0;
         // A fetch may already have resolved `Earliest` to an offset that is now deleted. The model then adopts that
         // offset. `Reader::position` fails only if the partition is so new that the reader has not discovered it.
-        match self.reader.position(model.topic, model.index) {
+        match self.reader.position((model.topic, model.index)) {
             Ok(position) if position.offset.0 < model.start => {
                 model.position = ExpectedPosition::At(position.offset.0);
                 if self.max_records.is_some() {
                     // Discard the records that were fetched before they were deleted.
-                    self.reader.seek(model.topic, model.index, position).unwrap();
+                    self.reader.seek((model.topic, model.index), position).unwrap();
                 }
             }
             Ok(_) => {}
@@ -301,7 +301,7 @@ impl Model {
                 let index = self.pick(partition);
                 let model = &mut self.partitions[index];
                 let to = u64::from(to) % (model.end() + 3);
-                self.reader.seek(model.topic, model.index, Offset(to)).unwrap();
+                self.reader.seek((model.topic, model.index), Offset(to)).unwrap();
                 model.position = ExpectedPosition::At(to);
                 return;
             }
@@ -409,7 +409,7 @@ impl Model {
     /// Updates the expected positions, asserting that only invisible offsets were skipped.
     fn sync_positions(&mut self) {
         for model in &mut self.partitions {
-            let position = self.reader.position(model.topic, model.index).unwrap().offset.0;
+            let position = self.reader.position((model.topic, model.index)).unwrap().offset.0;
             let previous = model.position();
             assert!(position >= previous, "{position}: {model:?}");
             assert_eq!(model.visible_offsets(previous, position, self.isolation), [0; 0], "{position}: {model:?}");

@@ -67,9 +67,9 @@ fn detects_consumed_records_lost_in_crash() {
             other => panic!("{other}"),
         }
     }
-    reader.seek("t", 0, Offset(end)).unwrap();
+    reader.seek(("t", 0), Offset(end)).unwrap();
     assert_eq!(offsets(&drain(&mut reader), "t", 0), (end..end + 20).collect::<Vec<_>>());
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(end + 20, 1));
+    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(end + 20, 1));
 }
 
 /// Epoch 0 ends at offset 20, epoch 2 ends at offset 22, and epoch 5 follows.
@@ -92,7 +92,7 @@ fn validates_position_against_epoch_history() {
         position_at(23, 5),
         position_at(24, 5),
     ] {
-        reader.seek("t", 0, valid).unwrap();
+        reader.seek(("t", 0), valid).unwrap();
         let expected: Vec<_> = (valid.offset.0..24).collect();
         assert_eq!(offsets(&drain(&mut reader), "t", 0), expected, "{valid:?}");
     }
@@ -103,13 +103,13 @@ fn validates_position_against_epoch_history() {
         (position_at(22, 3), 22),
         (position_at(25, 5), 24),
     ] {
-        reader.seek("t", 0, invalid).unwrap();
+        reader.seek(("t", 0), invalid).unwrap();
         let detected = matches!(poll_once(&mut reader), Err(Error::LogTruncation { divergent_offset: reported_end, .. })
             if reported_end == Offset(end));
         assert!(detected, "{invalid:?}");
     }
     partition.advance_log_start_offset(Offset(22)).unwrap();
-    reader.seek("t", 0, position_at(22, 2)).unwrap();
+    reader.seek(("t", 0), position_at(22, 2)).unwrap();
     assert_eq!(offsets(&drain(&mut reader), "t", 0), [22, 23]);
 }
 
@@ -125,9 +125,9 @@ fn epoch_in_offset_gap_is_not_truncation() {
     assert_eq!(partition.stats().segments, 2);
     let mut reader = fixture.reader().topics(["t"]).open().unwrap();
     assert_eq!(poll_once(&mut reader).unwrap(), Some(("t".to_owned(), 0, vec![0])));
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(10, 3));
+    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(10, 3));
     assert_eq!(poll_once(&mut reader).unwrap(), Some(("t".to_owned(), 0, vec![10])));
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(11, 5));
+    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(11, 5));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn operations_fail_after_close() {
     assert!(matches!(poll_once(&mut reader), Err(Error::Closed { .. })));
     fixture.node.mark_closed();
     assert!(matches!(poll_once(&mut reader), Err(Error::Closed { .. })));
-    assert!(matches!(reader.seek("t", 0, Offset(0)), Err(Error::Closed { .. })));
+    assert!(matches!(reader.seek(("t", 0), Offset(0)), Err(Error::Closed { .. })));
     assert!(matches!(fixture.reader().topics(["t"]).open(), Err(Error::Closed { .. })));
 }
 

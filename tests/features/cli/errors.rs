@@ -187,7 +187,7 @@ fn closed_pipe_is_not_an_error_and_hides_no_problem() {
     ] {
         assert_eq!(run(line, /* closes_stderr */ false), (Some(0), String::new()), "{line}");
     }
-    assert!(workspace.open().partition("orders", 0).unwrap().recovery().clean_shutdown);
+    assert!(workspace.open().partition(("orders", 0)).unwrap().recovery().clean_shutdown);
     assert_eq!(run("topics missing", /* closes_stderr */ true).0, Some(1));
     workspace.flip_bit("data/orders-0/00000000000000000000.log", 70);
     assert_eq!(run("verify data", /* closes_stderr */ false), (Some(1), String::new()));

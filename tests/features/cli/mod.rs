@@ -86,7 +86,7 @@ impl Workspace {
                 producer.flush().unwrap();
             }
             if index + 1 == count / 2 {
-                log.partition("orders", 0).unwrap().roll().unwrap();
+                log.partition(("orders", 0)).unwrap().roll().unwrap();
             }
         }
         log.close().unwrap();

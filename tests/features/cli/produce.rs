@@ -79,5 +79,5 @@ fn ctrl_c_closes_the_log() {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let run = Run::wait(child);
     assert_eq!((run.code, run.stdout.as_str()), (Some(130), "wrote 1 record to orders\n"));
-    assert!(workspace.open().partition("orders", 0).unwrap().recovery().clean_shutdown);
+    assert!(workspace.open().partition(("orders", 0)).unwrap().recovery().clean_shutdown);
 }

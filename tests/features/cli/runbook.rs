@@ -124,7 +124,7 @@ fn verify_agrees_with_the_log_and_repair_keeps_every_intact_batch() {
         assert_eq!((consumed.code, consumed.stdout.lines().count() as u64), (Some(1), lost.start));
         assert!(consumed.stderr.contains(&format!("offsets {lost:?}")), "{consumed:?}");
         let log = workspace.open();
-        let ranges = log.partition("orders", 0).unwrap().verify().unwrap();
+        let ranges = log.partition(("orders", 0)).unwrap().verify().unwrap();
         assert_eq!(ranges[0].offsets, Offset(lost.start)..Offset(lost.end));
         log.close().unwrap();
         let produced = workspace.run_with_input("produce data orders", b"rejected\n");

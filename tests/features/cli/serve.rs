@@ -67,7 +67,7 @@ fn serves_until_a_signal_despite_stuck_clients() {
         kill_process(Pid::from_child(&server.0), signal).unwrap();
         assert!(server.0.wait().unwrap().success());
         let config = workspace.open().describe_topic("orders").unwrap().config;
-        assert_eq!((config.partitions, config.settings()), (2, vec![("taffrail.durability", "os".to_owned())]));
+        assert_eq!((config.get_partitions(), config.settings()), (2, vec![("taffrail.durability", "os".to_owned())]));
     }
 }
 

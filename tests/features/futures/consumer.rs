@@ -49,9 +49,9 @@ fn poll_and_seek_continue_after_the_last_returned_record(fixture: &Fixture) {
         assert_eq!(reader.recv().await.unwrap().offset(), Offset(0));
         assert_eq!(reader.poll().await.unwrap().iter().next().unwrap().offset(), Offset(1));
         let name = topic.clone();
-        reader.call(move |reader| reader.seek(&name, 0, Offset(2))).await.unwrap();
+        reader.call(move |reader| reader.seek((&name, 0), Offset(2))).await.unwrap();
         assert_eq!(reader.recv().await.unwrap().offset(), Offset(2));
-        let position = reader.call(move |reader| reader.position(&topic, 0)).await.unwrap();
+        let position = reader.call(move |reader| reader.position((&topic, 0))).await.unwrap();
         assert!(position.offset == Offset(3) && position.leader_epoch.is_some(), "{position:?}");
         assert_eq!(reader.recv().await.unwrap().offset(), Offset(3));
     });
@@ -63,11 +63,11 @@ fn seek_discards_the_error_of_an_abandoned_poll(fixture: &Fixture) {
     for _ in 0..20 {
         let beyond = topic.clone();
         let within = topic.clone();
-        block_on(reader.call(move |reader| reader.seek(&beyond, 0, Offset(99)))).unwrap();
+        block_on(reader.call(move |reader| reader.seek((&beyond, 0), Offset(99)))).unwrap();
         // Start a poll at the out-of-range offset, and drop its future. The poll continues in the background, so its
         // error usually arrives after the drop. The next seek must discard that error.
         assert!(!matches!(poll_once(reader.recv()), Some(Ok(_))));
-        block_on(reader.call(move |reader| reader.seek(&within, 0, Offset(2)))).unwrap();
+        block_on(reader.call(move |reader| reader.seek((&within, 0), Offset(2)))).unwrap();
         assert_eq!(block_on(reader.recv()).unwrap().offset(), Offset(2));
     }
 }
@@ -124,7 +124,7 @@ fn fetched_records_are_withheld_once_another_member_owns_them() {
     let mut slow = block_on(slow.open_async()).unwrap();
     block_on(slow.recv()).unwrap();
     let mut successor = log.consumer("g").subscribe([&topic]).open().unwrap();
-    while successor.position(&topic, 0).map_or(true, |position| position.offset < Offset(5)) {
+    while successor.position((&topic, 0)).map_or(true, |position| position.offset < Offset(5)) {
         assert!(!successor.poll(WATCHDOG).unwrap().is_empty());
     }
     successor.commit().unwrap();

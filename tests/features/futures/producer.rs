@@ -38,7 +38,7 @@ fn fixture_detects_a_blocking_call_on_the_executor() {
     let topic = fixture.create_topic(1);
     let producer = fixture.log.producer().linger(HOUR).open().unwrap();
     producer.send(&topic, Record::new("a")).unwrap().wait().unwrap();
-    block_on(async { fixture.log.partition(&topic, 0).unwrap().roll().unwrap() });
+    block_on(async { fixture.log.partition((&topic, 0)).unwrap().roll().unwrap() });
     assert!(fixture.take_violations().iter().any(|operation| operation.contains("Create")));
 }
 

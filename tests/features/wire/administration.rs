@@ -53,7 +53,7 @@ fn topics_are_created_grown_and_deleted() {
     let grow = |count| Request::new(37, 0).i32(1).string("new").i32(count).i32(-1).i32(0).i8(0);
     assert_eq!([3, 3].map(|count| topic_error(client.call(&grow(count)))), [0, 37]);
     let config = broker.log.describe_topic("new").unwrap().config;
-    assert_eq!((config.partitions, config.settings()), (3, vec![("retention.ms", "5000".to_owned())]));
+    assert_eq!((config.get_partitions(), config.settings()), (3, vec![("retention.ms", "5000".to_owned())]));
     assert_eq!(topic_error(client.call(&Request::new(20, 1).i32(2).string("new").string("new").i32(0))), 42);
     let delete = Request::new(20, 1).i32(1).string("new").i32(0);
     assert_eq!([(); 2].map(|()| topic_error(client.call(&delete))), [0, 3]);
@@ -80,7 +80,7 @@ fn request_with_many_topics_reports_each_in_order() {
     assert_eq!(call(Request::new(19, 2), |topic| topic.i32(1).i16(1).i32(0).i32(0), &[0], true), [(70, 17)]);
     assert_eq!(call(Request::new(37, 0), |topic| topic.i32(2).i32(-1), &[0], true), [(70, 3)]);
     assert_eq!(cluster.logs[1].list_topics().len(), 99);
-    assert_eq!(cluster.logs[1].describe_topic("topic-99").unwrap().config.partitions, 2);
+    assert_eq!(cluster.logs[1].describe_topic("topic-99").unwrap().config.get_partitions(), 2);
     assert_eq!(call(Request::new(20, 1), |topic| topic, &[], false), [(70, 3)]);
     assert!(cluster.logs[1].list_topics().is_empty());
 }
@@ -124,7 +124,7 @@ fn concurrent_changes_to_a_topic_all_take_effect() {
     let configs = || cluster.logs.each_ref().map(|log| log.describe_topic("orders").unwrap().config);
     wait_until("the nodes agree", || configs().windows(2).all(|pair| pair[0] == pair[1]));
     let [config, ..] = configs();
-    assert_eq!((config.partitions, config.partition.max_message_bytes), (2, 99_999));
+    assert_eq!((config.get_partitions(), config.get_max_message_bytes()), (2, 99_999));
     assert!(config.settings().contains(&("retention.ms", "-1".to_owned())));
 }
 

@@ -50,7 +50,7 @@ fn invalid_batches_get_error_codes_and_are_not_stored() {
     let transaction = producer.begin().unwrap();
     transaction.send("source", Record::new("a")).unwrap().wait().unwrap();
     transaction.commit().unwrap();
-    broker.log.partition("source", 0).unwrap().sync().unwrap();
+    broker.log.partition(("source", 0)).unwrap().sync().unwrap();
     let marker = client.call(&fetch_request("source", 1, 0)).skip(4).partition().skip(22).bytes();
     assert_eq!(produce_result(client.call(&produce_request(Some("id"), -1, "source", &marker))), Err(87));
     assert_eq!(produce(&mut client, "orders", &marker), Err(87));

@@ -63,7 +63,7 @@ impl Broker {
     }
 
     fn log_end_offset(&self) -> u64 {
-        self.log.partition("orders", 0).unwrap().log_end_offset().0
+        self.log.partition(("orders", 0)).unwrap().log_end_offset().0
     }
 }
 

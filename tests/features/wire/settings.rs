@@ -78,7 +78,7 @@ fn enabling_deletion_keeps_the_retention_of_a_compacted_topic() {
     change(&mut client, "cleanup.policy", Some("compact,delete"));
     broker.clock.advance(Duration::from_secs(5));
     broker.log.tick();
-    let partition = broker.log.partition("t", 0).unwrap();
+    let partition = broker.log.partition(("t", 0)).unwrap();
     assert_eq!(partition.log_start_offset().0..partition.log_end_offset().0, 0..100);
     assert_eq!(set_on_topic(&mut client), ["cleanup.policy=compact,delete", "retention.ms=31536000000"]);
 }

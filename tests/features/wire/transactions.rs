@@ -114,7 +114,7 @@ fn older_protocol_keeps_the_outcome_after_a_power_loss_on_an_unsynced_topic() {
         let producer = Producer::init(&mut client).unwrap();
         assert_eq!(producer.add_partition(&mut client), 0);
         assert_eq!(producer.produce(&mut client, 0, "committed"), Ok(0));
-        broker.log.partition("orders", 0).unwrap().sync().unwrap();
+        broker.log.partition(("orders", 0)).unwrap().sync().unwrap();
         assert_eq!(producer.end(&mut client, true), 0);
         assert_eq!(retry(|| producer.add_partition(&mut client)), 0);
 
@@ -218,6 +218,6 @@ fn an_isolated_coordinator_does_not_verify_a_transaction() {
     let request = Request::new(0, 3).string("id").i16(-1).i32(200).partition("orders", 0);
     produce_result(client.call(&request.bytes(&producer.batch(0, "unverified")))).unwrap_err();
     let log = &cluster.logs[usize::try_from(node).unwrap()];
-    assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset::ZERO);
+    assert_eq!(log.partition(("orders", 0)).unwrap().log_end_offset(), Offset::ZERO);
     cluster.network.reconnect(NodeId(node.cast_unsigned()));
 }

@@ -48,7 +48,7 @@ fn seed(log: &Log) -> Result {
     create("trimmed", TopicConfig::new().segment_bytes(500), 30)?.delete_records(Some(Offset(10)))?;
     create("emptied", TopicConfig::new(), 5)?.delete_records(None)?;
     create("compacted", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact), 30)?.roll()?;
-    log.compact("compacted", 0)?;
+    log.compact(("compacted", 0))?;
     create("old", TopicConfig::new().retention(Retention::forever()).max_message_bytes(5000), 0)?;
     producer.send("old", Record::new("2013").timestamp(LONG_AGO))?.wait()?;
     create("expiring", TopicConfig::new().retention(Retention::forever()), 0)?;

@@ -71,7 +71,7 @@ fn read(mut reader: Reader, total: impl Fn() -> Option<u64>) -> Received {
 
 /// Waits until each of the first `partitions` partitions has at least 200 records.
 fn wait_for_records(log: &Log, partitions: u32) {
-    let has_records = |index| log.partition("orders", index).unwrap().log_end_offset().0 >= 200;
+    let has_records = |index| log.partition(("orders", index)).unwrap().log_end_offset().0 >= 200;
     wait_until("every partition has records", || (0..partitions).all(has_records));
 }
 

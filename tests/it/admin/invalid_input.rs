@@ -188,28 +188,28 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     let mut reader = log.reader().topics(["orders"]).open().unwrap();
     let unknown_topic =
         |error: Error| assert!(matches!(&error, Error::UnknownTopic { name, .. } if name == "none"), "{error}");
-    unknown_topic(assert_rejected(&fixture, |log| log.partition("none", 0)));
+    unknown_topic(assert_rejected(&fixture, |log| log.partition(("none", 0))));
     unknown_topic(assert_rejected(&fixture, |log| log.describe_topic("none")));
     unknown_topic(assert_rejected(&fixture, |log| log.delete_topic("none")));
     unknown_topic(assert_rejected(&fixture, |log| log.add_partitions("none", 3)));
     unknown_topic(assert_rejected(&fixture, |log| log.set_topic_config("none", TopicConfig::new())));
-    unknown_topic(assert_rejected(&fixture, |log| log.reopen_partition("none", 0)));
+    unknown_topic(assert_rejected(&fixture, |log| log.reopen_partition(("none", 0))));
     unknown_topic(assert_rejected(&fixture, |_| producer.send("none", Record::new("v"))));
     unknown_topic(assert_rejected(&fixture, |log| log.reader().topics(["orders", "none"]).open()));
     unknown_topic(assert_rejected(&fixture, |log| log.reader().partitions([("none", 0)]).open()));
-    unknown_topic(assert_rejected(&fixture, |_| reader.seek("none", 0, Offset(0))));
+    unknown_topic(assert_rejected(&fixture, |_| reader.seek(("none", 0), Offset(0))));
 
     let unknown_partition = |error: Error| {
         let is_expected =
             matches!(&error, Error::UnknownPartition { topic, partition: 3, partitions: 3, .. } if topic == "orders");
         assert!(is_expected, "{error}");
     };
-    unknown_partition(assert_rejected(&fixture, |log| log.partition("orders", 3)));
-    unknown_partition(assert_rejected(&fixture, |log| log.reopen_partition("orders", 3)));
+    unknown_partition(assert_rejected(&fixture, |log| log.partition(("orders", 3))));
+    unknown_partition(assert_rejected(&fixture, |log| log.reopen_partition(("orders", 3))));
     unknown_partition(assert_rejected(&fixture, |_| producer.send("orders", Record::new("v").partition(3))));
     unknown_partition(assert_rejected(&fixture, |log| log.reader().partitions([("orders", 3)]).open()));
-    unknown_partition(assert_rejected(&fixture, |_| reader.seek("orders", 3, Offset(0))));
-    let error = assert_rejected(&fixture, |_| reader.seek("other", 0, Offset(0)));
+    unknown_partition(assert_rejected(&fixture, |_| reader.seek(("orders", 3), Offset(0))));
+    let error = assert_rejected(&fixture, |_| reader.seek(("other", 0), Offset(0)));
     assert!(
         matches!(
             &error,
@@ -220,7 +220,7 @@ fn rejects_unknown_topics_and_partitions(mode: Mode) {
     let error = assert_rejected(&fixture, |log| log.reader().open());
     assert!(matches!(error, Error::InvalidConfig { setting: "topics", .. }), "{error}");
     // An out-of-range seek is reported by the next poll of that partition, and the position is not reset.
-    reader.seek("orders", 0, Offset(77)).unwrap();
+    reader.seek(("orders", 0), Offset(77)).unwrap();
     let errors: Vec<_> = (0..3).map(|_| fixture.try_poll(&mut reader)).filter_map(Result::err).collect();
     assert!(
         matches!(
@@ -363,8 +363,8 @@ fn handles_reject_use_after_close(mode: Mode) {
         ("add", &|log| log.add_partitions("orders", 4).map(drop)),
         ("configure", &|log| log.set_topic_config("orders", config())),
         ("describe", &|log| log.describe_topic("orders").map(drop)),
-        ("partition", &|log| log.partition("orders", 0).map(drop)),
-        ("reopen", &|log| log.reopen_partition("orders", 0)),
+        ("partition", &|log| log.partition(("orders", 0)).map(drop)),
+        ("reopen", &|log| log.reopen_partition(("orders", 0))),
         ("producer", &|log| log.producer().open().map(drop)),
         ("reader", &|log| log.reader().topics(["orders"]).open().map(drop)),
     ];
@@ -375,7 +375,7 @@ fn handles_reject_use_after_close(mode: Mode) {
     let reader_calls: [ReaderCall<'_>; 5] = [
         ("poll", &|reader| reader.poll(Duration::MAX).map(drop)),
         ("try_poll", &|reader| reader.try_poll().map(drop)),
-        ("seek", &|reader| reader.seek("orders", 0, Offset(0))),
+        ("seek", &|reader| reader.seek(("orders", 0), Offset(0))),
         ("seek_to_end", &|reader| reader.seek_to_end(PartitionSelector::All)),
         ("pause", &|reader| reader.pause(PartitionSelector::All)),
     ];

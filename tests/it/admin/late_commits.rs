@@ -51,7 +51,7 @@ fn producer_id_allocation_applies_a_late_deletion() {
 fn producer_id_allocation_opens_partitions_that_were_added_late() {
     let logs = after_failed_change(|log| log.add_partitions("orders", 3).is_ok());
     let topics = logs.map(|log| log.describe_topic("orders").unwrap());
-    let grown: Vec<_> = topics.filter(|topic| topic.config.partitions == 3).collect();
+    let grown: Vec<_> = topics.filter(|topic| topic.config.get_partitions() == 3).collect();
     assert!(!grown.is_empty());
     assert!(grown.iter().all(|topic| topic.partitions.len() == 3));
 }

@@ -172,7 +172,7 @@ fn open(storage: &MemoryStorage) -> Result<Log> {
 fn observe(log: &Log) -> Model {
     let observe_topic = |name: String| {
         let description = log.describe_topic(&name).unwrap();
-        let partition = log.partition(&name, 0).unwrap();
+        let partition = log.partition((&name, 0)).unwrap();
         let mut values = Vec::new();
         let mut offset = partition.log_start_offset();
         while offset < partition.log_end_offset() {
@@ -181,14 +181,14 @@ fn observe(log: &Log) -> Model {
             offset = fetched.next_offset();
         }
         assert_eq!(
-            description.config.partitions as usize,
+            description.config.get_partitions() as usize,
             description.partitions.len(),
             "{name} is missing partitions"
         );
         let topic = TopicModel {
             id: Some(description.id),
-            partitions: description.config.partitions,
-            retention_bytes: description.config.partition.retention.bytes.unwrap(),
+            partitions: description.config.get_partitions(),
+            retention_bytes: description.config.get_retention().get_bytes().unwrap(),
             start_offset: partition.log_start_offset().0,
             values,
         };
@@ -458,7 +458,7 @@ fn failed_command_returns_storage_error() {
     assert!(matches!(error, Error::Poisoned { .. } | Error::Io { .. }), "{error}");
     storage.clear_faults();
     log.ensure_topic("audit", config(1, 1)).unwrap();
-    log.partition("audit", 0).unwrap();
+    log.partition(("audit", 0)).unwrap();
     storage.set_disk_full();
     let error = log.create_topic("billing", config(1, 1)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Retriable, "{error}");

@@ -64,7 +64,7 @@ fn recreated_topic_keeps_records_after_crash() {
         let config = TopicConfig::new().durability(durability);
         log.create_topic("orders", config.clone()).unwrap();
         send(&log, 20);
-        let start = log.partition("orders", 0).unwrap().delete_records(Some(Offset(16)));
+        let start = log.partition(("orders", 0)).unwrap().delete_records(Some(Offset(16)));
         assert_eq!(start.unwrap(), Offset(16));
         clock.advance(Duration::from_secs(10));
         log.tick();
@@ -75,7 +75,7 @@ fn recreated_topic_keeps_records_after_crash() {
         let survivor = storage.kill();
         drop(log);
         let log = open(&survivor, &clock);
-        let partition = log.partition("orders", 0).unwrap();
+        let partition = log.partition(("orders", 0)).unwrap();
         assert_eq!(
             (partition.log_start_offset(), partition.log_end_offset()),
             (Offset(0), Offset(8)),

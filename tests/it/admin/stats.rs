@@ -41,7 +41,7 @@ fn stats_report_sizes_and_appends_since_open() {
     send(&log, "orders", 0, 3);
     send(&log, "orders", 1, 2);
     let stats = log.stats().unwrap();
-    let bytes: u64 = (0..2).map(|index| log.partition("orders", index).unwrap().stats().bytes).sum();
+    let bytes: u64 = (0..2).map(|index| log.partition(("orders", index)).unwrap().stats().bytes).sum();
     assert_eq!((stats.topics, stats.partitions, stats.segments), (2, 3, 3));
     assert_eq!((stats.appended_records, stats.appended_bytes, stats.bytes), (5, bytes, bytes));
     assert!(stats.syncs > 0 && stats.poisoned_partitions == 0);
@@ -55,7 +55,7 @@ fn stats_report_sizes_and_appends_since_open() {
         "append counters must reset on open"
     );
     send(&log, "orders", 1, 4);
-    log.partition("orders", 1).unwrap().roll().unwrap();
+    log.partition(("orders", 1)).unwrap().roll().unwrap();
     send(&log, "orders", 1, 4);
     let stats = log.stats().unwrap();
     assert_eq!(
@@ -76,7 +76,7 @@ fn append_counters_include_deleted_records() {
     let config = TopicConfig::new().segment_bytes(200).retention(Retention::forever().age(Duration::from_secs(10)));
     log.create_topic("orders", config).unwrap();
     send(&log, "orders", 0, 10);
-    let before = log.partition("orders", 0).unwrap().stats();
+    let before = log.partition(("orders", 0)).unwrap().stats();
     // The counters come from a sample that the log takes once per second. The first tick samples the appends, and the
     // second deletes the expired records.
     for seconds in [1, 60] {

@@ -42,10 +42,10 @@ fn topics_persist_across_reopen() {
     assert_eq!((description.id, description.partitions.len(), description.imported), (id, 3, false));
     assert_eq!((log.list_topics(), log.cluster_id()), (vec!["orders".to_owned()], cluster));
     assert_eq!(values(&log.raw_partition("orders", 2).unwrap()), ["a", "b"]);
-    assert!(log.partition("orders", 2).unwrap().recovery().clean_shutdown);
+    assert!(log.partition(("orders", 2)).unwrap().recovery().clean_shutdown);
     drop(log);
     let log = Log::open(&path).unwrap();
-    assert!(log.partition("orders", 2).unwrap().recovery().clean_shutdown, "dropping the log must close it cleanly");
+    assert!(log.partition(("orders", 2)).unwrap().recovery().clean_shutdown, "dropping the log must close it cleanly");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn delete_topic_removes_directories() {
     append(&partition, &["a"]);
     let fetched = partition.read(Offset(0), ReadOptions::default()).unwrap();
     log.delete_topic("orders").unwrap();
-    assert!(matches!(log.partition("orders", 0), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(log.partition(("orders", 0)), Err(Error::UnknownTopic { .. })));
     assert!(matches!(partition.read(Offset(0), ReadOptions::default()), Err(Error::Closed { .. })));
     assert_eq!(fetched.iter().next().unwrap().value_str(), Some("a"), "fetched data must stay readable");
     assert!(!temp_dir.path().join("orders-0").exists() && !temp_dir.path().join("orders-1").exists());
@@ -137,7 +137,7 @@ fn broker_topic_is_imported_with_unlimited_retention() {
     }
     let log = Log::open(temp_dir.path()).unwrap();
     let description = log.describe_topic("orders").unwrap();
-    assert!(description.imported && description.config.partition.retention == Retention::forever());
+    assert!(description.imported && description.config.get_retention() == &Retention::forever());
     let before = read_topic(&log, "orders");
     assert!(!before.is_empty());
     let producer = log.producer().open().unwrap();
@@ -197,7 +197,7 @@ fn unmanaged_partition_cannot_be_created_in_open_log() {
     let log = Log::open(temp_dir.path()).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     let path_in_log = temp_dir.path().join("copy-0");
-    assert!(matches!(log.partition("orders", 0).unwrap().export(&path_in_log), Err(Error::Locked { .. })));
+    assert!(matches!(log.partition(("orders", 0)).unwrap().export(&path_in_log), Err(Error::Locked { .. })));
     assert!(matches!(Partition::open(&path_in_log, PartitionConfig::default()), Err(Error::Locked { .. })));
     assert!(!path_in_log.exists());
 }
@@ -207,6 +207,6 @@ fn partition_handle_cannot_delete_records_of_internal_topic() {
     let log = Log::builder("data").storage(MemoryStorage::new(1).shared()).open().unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     log.reset_group_offsets("g", "orders", OffsetResetTarget::Earliest).unwrap();
-    let result = log.partition("__consumer_offsets", 0).unwrap().delete_records(None);
+    let result = log.partition(("__consumer_offsets", 0)).unwrap().delete_records(None);
     assert!(matches!(result, Err(Error::Request(RequestError::ManagedPartition { .. }))), "{result:?}");
 }

@@ -172,7 +172,7 @@ fn cluster_runs_on_background_threads_and_is_freed_on_close() {
     logs[0].cluster().unwrap().wait_for_nodes(3, MINUTE).unwrap();
     logs[0].create_topic("t", TopicConfig::new().partitions(3)).unwrap();
     for log in logs {
-        log.partition("t", 2).unwrap();
+        log.partition(("t", 2)).unwrap();
         log.close().unwrap();
     }
     assert_eq!(Arc::strong_count(&clock), 1);
@@ -209,7 +209,7 @@ fn replicas_are_spread_evenly_and_opened_only_on_their_nodes() {
     let assignments = cluster.log(0).describe_topic("t").unwrap().assignments;
     for id in 1..=20 {
         assert_eq!(assignments.iter().filter(|state| state.leader == Some(NodeId(id))).count(), 10);
-        assert_eq!((0..200).filter(|index| cluster.log(id).partition("t", *index).is_ok()).count(), 30);
+        assert_eq!((0..200).filter(|index| cluster.log(id).partition(("t", *index)).is_ok()).count(), 30);
     }
     assert!(files(&cluster.storage(0), "t-0").is_empty());
 }
@@ -249,7 +249,7 @@ fn topics_are_administered_from_any_node() {
         let ([one, two, three], config) = ([1, 2, 3].map(|id| cluster.log(id)), TopicConfig::new);
         assert!(one.ensure_topic("t", config()).unwrap().created);
         assert_eq!(one.list_topics(), ["t"]);
-        two.partition("t", 0).unwrap();
+        two.partition(("t", 0)).unwrap();
         assert!(matches!(two.create_topic("t", config()), Err(Error::TopicExists { .. })));
         let existing = three.ensure_topic("t", config().segment_bytes(1 << 24)).unwrap();
         assert_eq!((existing.created, existing.differences.len()), (false, 1));
@@ -359,7 +359,7 @@ fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
         }
         cluster.power_loss(1);
         rejoin(&cluster, 1);
-        assert_eq!(cluster.log(1).partition("t", 0).unwrap().log_end_offset().0, 0, "step {step}");
+        assert_eq!(cluster.log(1).partition(("t", 0)).unwrap().log_end_offset().0, 0, "step {step}");
     }
 }
 
@@ -484,13 +484,13 @@ fn duplicate_node_id_is_refused() {
 #[test]
 fn wiped_node_that_is_paused_does_not_take_its_previous_run_for_a_duplicate() {
     let cluster = TestCluster::new(1);
-    let session_timeout = cluster.config().session_timeout;
+    let session_timeout = cluster.config().get_session_timeout();
     cluster.wipe(1);
     cluster.try_restart(1, cluster.config().clone()).unwrap();
     cluster.run_for(session_timeout / 10);
 
     // The node reads the next rejection only after the session of its previous run has expired.
-    let delay = 2 * cluster.config().retry_backoff;
+    let delay = 2 * cluster.config().get_retry_backoff();
     cluster.clog(0, 1, 2 * delay);
     cluster.run_for(delay);
     cluster.pause(1);
@@ -526,7 +526,7 @@ fn loss_is_reported_only_if_unsynced_writes_were_at_risk() {
     cluster.heal();
     rejoin(&cluster, 1);
     assert!(reports_loss(&cluster));
-    assert!(!cluster.log(1).partition("t", 0).unwrap().recovery().clean_shutdown);
+    assert!(!cluster.log(1).partition(("t", 0)).unwrap().recovery().clean_shutdown);
 }
 
 #[test]
@@ -558,7 +558,7 @@ fn replica_that_fails_to_open_does_not_affect_its_topic() {
     cluster.create_topic("t", TopicConfig::new().partitions(2));
     append_and_commit(&cluster, "a");
     assert_eq!((cluster.isr("t", 0), cluster.isr("t", 1)), (vec![2, 3], vec![1, 2, 3]));
-    cluster.log(1).partition("t", 1).unwrap();
+    cluster.log(1).partition(("t", 1)).unwrap();
 
     cluster.storage(1).remove(obstacle).unwrap();
     assert_recovers(&cluster, &["a"]);
@@ -591,7 +591,7 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
     let cluster = cluster_with_record(3, TopicConfig::new());
     let leader = cluster.leader("t", 0);
     (0..=3).for_each(|node| cluster.block(node, leader));
-    cluster.run_for(cluster.config().session_timeout + 2 * cluster.config().heartbeat_interval);
+    cluster.run_for(cluster.config().get_session_timeout() + 2 * cluster.config().get_heartbeat_interval());
     assert!(!active_nodes(&cluster.log(0)).contains(&leader));
     append_and_commit(&cluster, "b");
     cluster.heal();

@@ -89,18 +89,18 @@ fn converted_log_keeps_its_state_and_gains_nodes() {
     let mut producer = log.transactional_producer("id").open().unwrap();
     let transaction = producer.begin().unwrap();
     transaction.send("t", Record::new("open")).unwrap().wait().unwrap();
-    let epoch = log.partition("t", 0).unwrap().leader_epoch();
+    let epoch = log.partition(("t", 0)).unwrap().leader_epoch();
 
     let cluster = start_converted(storage.kill());
     assert!(cluster.state("t", 0).leader_epoch > epoch && epoch.0 >= 5);
-    assert_eq!(cluster.log(0).partition("t", 0).unwrap().last_stable_offset(), Offset(6));
+    assert_eq!(cluster.log(0).partition(("t", 0)).unwrap().last_stable_offset(), Offset(6));
     (1..=2).for_each(|id| cluster.restart(id));
     let is_replicated = |topic| cluster.isr(topic, 0).len() == 3;
     cluster.run_until("the internal topics grow", || {
         is_replicated("__consumer_offsets") && is_replicated("__transaction_state")
     });
     let remote = cluster.log(1);
-    assert_eq!(remote.describe_topic("t").unwrap().config.partition.segment_bytes, 1 << 20);
+    assert_eq!(remote.describe_topic("t").unwrap().config.get_segment_bytes(), 1 << 20);
     assert_eq!(send(&remote, "c"), Offset(7));
     remote.transactional_producer("id").open().unwrap();
     let records = remote.consumer("g").assign([("t", 0)]).open().unwrap().poll(MINUTE).unwrap();

@@ -77,7 +77,7 @@ impl Fixture {
     #[track_caller]
     fn assert_readable(&self) {
         let mut reader = self.cluster.log(0).reader().topics([TOPIC]).open().unwrap();
-        reader.seek(TOPIC, 0, Offset::ZERO).unwrap();
+        reader.seek((TOPIC, 0), Offset::ZERO).unwrap();
         let mut values = Vec::new();
         while values.len() < self.acknowledged {
             let records = reader.poll(5 * SECOND).unwrap();
@@ -290,7 +290,7 @@ fn idle_leader_is_replaced_once_a_read_fails() {
     fixture.cluster.run_for(10 * SECOND);
     BrokenDisk::Dead.apply(&fixture.cluster.storage(leader));
     let mut reader = fixture.cluster.log(0).reader().topics([TOPIC]).open().unwrap();
-    reader.seek(TOPIC, 0, Offset::ZERO).unwrap();
+    reader.seek((TOPIC, 0), Offset::ZERO).unwrap();
     // The poll only has to make the leader read from its dead disk, and may fail.
     let _ = reader.poll(SECOND);
     fixture.cluster.run_for(SECOND);
@@ -304,7 +304,7 @@ fn node_is_fenced_once_a_checkpoint_fails() {
     let mut fixture = Fixture::new();
     let leader = fixture.leader();
     fixture.send().unwrap();
-    fixture.cluster.log(leader).partition(TOPIC, 0).unwrap().sync().unwrap();
+    fixture.cluster.log(leader).partition((TOPIC, 0)).unwrap().sync().unwrap();
     BrokenDisk::ReadOnly.apply(&fixture.cluster.storage(leader));
     fixture.cluster.run_until("the node is fenced", || !active_nodes(&fixture.cluster.log(0)).contains(&leader));
     assert_ne!(fixture.leader(), leader);
@@ -357,7 +357,7 @@ fn transactions_and_offset_commits_continue_when_a_coordinator_cannot_write() {
             assert_ne!(cluster.leader(internal_topic, 0), coordinator);
             let mut reader =
                 log.reader().topics([TOPIC]).isolation_level(IsolationLevel::ReadCommitted).open().unwrap();
-            reader.seek(TOPIC, 0, Offset::ZERO).unwrap();
+            reader.seek((TOPIC, 0), Offset::ZERO).unwrap();
             assert_eq!(reader.poll(SECOND).unwrap().iter().count(), 1);
         }
     }

@@ -130,7 +130,7 @@ fn long_poll_does_not_delay_a_partition_that_becomes_fetchable() {
     reader.resume(("t", 1)).unwrap();
     (0..3).for_each(|offset| assert_eq!(poll(&mut reader, SHORT), [offset]));
     assert!(poll(&mut reader, SHORT).is_empty());
-    reader.seek("t", 1, Offset(2)).unwrap();
+    reader.seek(("t", 1), Offset(2)).unwrap();
     assert_eq!(poll(&mut reader, SHORT), [2]);
     assert!(poll(&mut reader, SHORT).is_empty());
     append(&cluster, 1, 1);
@@ -150,7 +150,7 @@ fn prefetched_records_are_discarded_by_a_seek_or_pause() {
     cluster.run_for(SHORT);
     assert_eq!(poll(&mut reader, Duration::ZERO), [1]);
     cluster.run_for(SHORT);
-    reader.seek("t", 0, Offset(7)).unwrap();
+    reader.seek(("t", 0), Offset(7)).unwrap();
     assert_eq!(poll(&mut reader, SHORT), [7]);
     cluster.run_for(SHORT);
     reader.pause("t").unwrap();
@@ -184,13 +184,13 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
         let starts = times.map(|(time, offset)| (StartOffset::Time(time), offset));
         for (start, offset) in starts.into_iter().chain([(StartOffset::Earliest, 2), (StartOffset::Latest, 6)]) {
             let mut reader = reader(&cluster, node).start_offset(start).open().unwrap();
-            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(offset));
+            assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(offset));
             assert_reads(&mut reader, 1, offset..6);
         }
         for offset in [1, 7] {
             let open = |policy| {
                 let mut reader = reader(&cluster, node).offset_reset_policy(policy).open().unwrap();
-                reader.seek("t", 0, Offset(offset)).unwrap();
+                reader.seek(("t", 0), Offset(offset)).unwrap();
                 reader
             };
             let mut strict = open(OffsetResetPolicy::Error);
@@ -201,7 +201,7 @@ fn start_offsets_and_reset_policies_work_on_every_node() {
             assert_reads(&mut open(OffsetResetPolicy::Earliest), 1, 2..6);
             let mut latest = open(OffsetResetPolicy::Latest);
             assert!(poll(&mut latest, LONG / 4).is_empty());
-            assert_eq!(latest.position("t", 0).unwrap().offset, Offset(6));
+            assert_eq!(latest.position(("t", 0)).unwrap().offset, Offset(6));
         }
     }
 }
@@ -218,7 +218,7 @@ fn truncation_is_detected_on_every_node_even_without_the_controller() {
     cluster.kill(0);
     for node in survivors {
         let mut reader = reader(&cluster, node).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
-        reader.seek("t", 0, Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)) }).unwrap();
+        reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch: Some(LeaderEpoch(0)) }).unwrap();
         let error = reader.poll(LONG).unwrap_err();
         assert!(matches!(error, Error::LogTruncation { divergent_offset: Offset(2), .. }), "{error}");
     }
@@ -242,7 +242,7 @@ fn replaced_leader_neither_rejects_newer_offsets_nor_returns_its_stale_end_offse
     for node in [old_leader, client] {
         for leader_epoch in [None, Some(cluster.state("t", 0).leader_epoch)] {
             let mut reader = reader(&cluster, node).open().unwrap();
-            reader.seek("t", 0, Position { offset: Offset(4), leader_epoch }).unwrap();
+            reader.seek(("t", 0), Position { offset: Offset(4), leader_epoch }).unwrap();
             assert!(poll(&mut reader, LONG / 4).is_empty());
             assert_eq!(reader.seek_to_end("t").unwrap_err().kind(), ErrorKind::Retriable);
             readers.push(reader);
@@ -277,7 +277,7 @@ fn new_leader_with_a_lagging_high_watermark_does_not_move_readers_back() {
     assert!(matches!(reader.seek_to_end("t"), Err(Error::Cluster(ClusterError::OffsetNotAvailable { .. }))));
     cluster.heal();
     reader.seek_to_end("t").unwrap();
-    assert_eq!(reader.position("t", 0).unwrap().offset, Offset(1));
+    assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(1));
 }
 
 #[test]
@@ -322,9 +322,9 @@ fn isolation_level_applies_to_fetches_and_lookups_on_every_node() {
             let polls = std::iter::repeat_with(|| poll(&mut reader, timeout)).take_while(|offsets| !offsets.is_empty());
             assert_eq!(polls.flatten().collect::<Vec<_>>(), visible);
             reader.seek_to_time("t", later).unwrap();
-            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(at_time));
+            assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(at_time));
             reader.seek_to_end("t").unwrap();
-            assert_eq!(reader.position("t", 0).unwrap().offset, Offset(end));
+            assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(end));
         }
     }
 }

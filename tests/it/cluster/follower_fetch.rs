@@ -90,7 +90,7 @@ fn follower_with_a_stale_high_watermark_does_not_block_the_consumer() {
     send(&cluster, "a");
     cluster.block(LEADER, FOLLOWER);
     assert_eq!(poll(&mut reader(&cluster, CLIENT), 2 * SECOND), "a");
-    assert_eq!(cluster.log(FOLLOWER).partition("t", 0).unwrap().high_watermark(), Offset(0));
+    assert_eq!(cluster.log(FOLLOWER).partition(("t", 0)).unwrap().high_watermark(), Offset(0));
 }
 
 #[test]
@@ -102,16 +102,16 @@ fn only_the_leader_decides_that_a_position_is_invalid() {
     send(&cluster, "a");
     send(&cluster, "b");
     let mut client = reader(&cluster, CLIENT);
-    client.seek("t", 0, Offset(1)).unwrap();
+    client.seek(("t", 0), Offset(1)).unwrap();
     assert_eq!(poll(&mut client, BRIEFLY), "b");
-    client.seek("t", 0, Offset(0)).unwrap();
+    client.seek(("t", 0), Offset(0)).unwrap();
     assert_eq!(poll(&mut client, BRIEFLY), "ab");
 
     cluster.heal();
     cluster.run_until("the follower is in sync", || cluster.isr("t", 0).len() == 3);
     cluster.run_for(SECOND);
     for mut reader in [client, reader(&cluster, FOLLOWER)] {
-        reader.seek("t", 0, Offset(9)).unwrap();
+        reader.seek(("t", 0), Offset(9)).unwrap();
         assert!(matches!(reader.poll(SECOND), Err(Error::OffsetOutOfRange { log_end_offset: Offset(2), .. })));
     }
 }

@@ -77,7 +77,7 @@ fn commit(consumer: &mut Consumer, offset: u64) -> Result<()> {
 /// polls do not move its position.
 fn commit_async(consumer: &mut Consumer, offset: u64) -> Receiver<Result<()>> {
     let (sender, receiver) = channel();
-    consumer.seek(TOPIC, 0, Offset(offset)).unwrap();
+    consumer.seek((TOPIC, 0), Offset(offset)).unwrap();
     consumer.pause(PartitionSelector::All).unwrap();
     consumer.commit_async(move |result| sender.send(result).unwrap());
     receiver
@@ -116,7 +116,7 @@ fn stalled_high_watermark_blocks_an_offset_commit() {
         cluster.block(follower, coordinator);
         let result = commit_async(&mut consumer, 7);
         consumer.poll(3 * SECOND).unwrap();
-        let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
+        let partition = cluster.log(coordinator).partition((OFFSETS, 0)).unwrap();
         assert!(partition.high_watermark() < partition.log_end_offset());
         assert!(result.try_recv().is_err());
         cluster.heal();
@@ -150,7 +150,7 @@ fn commit_needs_enough_in_sync_replicas() {
     cluster.kill(second);
     cluster.run_until("the ISR shrinks", || cluster.isr(OFFSETS, 0) == [coordinator]);
     cluster.run_for(SECOND);
-    let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
+    let partition = cluster.log(coordinator).partition((OFFSETS, 0)).unwrap();
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let error = commit(&mut consumer, 7).unwrap_err();
@@ -206,7 +206,7 @@ fn isolated_coordinator_does_not_extend_a_members_session() {
     let mut zombie = join(subscriber(&cluster, coordinator));
     drain_and_count(&mut zombie);
     let mut can_read = || {
-        zombie.seek(TOPIC, local, Offset(0)).unwrap();
+        zombie.seek((TOPIC, local), Offset(0)).unwrap();
         !zombie.try_poll().unwrap().is_empty()
     };
     cluster.isolate(coordinator);
@@ -232,9 +232,9 @@ fn isolated_coordinator_does_not_return_outdated_offsets() {
     commit(&mut isolated, 1).unwrap();
     cluster.isolate(coordinator);
     commit(&mut manual_consumer(&cluster, 0), 2).unwrap();
-    assert!(matches!(isolated.position(TOPIC, 0), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
+    assert!(matches!(isolated.position((TOPIC, 0)), Err(Error::Cluster(ClusterError::RequestTimedOut { .. }))));
     cluster.heal();
-    assert_eq!(isolated.position(TOPIC, 0).unwrap().offset, Offset(2));
+    assert_eq!(isolated.position((TOPIC, 0)).unwrap().offset, Offset(2));
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn commits_apply_in_order_across_retries_and_failover() {
 #[test]
 fn commits_queued_behind_an_in_flight_commit_are_merged() {
     let (cluster, [coordinator, ..]) = start();
-    let partition = cluster.log(coordinator).partition(OFFSETS, 0).unwrap();
+    let partition = cluster.log(coordinator).partition((OFFSETS, 0)).unwrap();
     let mut consumer = manual_consumer(&cluster, 0);
     let end = partition.log_end_offset();
     let results: Vec<_> = (1..=50).map(|offset| commit_async(&mut consumer, offset)).collect();

@@ -43,7 +43,7 @@ fn held_topic(max_held_bytes: u64) -> TopicConfig {
 }
 
 fn log_start(cluster: &TestCluster, node: u32, partition: u32) -> u64 {
-    cluster.log(node).partition("t", partition).unwrap().log_start_offset().0
+    cluster.log(node).partition(("t", partition)).unwrap().log_start_offset().0
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn describe_topic_returns_the_other_partitions_while_a_leader_is_down() {
     cluster.create_topic("t", TopicConfig::new().partitions(3).replication_factor(1));
     let expected = [0, 1, 2].map(|partition| {
         append(&cluster, partition, u64::from(partition) + 1);
-        cluster.log(cluster.leader("t", partition)).partition("t", partition).unwrap().stats()
+        cluster.log(cluster.leader("t", partition)).partition(("t", partition)).unwrap().stats()
     });
     for node in 0..=3 {
         assert_eq!(cluster.log(node).describe_topic("t").unwrap().partitions, expected);

@@ -135,7 +135,7 @@ fn acks_all_retry_is_stored_once_whether_or_not_the_new_leader_has_it() {
         cluster.block(leader, behind);
         let delivery = send(&producer, "e");
         assert_eq!(replica_values(&cluster, [leader, ahead, behind]), ["abcde", "abcde", "abcd"]);
-        assert_eq!(cluster.log(leader).partition(TOPIC, 0).unwrap().high_watermark().0, 4);
+        assert_eq!(cluster.log(leader).partition((TOPIC, 0)).unwrap().high_watermark().0, 4);
 
         cluster.kill(leader);
         cluster.block(successor, other);
@@ -189,7 +189,7 @@ fn stalled_high_watermark_blocks_acknowledgements_and_limits_batches_in_flight()
             let deliveries = send_each(&producer, values);
             assert_eq!(cluster.values(leader, TOPIC, 0).concat() == appended, is_local, "only local sends append now");
             cluster.run_for(SECOND);
-            cluster.log(leader).partition(TOPIC, 0).unwrap().sync().unwrap();
+            cluster.log(leader).partition((TOPIC, 0)).unwrap().sync().unwrap();
             assert_eq!(replica_values(&cluster, [leader]), [appended]);
             assert!(deliveries.iter().all(|delivery| delivery.try_wait().is_none()));
             cluster.resume(follower);

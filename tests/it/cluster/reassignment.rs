@@ -88,7 +88,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
 fn old_replicas_are_deleted_only_after_the_new_ones_are_in_sync() {
     let cluster = cluster_with_records(4, 2);
     let values = cluster.values(1, "t", 0);
-    let old = cluster.log(1).partition("t", 0).unwrap();
+    let old = cluster.log(1).partition(("t", 0)).unwrap();
     cluster.block(4, 1);
     cluster.log(2).cluster().unwrap().reassign(&plan(&[4, 3])).unwrap();
     assert!(matches!(cluster.log(3).cluster().unwrap().wait_for_reassignments(5 * SECOND), Err(Error::TimedOut)));
@@ -123,7 +123,7 @@ fn replica_moved_away_and_back_while_its_node_is_unreachable_starts_empty() {
             cluster.restart(2);
         }
         cluster.run_for(MINUTE);
-        assert_eq!(cluster.log(2).partition("t", 0).unwrap().log_end_offset(), Offset(0));
+        assert_eq!(cluster.log(2).partition(("t", 0)).unwrap().log_end_offset(), Offset(0));
         cluster.heal();
         finish_reassignments(&cluster);
         assert_eq!(cluster.values(2, "t", 0), cluster.values(1, "t", 0));

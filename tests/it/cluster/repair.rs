@@ -107,7 +107,7 @@ fn missing_data_is_detected_at_open_and_restored_without_a_read() {
                 cluster.stop(node);
                 damage.apply(&cluster.storage(node), segment_path(base));
                 cluster.restart(node);
-                let size = || cluster.log(node).partition("t", 0).map_or(0, |replica| replica.stats().bytes);
+                let size = || cluster.log(node).partition(("t", 0)).map_or(0, |replica| replica.stats().bytes);
                 cluster.run_until("the data is restored", || size() == RECORD_COUNT * BATCH_BYTES as u64);
                 assert_repaired(&cluster);
             }
@@ -356,9 +356,9 @@ fn offset_lookup_waits_for_the_repair() {
 fn compaction_starts_a_repair_and_then_resumes() {
     let (cluster, [_, follower, _]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
     corrupt(&cluster, follower, 5);
-    assert!(matches!(cluster.log(follower).compact("t", 0), Err(Error::Corrupt { .. })));
+    assert!(matches!(cluster.log(follower).compact(("t", 0)), Err(Error::Corrupt { .. })));
     cluster.run_for(SECOND);
-    cluster.log(follower).compact("t", 0).unwrap();
+    cluster.log(follower).compact(("t", 0)).unwrap();
     assert_repaired(&cluster);
 }
 
@@ -382,7 +382,7 @@ fn compact_later(cluster: &TestCluster, node: u32) {
     producer.send("t", Record::new("more").key("more").timestamp(Timestamp(22))).unwrap().wait().unwrap();
     cluster.run_for(2 * SECOND);
     replica(cluster, node).roll().unwrap();
-    cluster.log(node).compact("t", 0).unwrap();
+    cluster.log(node).compact(("t", 0)).unwrap();
 }
 
 /// Returns whether a reader of a node's replica ends up with a value for the key of [`start_with_deleted_key`].
@@ -451,7 +451,7 @@ fn repair_does_not_revive_a_key_whose_tombstone_the_other_replicas_have_removed(
     let (cluster, [leader, follower, other]) = start_with_deleted_key();
     for node in [leader, other, leader, other] {
         cluster.run_for(SECOND);
-        cluster.log(node).compact("t", 0).unwrap();
+        cluster.log(node).compact(("t", 0)).unwrap();
     }
     let expected = cluster.values(leader, "t", 0);
     assert_eq!((expected.len(), expected[0].as_str()), (12, "01"));
@@ -546,7 +546,7 @@ fn segments_deleted_on_full_disk_are_not_reported_as_lost_after_power_loss() {
 
         cluster.power_loss(1);
         cluster.restart(1);
-        cluster.run_until("the replica is open", || cluster.log(1).partition("t", 0).is_ok());
+        cluster.run_until("the replica is open", || cluster.log(1).partition(("t", 0)).is_ok());
         assert_eq!(replica(&cluster, 1).recovery().corrupt_ranges, [], "seed {seed}");
         assert_eq!(replica(&cluster, 1).log_start_offset(), Offset(8), "seed {seed}");
     }

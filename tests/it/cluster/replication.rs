@@ -76,7 +76,10 @@ fn wait_for_failover(cluster: &TestCluster, old_leader: u32) -> u32 {
 #[track_caller]
 fn assert_converges(cluster: &TestCluster, values: &[&str]) {
     let has_converged = |node| {
-        cluster.log(node).partition(TOPIC, 0).is_ok_and(|replica| replica.high_watermark() == replica.log_end_offset())
+        cluster
+            .log(node)
+            .partition((TOPIC, 0))
+            .is_ok_and(|replica| replica.high_watermark() == replica.log_end_offset())
             && cluster.values(node, TOPIC, 0) == values
     };
     cluster.run_until("the replicas converge", || cluster.isr(TOPIC, 0) == [1, 2, 3] && (1..=3).all(has_converged));
@@ -221,7 +224,7 @@ fn isr_shrinks_only_through_the_controller() {
     commit(&cluster, leader, &["a"]);
     cluster.block(leader, stalled);
     append(&cluster, leader, &["b"]);
-    cluster.run_for(cluster.config().request_timeout + 2 * MAX_LAG);
+    cluster.run_for(cluster.config().get_request_timeout() + 2 * MAX_LAG);
     assert_eq!(replica(&cluster, leader).high_watermark(), Offset(1));
     cluster.restart(0);
     commit(&cluster, leader, &[]);
@@ -319,7 +322,7 @@ fn followers_compact_and_keep_tombstones_for_an_absent_replica() {
         for _ in 0..2 {
             cluster.run_for(2 * SECOND);
             replica(&cluster, node).roll().unwrap();
-            cluster.log(node).compact(TOPIC, 0).unwrap();
+            cluster.log(node).compact((TOPIC, 0)).unwrap();
         }
         assert_eq!(record_lines(&replica(&cluster, node)), expected, "node {node}");
     };

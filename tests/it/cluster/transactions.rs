@@ -164,7 +164,7 @@ fn consecutive_transactions_do_not_wait_for_a_backoff() {
     for _ in 0..10 {
         begin(&mut producer, "a").commit().unwrap();
     }
-    assert!(cluster.now().since(started) < 9 * cluster.config().retry_backoff);
+    assert!(cluster.now().since(started) < 9 * cluster.config().get_retry_backoff());
 }
 
 #[test]

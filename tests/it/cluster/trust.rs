@@ -212,7 +212,7 @@ fn full_disks_cause_neither_repeated_elections_nor_a_loss_report() {
     cluster.storage(3).clear_disk_full();
     start_nodes(&cluster, &[1]);
     assert_nothing_lost(&cluster, &values(0..2));
-    assert_eq!(cluster.log(2).partition("t", 0).unwrap().high_watermark(), Offset(2));
+    assert_eq!(cluster.log(2).partition(("t", 0)).unwrap().high_watermark(), Offset(2));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn uncommitted_record_of_a_later_epoch_does_not_outrank_committed_records() {
     // Node 3 commits record 1 in a third epoch, in which nothing is appended.
     cluster.heal();
     start_nodes(&cluster, &[1, 2]);
-    assert_eq!(cluster.log(3).partition("t", 0).unwrap().high_watermark(), Offset(2));
+    assert_eq!(cluster.log(3).partition(("t", 0)).unwrap().high_watermark(), Offset(2));
 
     (1..=3).for_each(|node| cluster.kill(node));
     cluster.restore(2, copy);
@@ -261,14 +261,14 @@ fn old_copy_does_not_outrank_a_log_that_retention_has_emptied() {
     send(&cluster, 0..3);
     let snapshot = cluster.storage(2).snapshot();
     send(&cluster, 3..6);
-    cluster.log(1).partition("t", 0).unwrap().delete_records(None).unwrap();
+    cluster.log(1).partition(("t", 0)).unwrap().delete_records(None).unwrap();
     cluster.run_for(OUTAGE);
     (1..=3).for_each(|node| cluster.kill(node));
     cluster.restore(2, snapshot);
     cluster.run_for(OUTAGE);
     start_nodes(&cluster, &[2, 3, 1]);
     assert_nothing_lost(&cluster, &[]);
-    assert_eq!(cluster.log(2).partition("t", 0).unwrap().log_end_offset(), Offset(6));
+    assert_eq!(cluster.log(2).partition(("t", 0)).unwrap().log_end_offset(), Offset(6));
 }
 
 #[test]
@@ -394,7 +394,7 @@ fn operator_can_elect_the_follower_that_kept_the_records() {
     let cluster = with_two_silent_losses();
     cluster.stop(1);
     cluster.stop(2);
-    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap().unwrap();
     start_nodes(&cluster, &[1, 2]);
     assert_eq!(cluster.isr("t", 0), [1, 2, 3]);
     for node in [1, 2] {
@@ -412,7 +412,7 @@ fn follower_saves_what_it_truncates_after_an_unclean_election() {
     cluster.stop(1);
     let segment = cluster.storage(1).contents("/log/t-0/00000000000000000000.log").unwrap();
     start_nodes(&cluster, &[2]);
-    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap().unwrap();
     start_nodes(&cluster, &[1]);
     assert_eq!(cluster.isr("t", 0), [1, 2]);
     assert_eq!(saved_segments(&cluster, 1), segment);

@@ -60,11 +60,11 @@ fn description_lists_unhealthy_partitions() {
 fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     let cluster = with_unequal_replicas();
     assert!(matches!(
-        cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0),
+        cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)),
         Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. }))
     ));
     assert!(matches!(
-        cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 1),
+        cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 1)),
         Err(Error::UnknownPartition { .. })
     ));
     (1..=2).for_each(|id| restart_and_join(&cluster, id));
@@ -72,9 +72,9 @@ fn election_chooses_the_longest_log_and_reports_the_lost_offsets() {
     assert_eq!(cluster.state("t", 0).leader, None);
 
     cluster.clog(2, 1, 3 * SECOND);
-    let loss = cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
+    let loss = cluster.log(1).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap().unwrap();
     assert_eq!((cluster.leader("t", 0), loss.first_offset, loss.end_offset), (2, Some(Offset(2)), None));
-    assert_eq!(cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0).unwrap(), None);
+    assert_eq!(cluster.log(1).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap(), None);
     send(&cluster, "d");
     send(&cluster, "e");
     restart_and_join(&cluster, 3);
@@ -102,7 +102,7 @@ fn loss_report_survives_restarts_until_the_latest_loss_is_acknowledged() {
     let cluster = with_unequal_replicas();
     let [older, newer] = [2, 1].map(|id| {
         restart_and_join(&cluster, id);
-        let loss = cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
+        let loss = cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap().unwrap();
         cluster.stop(id);
         loss
     });
@@ -134,7 +134,7 @@ fn election_times_out_without_a_controller() {
     let cluster = with_unequal_replicas();
     restart_and_join(&cluster, 1);
     cluster.kill(0);
-    let result = cluster.log(1).cluster().unwrap().elect_unclean_leader("t", 0);
+    let result = cluster.log(1).cluster().unwrap().elect_unclean_leader(("t", 0));
     assert!(
         matches!(result, Err(Error::Cluster(ClusterError::RequestTimedOut { .. }) | Error::TimedOut)),
         "{result:?}"
@@ -179,7 +179,7 @@ fn lost_markers_are_written_again_and_running_transactions_continue() {
     cluster.run_for(SECOND);
     cluster.stop(leader);
     restart_and_join(&cluster, follower);
-    cluster.log(0).cluster().unwrap().elect_unclean_leader("t", 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader(("t", 0)).unwrap().unwrap();
     assert_eq!(read_committed(&cluster), ["committed"]);
     running.commit().unwrap();
     assert_eq!(read_committed(&cluster), ["committed", "running"]);
@@ -199,7 +199,7 @@ fn transaction_that_the_coordinator_lost_is_aborted() {
     send(&cluster, "after");
     cluster.stop(leader);
     restart_and_join(&cluster, other);
-    cluster.log(0).cluster().unwrap().elect_unclean_leader(STATE_TOPIC, 0).unwrap().unwrap();
+    cluster.log(0).cluster().unwrap().elect_unclean_leader((STATE_TOPIC, 0)).unwrap().unwrap();
     restart_and_join(&cluster, leader);
     assert_eq!(read_committed(&cluster), ["after"]);
 }

@@ -258,7 +258,7 @@ impl Model {
                 self.record_round_start();
                 match self.partition.compact_all() {
                     Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
-                        assert!(!self.config.cleanup_policy.compacts())
+                        assert!(!self.config.get_cleanup_policy().compacts())
                     }
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),
                 }
@@ -321,7 +321,7 @@ impl Model {
             }
         }
         let removes_records = matches!(step, Step::Truncate { .. } | Step::AdvanceLogStart { .. });
-        let before = (!self.config.cleanup_policy.compacts() && !removes_records).then_some(self.records.len());
+        let before = (!self.config.get_cleanup_policy().compacts() && !removes_records).then_some(self.records.len());
         self.check();
         assert!(
             before.is_none_or(|before| before == self.records.len()),

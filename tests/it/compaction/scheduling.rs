@@ -73,11 +73,11 @@ fn dirtiest_partition_is_compacted_first() {
     let first = log.raw_partition("a", 0).unwrap();
     let second = log.raw_partition("a", 1).unwrap();
     fill(&first, 5, 50);
-    log.compact("a", 0).unwrap();
+    log.compact(("a", 0)).unwrap();
     fill(&first, 5, 10);
     fill(&second, 5, 50);
     fill(&log.raw_partition("b", 0).unwrap(), 5, 50);
-    assert!(matches!(log.compact("b", 0), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))));
+    assert!(matches!(log.compact(("b", 0)), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))));
     let mut order = Vec::new();
     for _ in 0..40 {
         for (index, partition) in [(0, &first), (1, &second)] {
@@ -162,7 +162,7 @@ fn failed_partition_is_reported_as_uncleanable() {
     assert_eq!(record_count(&partitions[1]), 50);
     run();
     assert_eq!(record_count(&partitions[1]), 50, "the partition must stay uncleanable until it is reopened");
-    log.reopen_partition("a", 1).unwrap();
+    log.reopen_partition(("a", 1)).unwrap();
     assert!(log.describe_topic("a").unwrap().uncleanable.is_empty());
     partitions[1].roll().unwrap();
     run();
@@ -180,8 +180,8 @@ fn failed_eligibility_check_is_reported_as_uncleanable() {
     for partition in &partitions {
         fill(partition, 50, 10);
     }
-    log.compact("a", 0).unwrap();
-    log.compact("a", 1).unwrap();
+    log.compact(("a", 0)).unwrap();
+    log.compact(("a", 1)).unwrap();
     for partition in &partitions {
         fill(partition, 1, 1);
     }
@@ -211,7 +211,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     let file = storage.create(path, 0).unwrap();
     file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 extra field\n")]).unwrap();
     let log = fixture.builder().open().unwrap();
-    log.compact("a", 0).unwrap();
+    log.compact(("a", 0)).unwrap();
     assert_eq!(record_count(&log.raw_partition("a", 0).unwrap()), 5);
     log.close().unwrap();
     assert_eq!(fixture.storage.contents(path).unwrap().trim_ascii_end(), b"0\n1\na 0 50");

@@ -60,7 +60,7 @@ fn last_async_commit_wins_across_epoch_changes() {
         for _ in 0..COMMITS {
             offset += 1;
             for partition in &assignment {
-                consumer.seek(&partition.topic, partition.partition, Offset(offset)).unwrap();
+                consumer.seek(partition, Offset(offset)).unwrap();
             }
             let successes = Arc::clone(&successes);
             consumer.commit_async(move |result| successes.lock().unwrap().push(result.is_ok()));

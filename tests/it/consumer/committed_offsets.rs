@@ -60,7 +60,7 @@ fn committed_offset_survives_close_and_crash(mode: Mode) {
         let mut consumer = fixture.member("orders").open().unwrap();
         assert_eq!(offsets(&fixture.join_and_drain(&mut consumer)), [2, 3, 4], "crashes: {crashes}");
         // The new leader epoch after the restart does not invalidate the offset.
-        assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
+        assert_eq!(consumer.position(("orders", 0)).unwrap().offset, Offset(5));
     }
 }
 
@@ -120,7 +120,7 @@ fn commits_explicit_offsets_with_metadata(mode: Mode) {
         [(("orders", 0).into(), with_metadata.clone())]
     );
     // The fetch position is unchanged, and the next commit overwrites the explicit offset.
-    assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(5));
+    assert_eq!(consumer.position(("orders", 0)).unwrap().offset, Offset(5));
     consumer.commit().unwrap();
     assert_eq!(committed_offset(&consumer, "orders", 0), Some(5));
     let oversized = CommittedOffset::from(Offset(1)).metadata("m".repeat(4097));
@@ -185,7 +185,7 @@ fn committed_epoch_detects_truncation() {
     let mut consumer = fixture.member("orders").offset_reset_policy(OffsetResetPolicy::Latest).open().unwrap();
     let error = consumer.poll(Duration::ZERO).unwrap_err();
     assert!(matches!(error, Error::LogTruncation { position: Offset(5), divergent_offset: Offset(2), .. }), "{error}");
-    consumer.seek("orders", 0, Offset(2)).unwrap();
+    consumer.seek(("orders", 0), Offset(2)).unwrap();
     assert_eq!(fixture.drain(&mut consumer).len(), 8);
 }
 
@@ -367,7 +367,7 @@ fn start_offset_error_affects_only_its_partition(mode: Mode) {
             // fails again.
             assert!(consumer.try_poll().is_ok() || fixture.is_remote());
         }
-        assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(3));
+        assert_eq!(consumer.position(("orders", 0)).unwrap().offset, Offset(3));
         fixture.clock.advance(Duration::from_millis(100));
     }
     consumer.pause(("orders", 1)).unwrap();
@@ -382,12 +382,12 @@ fn rejects_offsets_above_i64_max(mode: Mode) {
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     for too_large in [Offset(1 << 63), Offset(u64::MAX)] {
-        let result = consumer.seek("orders", 0, too_large);
+        let result = consumer.seek(("orders", 0), too_large);
         assert!(matches!(result, Err(Error::OffsetOutOfRange { requested, .. }) if requested == too_large));
         consumer.commit().unwrap();
         let result = consumer.commit_offsets([(("orders", 0), too_large)]);
         assert!(matches!(result, Err(Error::InvalidRecord { .. })), "{result:?}");
     }
-    consumer.seek("orders", 0, Offset(i64::MAX as u64)).unwrap();
+    consumer.seek(("orders", 0), Offset(i64::MAX as u64)).unwrap();
     consumer.commit().unwrap();
 }

@@ -189,7 +189,7 @@ fn blocked_alert_callback_does_not_delay_lingering_batches() {
     assert_eq!(alerted_rx.recv_timeout(Duration::from_secs(60)).unwrap().as_deref(), Some("taffrail-lag"));
     let producer = log.producer().linger(Duration::from_millis(5)).open().unwrap();
     let _delivery = producer.send("orders", Record::new("lingering")).unwrap();
-    wait_until("the batch is appended", || log.partition("orders", 0).unwrap().log_end_offset() == Offset(6));
+    wait_until("the batch is appended", || log.partition(("orders", 0)).unwrap().log_end_offset() == Offset(6));
     drop(release_tx);
 }
 

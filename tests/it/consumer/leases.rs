@@ -46,7 +46,7 @@ fn disconnected_consumer_stops_at_lease_expiry_and_resumes() {
             _ => {}
         }
     }
-    assert_eq!(first.position("orders", 0).unwrap().offset, Offset(total as u64));
+    assert_eq!(first.position(("orders", 0)).unwrap().offset, Offset(total as u64));
     assert!(first.commit().is_err());
     fixture.storage.clear_faults();
     let consumed = fixture.poll_for(&mut [&mut first, &mut second], 10);

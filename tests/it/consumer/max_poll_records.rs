@@ -66,7 +66,7 @@ fn polls_split_and_span_batches(mode: Mode) {
     let mut reader = fixture.log.reader().topics(["t"]).max_poll_records(4).open().unwrap();
     for expected in [0..4, 4..8, 8..12, 12..15] {
         let records = expect_poll(&fixture, &mut reader, expected.clone());
-        let position = reader.position("t", 0).unwrap();
+        let position = reader.position(("t", 0)).unwrap();
         assert_eq!((records.next_offset(), position.offset), (Offset(expected.end), Offset(expected.end)));
         assert!(position.leader_epoch.is_some());
     }
@@ -151,7 +151,7 @@ fn seek_discards_unreturned_records(mode: Mode) {
     let fixture = setup(mode, 1);
     let mut consumer = member(&fixture);
     expect_poll(&fixture, &mut consumer, 0..3);
-    consumer.seek("t", 0, Offset(5)).unwrap();
+    consumer.seek(("t", 0), Offset(5)).unwrap();
     expect_poll(&fixture, &mut consumer, 5..8);
     consumer.seek_to_beginning("t").unwrap();
     expect_poll(&fixture, &mut consumer, 0..3);
@@ -163,7 +163,7 @@ fn seeking_after_every_poll_starves_no_partition(mode: Mode) {
     let fixture = setup(mode, 2);
     let mut consumer = member(&fixture);
     let first = expect_poll(&fixture, &mut consumer, 0..3).partition();
-    consumer.seek("t", first, Offset(1)).unwrap();
+    consumer.seek(("t", first), Offset(1)).unwrap();
     assert_eq!(expect_poll(&fixture, &mut consumer, 0..3).partition(), 1 - first);
 }
 
@@ -174,7 +174,7 @@ fn pause_withholds_unreturned_records(mode: Mode) {
     consumer.pause(("t", first)).unwrap();
     let other = fixture.drain(&mut consumer);
     assert_eq!(other, (0..10).map(|offset| (format!("t-{}", 1 - first), offset)).collect::<Vec<_>>());
-    assert_eq!(consumer.position("t", first).unwrap().offset, Offset(3));
+    assert_eq!(consumer.position(("t", first)).unwrap().offset, Offset(3));
     consumer.resume("t").unwrap();
     assert_eq!(expect_poll(&fixture, &mut consumer, 3..6).partition(), first);
 }

@@ -132,10 +132,10 @@ impl RebalanceListener for SeekingListener {
         partitions: &[TopicPartition],
     ) -> Result<()> {
         for TopicPartition { topic, partition } in partitions {
-            assert_eq!(context.position(topic, *partition)?.offset, Offset(3), "expected the committed offset");
-            context.seek(topic, *partition, Offset(1))?;
+            assert_eq!(context.position((topic, *partition))?.offset, Offset(3), "expected the committed offset");
+            context.seek((topic, *partition), Offset(1))?;
         }
-        context.pause("orders", 1)
+        context.pause(("orders", 1))
     }
 
     fn on_partitions_revoked(
@@ -189,7 +189,7 @@ fn retained_partitions_keep_their_state(mode: Mode) {
     fixture.join_and_drain(&mut first);
     first.commit().unwrap();
     for partition in 0..4 {
-        first.seek("orders", partition, Offset(2)).unwrap();
+        first.seek(("orders", partition), Offset(2)).unwrap();
     }
     first.pause("orders").unwrap();
     let mut second = fixture.member("orders").open().unwrap();

@@ -51,7 +51,7 @@ fn deleted_topic_is_revoked_without_error(mode: Mode) {
     listener.take_events();
     fixture.log.delete_topic("bills").unwrap();
     assert!(fixture.drain(&mut consumer).is_empty());
-    assert!(matches!(consumer.seek("bills", 0, taffrail::Offset(0)), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(consumer.seek(("bills", 0), taffrail::Offset(0)), Err(Error::UnknownTopic { .. })));
     fixture.poll_for(&mut [&mut consumer], 8);
     assert_eq!(assigned_names(&consumer), ["orders-0"]);
 }
@@ -217,7 +217,7 @@ fn latest_reads_new_partitions_from_beginning_after_rejoin(mode: Mode) {
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], expected_records("orders-1", 2));
     assert!(consumer.member_id().is_some() && consumer.member_id() != old_member_id);
     // The original partition starts at its current end.
-    assert_eq!(consumer.position("orders", 0).unwrap().offset, Offset(4));
+    assert_eq!(consumer.position(("orders", 0)).unwrap().offset, Offset(4));
 }
 
 fn latest_reads_new_partitions_from_beginning_after_takeover(mode: Mode) {
@@ -253,7 +253,7 @@ fn manual_assignment_reads_recreated_topic_from_beginning(mode: Mode) {
         fixture.log.consumer("g").assign([("orders", 0)]).start_offset(StartOffset::Latest).open().unwrap();
     fixture.send("orders", 0, 1);
     assert!(fixture.drain(&mut consumer).is_empty());
-    consumer.seek("orders", 0, Offset(0)).unwrap();
+    consumer.seek(("orders", 0), Offset(0)).unwrap();
     consumer.seek_to_committed("orders").unwrap();
     assert!(fixture.drain(&mut consumer).is_empty());
     fixture.log.delete_topic("orders").unwrap();
@@ -275,5 +275,5 @@ fn start_time_applies_to_new_partitions(mode: Mode) {
     fixture.clock.advance(Duration::from_secs(5));
     fixture.send("orders", 1, 1);
     assert_eq!(fixture.poll_for(&mut [&mut consumer], 8)[0], [("orders-1".to_owned(), 2)]);
-    assert_eq!(consumer.position("orders", 2).unwrap().offset, Offset(2));
+    assert_eq!(consumer.position(("orders", 2)).unwrap().offset, Offset(2));
 }

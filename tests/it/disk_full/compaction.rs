@@ -39,7 +39,7 @@ fn append(log: &Log, topic: &str, value: &str) {
 fn assert_within_quota(disk: &Disk, log: &Log, max_bytes: u64) {
     disk.maintain(log);
     assert!(log.stats().unwrap().bytes <= max_bytes);
-    assert_eq!(log.partition("user", 0).unwrap().log_start_offset(), Offset(0));
+    assert_eq!(log.partition(("user", 0)).unwrap().log_start_offset(), Offset(0));
 }
 
 /// Writes `value` to the only key of the topic `state` in a transaction. The value `aborted` is not committed.
@@ -56,7 +56,7 @@ fn write_in_transaction(producer: &mut TransactionalProducer, value: &str) {
 
 /// Returns the committed records of the topic `state`, with `None` for a tombstone.
 fn state_values(log: &Log) -> Vec<Option<String>> {
-    let partition = log.partition("state", 0).unwrap();
+    let partition = log.partition(("state", 0)).unwrap();
     let mut values = Vec::new();
     let mut offset = partition.log_start_offset();
     while offset < partition.log_end_offset() {
@@ -195,9 +195,9 @@ fn markers_that_were_compacted_before_a_restart_do_not_fill_the_quota() {
         for _ in 0..120 {
             write_in_transaction(&mut producer, "committed");
         }
-        log.partition("state", 0).unwrap().roll().unwrap();
+        log.partition(("state", 0)).unwrap().roll().unwrap();
         for _ in 0..2 {
-            log.compact("state", 0).unwrap();
+            log.compact(("state", 0)).unwrap();
         }
         log.close().unwrap();
         let log = open(&disk, SMALL_QUOTA, policy);
@@ -301,7 +301,7 @@ fn partition_that_cannot_be_compacted_is_rolled_only_once() {
     let disk = Disk::in_memory(32);
     let log = open(&disk, MIB, QuotaPolicy::RejectWrites);
     log.create_topic("state", compacted()).unwrap();
-    let partition = log.partition("state", 0).unwrap();
+    let partition = log.partition(("state", 0)).unwrap();
     log.set_topic_config("state", compacted().min_compaction_lag(Duration::from_secs(3600))).unwrap();
     send_until_full(&log, "state");
     for _ in 0..5 {
@@ -365,7 +365,7 @@ fn every_node_of_a_cluster_compacts_to_stay_within_its_quota() {
         }
         cluster.run_until("all replicas are in sync", || cluster.isr("state", 0).len() == 3);
         for node in 1..=3 {
-            assert!(cluster.log(node).stats().unwrap().bytes <= quota.max_bytes);
+            assert!(cluster.log(node).stats().unwrap().bytes <= quota.get_max_bytes());
             assert_eq!(cluster.values(node, "user", 0), ["first"]);
         }
     }
@@ -393,7 +393,7 @@ fn concurrent_writers_never_reach_the_quota_with_background_threads() {
             }
         });
         wait_until("the log is within its quota", || log.stats().unwrap().bytes <= MIB);
-        assert_eq!(log.partition("user", 0).unwrap().log_start_offset(), Offset(0));
+        assert_eq!(log.partition(("user", 0)).unwrap().log_start_offset(), Offset(0));
         assert!(log.background_errors().is_empty());
     }
 }

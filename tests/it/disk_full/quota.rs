@@ -31,7 +31,7 @@ fn writes_are_rejected_until_records_are_deleted() {
     disk.maintain(&log);
     let error = send(&log, "b", 1).unwrap_err();
     assert!(error.to_string().contains("disk quota of 8388608 bytes"), "{error}");
-    log.partition("a", 0).unwrap().delete_records(Some(Offset(40))).unwrap();
+    log.partition(("a", 0)).unwrap().delete_records(Some(Offset(40))).unwrap();
     send(&log, "b", 20).unwrap();
     fill(&log, "b");
     log.delete_topic("a").unwrap();
@@ -51,7 +51,7 @@ fn offsets_and_transactions_can_be_committed_at_the_quota() {
     }
     transaction.commit().unwrap();
     disk.maintain(&log);
-    assert_eq!(log.partition("t", 0).unwrap().last_stable_offset(), Offset(2));
+    assert_eq!(log.partition(("t", 0)).unwrap().last_stable_offset(), Offset(2));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn oldest_segments_of_any_topic_are_deleted_first() {
         disk.maintain(&log);
     }
     assert!((QUOTA - MIB..=QUOTA).contains(&log.stats().unwrap().bytes));
-    assert_eq!(log.partition("a", 0).unwrap().log_start_offset(), Offset(0));
+    assert_eq!(log.partition(("a", 0)).unwrap().log_start_offset(), Offset(0));
 }
 
 #[test]
@@ -73,14 +73,14 @@ fn writes_are_rejected_while_nothing_can_be_deleted() {
     let compacted = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact);
     log.set_topic_config("b", compacted).unwrap();
     send(&log, "b", 1).unwrap();
-    let pin = log.partition("a", 0).unwrap().pin(Offset(0)).unwrap();
+    let pin = log.partition(("a", 0)).unwrap().pin(Offset(0)).unwrap();
     send(&log, "a", 150).unwrap();
     disk.maintain(&log);
     assert!(send(&log, "a", 1).unwrap_err().is_disk_full());
     drop(pin);
     disk.maintain(&log);
     send(&log, "a", 50).unwrap();
-    assert_eq!(log.partition("b", 0).unwrap().log_start_offset(), Offset(0));
+    assert_eq!(log.partition(("b", 0)).unwrap().log_start_offset(), Offset(0));
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn assert_usable(disk: &Disk, free_bytes: u64) {
 
     disk.fill(0);
     let log = disk.open();
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.partition(("t", 0)).unwrap();
     assert!(partition.recovery().clean_shutdown);
     assert_eq!(committed_offset(&log.consumer("g").subscribe(["t"]).open().unwrap(), "t", 0), Some(10));
     disk.fill(0);
@@ -146,7 +146,7 @@ fn log_without_reserve_opens_and_deletes_records(disk: &Disk) {
     disk.fill(0);
     let log = disk.open();
     disk.fill(0);
-    assert_eq!(log.partition("t", 0).unwrap().delete_records(Some(Offset(200))).unwrap(), Offset(200));
+    assert_eq!(log.partition(("t", 0)).unwrap().delete_records(Some(Offset(200))).unwrap(), Offset(200));
     send(&log, "t", 20).unwrap();
     log.close().unwrap();
     assert!(disk.open().recovery_problems().is_empty());
@@ -191,13 +191,13 @@ fn topic_creation_on_a_full_disk_does_not_prevent_opening(disk: &Disk) {
 
     disk.fill(0);
     let log = disk.open();
-    assert_eq!(log.describe_topic("t").unwrap().config.partitions, 1);
+    assert_eq!(log.describe_topic("t").unwrap().config.get_partitions(), 1);
     log.delete_topic("t").unwrap();
     disk.maintain(&log);
     send(&log, "new", 1).unwrap();
 
     log.close().unwrap();
-    assert!(disk.open().partition("new", 0).unwrap().recovery().clean_shutdown);
+    assert!(disk.open().partition(("new", 0)).unwrap().recovery().clean_shutdown);
 }
 
 fn offset_commits_leave_room_to_delete_a_topic(disk: &Disk) {
@@ -238,7 +238,7 @@ fn log_is_read_and_backed_up_on_a_read_only_mount() {
     let mounted = Command::new("mount").args(["-o", "bind,ro"]).arg(disk.path("log")).arg(view.path()).status();
     assert!(mounted.unwrap().success());
     let result = Log::open_read_only(&view).and_then(|log| {
-        let records = log.partition("t", 0)?.read(ReadOptions::new())?.records().count();
+        let records = log.partition(("t", 0))?.read(ReadOptions::new())?.records().count();
         Ok((records, log.lag("g")?.total.records, log.backup(&backup)?.missing_partitions.len()))
     });
     let is_writable = std::fs::write(view.path().join("file"), "").is_ok();
@@ -299,13 +299,13 @@ fn log_opens_on_a_full_disk_after_a_crash() {
         let log = open(&storage);
         log.create_topic("t", topic()).unwrap();
         send_until_full(&log, "t");
-        let end = log.partition("t", 0).unwrap().log_end_offset();
+        let end = log.partition(("t", 0)).unwrap().log_end_offset();
 
         let storage = if seed < 2 { storage.kill() } else { storage.crash(seed) };
         storage.set_capacity(Some(storage.used_bytes()));
         let log = open(&storage);
         assert!(log.recovery_problems().is_empty());
-        assert!(log.partition("t", 0).unwrap().delete_records(None).unwrap() >= end);
+        assert!(log.partition(("t", 0)).unwrap().delete_records(None).unwrap() >= end);
         send(&log, "t", 20).unwrap();
     }
 }

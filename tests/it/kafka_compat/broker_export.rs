@@ -166,10 +166,10 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     for topic in ["t", "compacted", "emptied"] {
         append_numbers(&log, topic, 0..30);
     }
-    log.partition("t", 0).unwrap().delete_records(Some(Offset(10))).unwrap();
-    log.partition("emptied", 0).unwrap().delete_records(None).unwrap();
-    log.partition("compacted", 0).unwrap().roll().unwrap();
-    log.compact("compacted", 0).unwrap();
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(10))).unwrap();
+    log.partition(("emptied", 0)).unwrap().delete_records(None).unwrap();
+    log.partition(("compacted", 0)).unwrap().roll().unwrap();
+    log.compact(("compacted", 0)).unwrap();
     let id = log.describe_topic("t").unwrap().id;
     log.close().unwrap();
 
@@ -185,11 +185,11 @@ fn records_keep_their_offsets_and_the_log_is_unchanged() {
     let copy = open_exported(&storage.crash(1));
     assert_eq!(copy.describe_topic("t").unwrap().id, id);
     for (topic, start, values) in [("t", 10, 10..30), ("compacted", 0, 20..30), ("emptied", 30, 30..30)] {
-        let partition = copy.partition(topic, 0).unwrap();
+        let partition = copy.partition((topic, 0)).unwrap();
         assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(start), Offset(30)), "{topic}");
         assert_eq!(values_below(&copy, topic, 0, Offset::MAX), numbers(values));
     }
-    assert_eq!(copy.partition("t", 1).unwrap().log_end_offset(), Offset::ZERO);
+    assert_eq!(copy.partition(("t", 1)).unwrap().log_end_offset(), Offset::ZERO);
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn open_transactions_are_aborted_with_their_offsets() {
     let report = export(&storage);
     assert_eq!((report.aborted_partitions.len(), report.groups.len()), (1, 0));
     let copy = open_exported(&storage);
-    assert_eq!(copy.partition("t", 0).unwrap().last_stable_offset(), Offset(5));
+    assert_eq!(copy.partition(("t", 0)).unwrap().last_stable_offset(), Offset(5));
     append_numbers(&copy, "t", 1..2);
     assert_eq!(values_below(&copy, "t", 0, Offset::MAX), numbers(0..2));
 }
@@ -271,7 +271,7 @@ fn transaction_whose_marker_was_lost_is_left_out() {
 fn corrupt_log_start_checkpoint_is_rejected() {
     let (storage, log) = log_with_topic(TopicConfig::new());
     append_numbers(&log, "t", 0..3);
-    log.partition("t", 0).unwrap().delete_records(Some(Offset(2))).unwrap();
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(2))).unwrap();
     log.close().unwrap();
     storage.set_contents(Path::new(DIRECTORY).join("log-start-offset-checkpoint"), b"0\n1\nt 0").unwrap();
     format_broker(&storage);
@@ -302,7 +302,7 @@ fn pipeline_is_consistent_wherever_it_stopped() {
         let copy = open_exported(state);
         // The coordinator of the copy has not had to end any transaction.
         for (name, end) in &report.end_offsets {
-            let partition = copy.partition(&name.topic, name.partition).unwrap();
+            let partition = copy.partition((&name.topic, name.partition)).unwrap();
             assert_eq!((partition.last_stable_offset(), partition.log_end_offset()), (*end, *end), "{name}");
         }
         assert_eq!(check_restored(&copy), recovered);

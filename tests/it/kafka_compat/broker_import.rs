@@ -230,7 +230,7 @@ fn settings_are_carried_over_or_reported() {
         assert_eq!(config(&log, "orders"), base().partitions(3).retention(Retention::forever().age(30 * DAY)));
         assert_eq!(config(&log, "payments"), base());
         assert_eq!(config(&log, "recreated"), base().cleanup_policy(CleanupPolicy::CompactAndDelete));
-        assert_eq!(config(&log, "profiles").partition.cleanup_policy, CleanupPolicy::Compact);
+        assert_eq!(config(&log, "profiles").get_cleanup_policy(), CleanupPolicy::Compact);
         assert_internal_topics_have_default_settings(&log);
     }
 }
@@ -244,7 +244,7 @@ fn flush_limits_are_imported_and_defaults_are_not_reported() {
     assert!(skipped.iter().all(|each| each.topic != "payments" || each.name == "retention.ms"), "{skipped:?}");
     assert!(skipped[0].reason.contains("segment.ms"), "{skipped:?}");
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(config(&log, "payments").partition_config().durability, taffrail::config::Durability::Sync);
+    assert_eq!(config(&log, "payments").partition_config().get_durability(), taffrail::config::Durability::Sync);
 }
 
 #[test]
@@ -260,11 +260,11 @@ fn unusual_settings_do_not_delete_records() {
     append_setting(&storage, "payments", "retention.ms", "1");
     assert_eq!(import(&storage).unwrap().skipped_settings[0].name, "min.insync.replicas");
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(config(&log, "orders").partition.timestamp_type, TimestampType::LogAppendTime);
-    assert_eq!(config(&log, "orders").partition.retention, Retention::forever());
-    assert_eq!(config(&log, "payments").partition.retention, Retention::forever());
-    assert!(config(&log, "profiles").partition.min_compaction_lag > 100_000 * DAY);
-    log.compact("profiles", 0).unwrap();
+    assert_eq!(config(&log, "orders").get_timestamp_type(), TimestampType::LogAppendTime);
+    assert_eq!(config(&log, "orders").get_retention(), &Retention::forever());
+    assert_eq!(config(&log, "payments").get_retention(), &Retention::forever());
+    assert!(config(&log, "profiles").get_min_compaction_lag() > 100_000 * DAY);
+    log.compact(("profiles", 0)).unwrap();
 }
 
 #[test]
@@ -275,8 +275,8 @@ fn settings_without_an_effect_are_imported() {
     append_setting(&storage, "orders", "message.timestamp.before.max.ms", "86400000");
     import(&storage).unwrap();
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(config(&log, "profiles").partition.retention.age, Some(365 * DAY));
-    assert_eq!(config(&log, "orders").partition.max_timestamp_before, Some(DAY));
+    assert_eq!(config(&log, "profiles").get_retention().get_age(), Some(365 * DAY));
+    assert_eq!(config(&log, "orders").get_max_timestamp_before(), Some(DAY));
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn missing_mismatched_out_of_sync_and_corrupt_partitions_are_reported() {
     assert_eq!(report.out_of_sync_partitions, [TopicPartition::from(("payments", 0))]);
     assert_eq!(report.recovery_problems.iter().map(|(name, _)| name.to_string()).collect::<Vec<_>>(), ["orders-0"]);
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!((config(&log, "orders").partitions, committed_offsets(&log)), (3, [3, 4]));
+    assert_eq!((config(&log, "orders").get_partitions(), committed_offsets(&log)), (3, [3, 4]));
 }
 
 #[test]

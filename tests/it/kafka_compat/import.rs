@@ -75,7 +75,7 @@ fn imported_topic_is_retained_until_configured() {
     run_maintenance(&log, &clock);
     assert_eq!(partition.log_start_offset(), Offset(0), "retention must not apply to an imported topic");
     assert!(
-        matches!(log.compact("orders", 0), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))),
+        matches!(log.compact(("orders", 0)), Err(Error::Request(RequestError::CleanupPolicyMismatch { .. }))),
         "an imported topic must not be compacted"
     );
     assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (Offset(0), Offset(355)));
@@ -84,7 +84,7 @@ fn imported_topic_is_retained_until_configured() {
     let (log, clock) = open_in_far_future(directory.path());
     let reloaded = log.describe_topic("orders").unwrap();
     assert!(reloaded.imported && reloaded.id == description.id);
-    let partition = log.partition("orders", 0).unwrap();
+    let partition = log.partition(("orders", 0)).unwrap();
     assert!(partition.recovery().clean_shutdown && !partition.recovery().imported);
     assert_eq!(partition.leader_epoch(), LeaderEpoch(6), "clean shutdowns must preserve the leader epoch");
     run_maintenance(&log, &clock);
@@ -270,7 +270,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
     assert!(unmanaged_files(&before).contains(&".lock".to_owned()) && unmanaged_files(&before).len() >= 2);
     let uninterrupted = before.snapshot();
     let log = open_log(&uninterrupted).unwrap();
-    let recovered_cleanly = log.partition("orders", 0).unwrap().recovery().clean_shutdown;
+    let recovered_cleanly = log.partition(("orders", 0)).unwrap().recovery().clean_shutdown;
     assert_eq!(recovered_cleanly, closed_cleanly, "the partition's own clean-shutdown file must be honored");
     drop(log);
     let operations = {
@@ -448,7 +448,7 @@ fn deleted_topic_leftovers_do_not_affect_other_topics() {
     let log = Log::open(&path).unwrap();
     std::fs::create_dir(path.join("orders-1/notes")).unwrap();
     log.delete_topic("orders").unwrap();
-    assert!(log.partition("bills", 0).is_ok());
+    assert!(log.partition(("bills", 0)).is_ok());
     log.close().unwrap();
     assert_eq!(Log::open(&path).unwrap().list_topics(), ["bills"]);
     assert!(path.join("orders-1/notes").exists());

@@ -48,7 +48,7 @@ fn log_with_segments(segments: &[(u64, Vec<u8>)]) -> MemoryStorage {
 }
 
 fn read_only(storage: &MemoryStorage, start: u64) -> taffrail::Result<Vec<u64>> {
-    let mut partition = builder(storage, "data").open_read_only()?.partition("t", 0)?;
+    let mut partition = builder(storage, "data").open_read_only()?.partition(("t", 0))?;
     partition.seek(Offset(start));
     let mut offsets = Vec::new();
     loop {
@@ -159,7 +159,7 @@ fn replacement_survives_a_power_loss_at_every_operation() {
     for operation in 0.. {
         let storage = original.snapshot();
         storage.crash_at(operation);
-        let has_opened = builder(&storage, "data").open().is_ok_and(|log| log.partition("t", 0).is_ok());
+        let has_opened = builder(&storage, "data").open().is_ok_and(|log| log.partition(("t", 0)).is_ok());
         assert_opens_with(&storage.crash(operation), "data", &[1, 11, 12, 21, 22, 31, 32, 33, 34]);
         if has_opened {
             break;

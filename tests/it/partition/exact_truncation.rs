@@ -415,7 +415,7 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
             let storage = writer.storage.kill();
             let builder = |path| Log::builder(path).storage(storage.shared()).background_threads(false);
             let log = builder("data").open_read_only().unwrap();
-            let mut reader = log.partition("t", 0).unwrap();
+            let mut reader = log.partition(("t", 0)).unwrap();
             let everything = ReadOptions::new().up_to(ReadLimit::LogEnd);
             let fetched = reader.read(everything).unwrap();
             let values: Vec<_> = fetched.records().map(|record| record.value_str().unwrap().to_owned()).collect();
@@ -424,7 +424,7 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
             let restored = builder("backup").disk_reserve_bytes(0).open().unwrap();
             assert_eq!(values_below(&restored, "t", 0, Offset::MAX), values, "step {step}");
             if is_complete {
-                assert_eq!(read_values(&mut log.partition("t", 0).unwrap(), 1).unwrap(), expected);
+                assert_eq!(read_values(&mut log.partition(("t", 0)).unwrap(), 1).unwrap(), expected);
                 break;
             }
         }

@@ -49,7 +49,7 @@ fn waits_time_out_while_a_sync_blocks() {
     assert_eq!(delivery.wait_timeout(Duration::MAX).unwrap().unwrap().offset, Offset(1));
     producer.flush_timeout(WATCHDOG).unwrap().unwrap();
     producer.flush_timeout(Duration::ZERO).expect("nothing is left to wait for").unwrap();
-    assert_eq!(log.partition("t", 0).unwrap().log_end_offset(), Offset(2));
+    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(2));
 }
 
 #[test]

@@ -72,13 +72,13 @@ fn partition_error_repeats_without_blocking_others(mode: Mode) {
         (0..3).for_each(|_| append(&fixture, "t", partition, 1));
     }
     let mut reader = fixture.log.reader().topics(["t"]).max_bytes(1).open().unwrap();
-    reader.seek("t", 1, Offset(40)).unwrap();
+    reader.seek(("t", 1), Offset(40)).unwrap();
     for _ in 0..2 {
         assert_eq!(partition_of(poll_once(&fixture, &mut reader).unwrap()).1, 0);
         assert!(is_out_of_range(&poll_once(&fixture, &mut reader).unwrap_err(), 40, 0, 3));
         assert_eq!(partition_of(poll_once(&fixture, &mut reader).unwrap()).1, 2);
     }
-    reader.seek("t", 1, Offset(2)).unwrap();
+    reader.seek(("t", 1), Offset(2)).unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-1"), [2]);
 }
 
@@ -91,12 +91,12 @@ fn applies_offset_reset_policy(mode: Mode) {
         [(OffsetResetPolicy::Earliest, (10..20).collect()), (OffsetResetPolicy::Latest, Vec::new())]
     {
         let mut reader = fixture.log.reader().topics(["t"]).offset_reset_policy(policy).open().unwrap();
-        reader.seek("t", 0, Offset(4)).unwrap();
+        reader.seek(("t", 0), Offset(4)).unwrap();
         assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), expected, "{policy:?}");
-        assert_eq!(reader.position("t", 0).unwrap().offset, Offset(20));
+        assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(20));
     }
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, Offset(4)).unwrap();
+    reader.seek(("t", 0), Offset(4)).unwrap();
     for _ in 0..2 {
         assert!(is_out_of_range(&poll_once(&fixture, &mut reader).unwrap_err(), 4, 10, 20));
     }
@@ -120,7 +120,7 @@ fn corrupt_batch_fails_until_skipped_by_seek(mode: Mode) {
             other => panic!("{other:?}"),
         }
     }
-    reader.seek("t", 0, Offset(4)).unwrap();
+    reader.seek(("t", 0), Offset(4)).unwrap();
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), Some(("t".to_owned(), 0, vec![4, 5])));
 }
 
@@ -132,7 +132,7 @@ fn paused_partitions_are_not_fetched(mode: Mode) {
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
     reader.pause(("t", 0)).unwrap();
     assert_eq!(fixture.drain(&mut reader), [("t-1".to_owned(), 0)]);
-    reader.seek("t", 1, Offset(9)).unwrap();
+    reader.seek(("t", 1), Offset(9)).unwrap();
     reader.pause(PartitionSelector::All).unwrap();
     assert_eq!(fixture.drain(&mut reader), []);
     reader.resume(("t", 0)).unwrap();
@@ -152,7 +152,7 @@ fn skips_aborted_records_within_one_poll(mode: Mode) {
     let mut reader = fixture.log.reader().topics(["t"]).max_bytes(1).open().unwrap();
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), Some(("t".to_owned(), 0, vec![60, 61])));
     assert_eq!(poll_once(&fixture, &mut reader).unwrap(), None);
-    assert_eq!(reader.position("t", 0).unwrap().offset, Offset(63));
+    assert_eq!(reader.position(("t", 0)).unwrap().offset, Offset(63));
 
     let uncommitted_reader = fixture.log.reader().topics(["t"]).isolation_level(IsolationLevel::ReadUncommitted).open();
     assert_eq!(fixture.drain(&mut uncommitted_reader.unwrap()).len(), 42);
@@ -164,7 +164,7 @@ fn poll_fetches_after_an_offset_reset_even_if_its_timeout_has_expired(mode: Mode
     append(&fixture, "t", 0, 1);
     let mut reader =
         fixture.log.reader().topics(["t"]).offset_reset_policy(OffsetResetPolicy::Earliest).open().unwrap();
-    reader.seek("t", 0, Offset(9)).unwrap();
+    reader.seek(("t", 0), Offset(9)).unwrap();
     assert_eq!(fixture.poll(&mut reader).unwrap().next_offset(), Offset(1));
 }
 

@@ -52,7 +52,7 @@ fn starts_at_configured_offset(mode: Mode) {
     ];
     for (start, first) in starts {
         let mut reader = fixture.log.reader().topics(["t"]).start_offset(start).open().unwrap();
-        assert_eq!(reader.position("t", 0).unwrap(), Offset(first).into(), "{start:?}");
+        assert_eq!(reader.position(("t", 0)).unwrap(), Offset(first).into(), "{start:?}");
         assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), (first..20).collect::<Vec<_>>(), "{start:?}");
     }
 }
@@ -87,7 +87,7 @@ fn unmatched_timestamp_does_not_skip_open_transaction(mode: Mode) {
 fn seeks_to_offset_time_and_beginning(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, Offset(18)).unwrap();
+    reader.seek(("t", 0), Offset(18)).unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [18, 19]);
     reader.seek_to_time(("t", 0), Timestamp(117)).unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [17, 18, 19]);
@@ -119,13 +119,13 @@ fn earliest_is_resolved_by_first_fetch(mode: Mode) {
 fn position_carries_epoch_of_last_record(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).max_bytes(1).open().unwrap();
-    assert_eq!(reader.position("t", 0).unwrap(), Offset(0).into());
+    assert_eq!(reader.position(("t", 0)).unwrap(), Offset(0).into());
     poll_once(&fixture, &mut reader).unwrap();
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(1, 0));
+    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(1, 0));
     fixture.drain(&mut reader);
-    assert_eq!(reader.position("t", 0).unwrap(), position_at(20, 0));
+    assert_eq!(reader.position(("t", 0)).unwrap(), position_at(20, 0));
     let mut resumed = fixture.log.reader().topics(["t"]).open().unwrap();
-    resumed.seek("t", 0, position_at(20, 0)).unwrap();
+    resumed.seek(("t", 0), position_at(20, 0)).unwrap();
     append(&fixture, "t", 0, 1);
     assert_eq!(offsets(&fixture.drain(&mut resumed), "t-0"), [20]);
 }
@@ -133,12 +133,12 @@ fn position_carries_epoch_of_last_record(mode: Mode) {
 fn unknown_epoch_is_reported_as_truncation(mode: Mode) {
     let fixture = fixture_with_20_records(mode);
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, position_at(7, 4)).unwrap();
+    reader.seek(("t", 0), position_at(7, 4)).unwrap();
     assert!(matches!(
         poll_once(&fixture, &mut reader),
         Err(Error::LogTruncation { position: Offset(7), divergent_offset: Offset(7), .. })
     ));
-    reader.seek("t", 0, position_at(30, 4)).unwrap();
+    reader.seek(("t", 0), position_at(30, 4)).unwrap();
     assert!(matches!(
         poll_once(&fixture, &mut reader),
         Err(Error::LogTruncation { position: Offset(30), divergent_offset: Offset(20), .. })
@@ -155,13 +155,13 @@ fn rejects_unknown_and_unassigned_partitions(mode: Mode) {
     assert!(matches!(fixture.log.reader().open(), Err(Error::InvalidConfig { setting: "topics", .. })));
 
     let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
-    let result = reader.seek("other", 0, Offset(0));
+    let result = reader.seek(("other", 0), Offset(0));
     assert!(matches!(
         result,
         Err(Error::Request(RequestError::NotAssigned { topic, partition: Some(0), .. })) if topic == "other"
     ));
-    assert!(matches!(reader.seek("nothing", 0, Offset(0)), Err(Error::UnknownTopic { .. })));
-    assert!(matches!(reader.position("t", 3), Err(Error::UnknownPartition { partition: 3, .. })));
+    assert!(matches!(reader.seek(("nothing", 0), Offset(0)), Err(Error::UnknownTopic { .. })));
+    assert!(matches!(reader.position(("t", 3)), Err(Error::UnknownPartition { partition: 3, .. })));
     assert!(matches!(reader.pause("other"), Err(Error::Request(RequestError::NotAssigned { partition: None, .. }))));
     assert!(matches!(reader.seek_to_end("nothing"), Err(Error::UnknownTopic { .. })));
 }

@@ -40,7 +40,7 @@ fn added_partitions_are_read_from_beginning(mode: Mode) {
     assert_eq!(assignment(&reader), ["t-0", "t-1", "t-2"]);
     assert_eq!(fixture.drain(&mut partition_reader), [("t-0".to_owned(), 0)]);
     assert_eq!(assignment(&partition_reader), ["t-0"]);
-    reader.seek("t", 2, Offset(1)).unwrap();
+    reader.seek(("t", 2), Offset(1)).unwrap();
     fixture.log.add_partitions("t", 4).unwrap();
     reader.pause(("t", 3)).unwrap();
 }

@@ -60,7 +60,7 @@ fn filled_log() -> (MemoryStorage, Log) {
     let state = log.raw_partition("state", 0).unwrap();
     append_keys(&state, &["a", "b", "a"]);
     state.roll().unwrap();
-    log.compact("state", 0).unwrap();
+    log.compact(("state", 0)).unwrap();
     append_keys(&state, &["c", "d"]);
     state.roll().unwrap();
     append_keys(&state, &["e"]);
@@ -101,7 +101,7 @@ fn read_only_contents(storage: &MemoryStorage, directory: &str) -> Result<Vec<Ve
     let log = builder(storage, directory).open_read_only()?;
     let mut contents = Vec::new();
     for topic in TOPICS {
-        let mut partition = log.partition(topic, 0)?;
+        let mut partition = log.partition((topic, 0))?;
         contents.push(read(partition.status()?.log_start_offset, |_, options| partition.read(options))?);
     }
     Ok(contents)
@@ -194,8 +194,8 @@ fn deleted_directory_of_a_new_partition_is_reported() {
     assert!(open_contents(&repaired, "data").is_some());
 
     for _ in 0..2 {
-        assert!(builder(&storage, "data").open().unwrap().partition("state", 0).unwrap().is_offline());
+        assert!(builder(&storage, "data").open().unwrap().partition(("state", 0)).unwrap().is_offline());
     }
-    builder(&storage, "data").open().unwrap().partition("state", 0).unwrap().acknowledge_corruption().unwrap();
+    builder(&storage, "data").open().unwrap().partition(("state", 0)).unwrap().acknowledge_corruption().unwrap();
     assert!(open_contents(&storage, "data").is_some());
 }

@@ -66,7 +66,7 @@ fn filled_log(config: TopicConfig, policy: CleanupPolicy) -> (MemoryStorage, Log
             append(&partition, keys);
         }
         partition.roll().unwrap();
-        log.compact("t", 0).unwrap();
+        log.compact(("t", 0)).unwrap();
     } else {
         append(&partition, 0..3);
         partition.roll().unwrap();
@@ -131,7 +131,7 @@ fn read_live(partition: &Partition, start: u64) -> (Records, Option<Error>) {
 }
 
 fn read_only(storage: &MemoryStorage, directory: &str, start: u64) -> (Records, Option<Error>) {
-    let mut partition = builder(storage, directory).open_read_only().unwrap().partition("t", 0).unwrap();
+    let mut partition = builder(storage, directory).open_read_only().unwrap().partition(("t", 0)).unwrap();
     partition.seek(Offset(start));
     read(start, |_| partition.read(ReadOptions::new()))
 }
@@ -202,7 +202,7 @@ impl Case<'_> {
         // The keys that are not compacted yet are unique, so a compaction has nothing to remove.
         // The flipped bit may make either call fail.
         let _ = partition.roll();
-        let _ = log.compact("t", 0);
+        let _ = log.compact(("t", 0));
         self.check_read("a compacted log", 0, read_live(&partition, 0));
     }
 
@@ -320,6 +320,6 @@ fn last_unsynced_batch_keeps_its_offsets_if_the_log_was_never_compacted() {
     storage.flip_bit("data/t-0/00000000000000000000.log", BATCH_BYTES + 4, 0).unwrap();
 
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(log.partition("t", 0).unwrap().log_end_offset(), Offset(2));
-    assert!(log.partition("t", 0).unwrap().recovery().truncated_tail.is_some());
+    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(2));
+    assert!(log.partition(("t", 0)).unwrap().recovery().truncated_tail.is_some());
 }

@@ -126,7 +126,7 @@ fn tolerated_missing_segment_is_not_mistaken_for_a_compacted_range() {
     for _ in 0..2 {
         let log = open(&storage, CorruptionPolicy::Tolerate);
         let partition = log.raw_partition("t", 0).unwrap();
-        assert!(matches!(log.compact("t", 0), Err(Error::Corrupt { .. })));
+        assert!(matches!(log.compact(("t", 0)), Err(Error::Corrupt { .. })));
         assert!(
             matches!(wal::offsets(&partition), Err(Error::Corrupt { offsets, .. }) if offsets == (Offset(4)..Offset(8)))
         );
@@ -166,7 +166,7 @@ fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
             open(&storage, CorruptionPolicy::Offline).close().unwrap();
         }
         let log = open(&storage, CorruptionPolicy::Offline);
-        log.partition("t", 0).unwrap().acknowledge_corruption().unwrap();
+        log.partition(("t", 0)).unwrap().acknowledge_corruption().unwrap();
         assert_eq!(wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap(), [0, 1, 2, 3, 8, 9, 10, 11]);
         log.close().unwrap();
         assert_verifies(&storage, "data", "after the loss was acknowledged");
@@ -180,7 +180,7 @@ fn crash_while_a_loss_is_recorded_or_acknowledged_does_not_make_its_record_look_
     Damage::Delete.apply(&original, segment_path(4));
     let run = |storage: &MemoryStorage| {
         let log = Log::builder("data").storage(storage.shared()).background_threads(false).open()?;
-        log.partition("t", 0)?.acknowledge_corruption()
+        log.partition(("t", 0))?.acknowledge_corruption()
     };
     for operation in 0.. {
         let storage = original.snapshot();
@@ -188,7 +188,7 @@ fn crash_while_a_loss_is_recorded_or_acknowledged_does_not_make_its_record_look_
         let result = run(&storage);
         let killed = storage.kill();
         for survivor in [killed.snapshot().crash(operation), killed] {
-            let report = open(&survivor, CorruptionPolicy::Offline).partition("t", 0).unwrap().recovery();
+            let report = open(&survivor, CorruptionPolicy::Offline).partition(("t", 0)).unwrap().recovery();
             assert!(report.corrupt_ranges.iter().all(|range| !range.path.ends_with(FINDINGS_FILE)), "{operation}");
         }
         if result.is_ok() {
@@ -267,7 +267,7 @@ fn open_reads_no_sealed_segment_but_verify_does() {
     assert!(
         !storage.history().iter().any(|step| step.kind == OperationKind::Read && step.path.ends_with(segment_path(4)))
     );
-    assert_eq!(log.partition("t", 0).unwrap().verify().unwrap().len(), 1);
+    assert_eq!(log.partition(("t", 0)).unwrap().verify().unwrap().len(), 1);
     log.close().unwrap();
     assert_offline_until_acknowledged(&storage, 4..5);
 }

@@ -151,8 +151,8 @@ impl Model {
     fn compact_first_partition(&mut self, log: &Log) -> Result<()> {
         let last = *self.required[0].last().unwrap();
         self.required[0] = [last].into();
-        log.partition("t", 0)?.roll()?;
-        log.compact("t", 0)?;
+        log.partition(("t", 0))?.roll()?;
+        log.compact(("t", 0))?;
         self.allowed[0] = self.allowed[0].split_off(&last);
         Ok(())
     }
@@ -241,7 +241,7 @@ fn run_workload(log: Log, model: &mut Model) -> Result<()> {
     model.delete_all_records(&log, 1)?;
     model.compact_first_partition(&log)?;
     model.rounds(&log, 2)?;
-    log.reopen_partition("t", 2)?;
+    log.reopen_partition(("t", 2))?;
     model.rounds(&log, 1)?;
     model.recreate_topic(&log)?;
     model.rounds(&log, 2)?;
@@ -435,7 +435,7 @@ fn failed_segment_sync_keeps_the_entries_until_the_partition_is_reopened() {
 
     // The operating system may also drop the pages that it failed to write.
     storage.set_contents(segment, &vec![0; storage.contents(segment).unwrap().len()]).unwrap();
-    log.reopen_partition("t", 0).unwrap();
+    log.reopen_partition(("t", 0)).unwrap();
     model.check_partition(&log.raw_partition("t", 0).unwrap(), "after reopening");
     model.rounds(&log, 2).unwrap();
     storage.record_history();
@@ -508,7 +508,7 @@ fn replay_on_a_full_disk_uses_the_reserve_or_waits_for_space() {
         storage.set_capacity(Some(storage.used_bytes()));
         let log = builder(&storage).clock(clock.clone()).disk_reserve_bytes(reserve_bytes).open().unwrap();
         if reserve_bytes == 0 {
-            assert!(log.partition("t", 0).is_err());
+            assert!(log.partition(("t", 0)).is_err());
             storage.set_capacity(None);
             clock.advance(std::time::Duration::from_secs(60));
             log.tick();
@@ -526,14 +526,14 @@ fn deleted_journal_is_reported_after_a_power_loss() {
             storage.shared().remove(&path).unwrap();
         }
     }
-    assert!(builder(&storage.snapshot()).open().unwrap().partition("t", 0).unwrap().is_offline());
+    assert!(builder(&storage.snapshot()).open().unwrap().partition(("t", 0)).unwrap().is_offline());
     let error = builder(&storage).open_read_only().unwrap().backup("backup").unwrap_err();
     assert!(error.to_string().contains("journal is missing"), "{error}");
     assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems.len(), 4);
 
     let log = builder(&storage).open().unwrap();
     for index in 0..PARTITIONS {
-        log.partition("t", index).unwrap().acknowledge_corruption().unwrap();
+        log.partition(("t", index)).unwrap().acknowledge_corruption().unwrap();
     }
     log.close().unwrap();
     assert_verifies(&storage, "data", "after the loss was acknowledged");
@@ -553,7 +553,7 @@ fn remove_durably(storage: &MemoryStorage, suffixes: &[&str]) {
 fn assert_all_partitions_offline(storage: &MemoryStorage, context: &str) {
     let log = builder(storage).open().unwrap();
     for index in 0..PARTITIONS {
-        assert!(log.partition("t", index).unwrap().is_offline(), "{context}: partition {index}");
+        assert!(log.partition(("t", index)).unwrap().is_offline(), "{context}: partition {index}");
     }
 }
 
@@ -669,7 +669,7 @@ fn partition_that_fails_to_close_after_a_checkpoint_reports_no_loss() {
     log.close().unwrap_err();
 
     let log = builder(&storage.crash(1)).open().unwrap();
-    let report = log.partition("t", 0).unwrap().recovery();
+    let report = log.partition(("t", 0)).unwrap().recovery();
     assert!(report.is_intact(), "{report:?}");
 }
 
@@ -679,7 +679,7 @@ fn reading_without_recovery_does_not_miss_records() {
     let is_rejected =
         |error| matches!(error, Some(Error::InvalidLogDir { reason: LogDirProblem::UnreplayedJournal, .. }));
     let read_only = builder(&storage).open_read_only().unwrap();
-    let read = || read_only.partition("t", 0)?.read(ReadOptions::default()).map(|fetched| fetched.records().count());
+    let read = || read_only.partition(("t", 0))?.read(ReadOptions::default()).map(|fetched| fetched.records().count());
     let verifier = |path| Verifier::new(path).storage(storage.shared());
     assert!(is_rejected(read().err()));
     assert!(is_rejected(read_only.backup("backup").err()));
@@ -698,11 +698,11 @@ fn reading_without_recovery_does_not_miss_records() {
 fn running_log_can_be_read_verified_and_backed_up() {
     let storage = MemoryStorage::new(1);
     let (log, model) = start(builder(&storage), 2);
-    let mut partition = builder(&storage).open_read_only().unwrap().partition("t", 0).unwrap();
+    let mut partition = builder(&storage).open_read_only().unwrap().partition(("t", 0)).unwrap();
     assert_eq!(partition.read(ReadOptions::default()).unwrap().records().count(), 2);
     assert_eq!(Verifier::new("data").storage(storage.shared()).verify().unwrap().problems, []);
     log.backup("backup").unwrap();
-    log.partition("t", 1).unwrap().export("t-1").unwrap();
+    log.partition(("t", 1)).unwrap().export("t-1").unwrap();
 
     let storage = lose_unsynced_records(&storage);
     for path in ["backup/t-0", "t-1"] {

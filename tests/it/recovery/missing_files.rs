@@ -49,7 +49,7 @@ fn external_truncation_at_batch_boundary_is_reported() {
     let mut log = open(&storage);
     let mut reader = log.reader().topics(["t"]).open().unwrap();
     while !reader.try_poll().unwrap().is_empty() {}
-    let position = reader.position("t", 0).unwrap();
+    let position = reader.position(("t", 0)).unwrap();
     log.close().unwrap();
     let path = "data/t-0/00000000000000000000.log";
     let bytes = storage.contents(path).unwrap();
@@ -61,12 +61,12 @@ fn external_truncation_at_batch_boundary_is_reported() {
     assert_eq!(name.to_string(), "t-0");
     assert!(!recovery.clean_shutdown && recovery.lost_offsets == Some(Offset(3)..Offset(6)), "{recovery:?}");
     let mut reader = log.reader().topics(["t"]).open().unwrap();
-    reader.seek("t", 0, position).unwrap();
+    reader.seek(("t", 0), position).unwrap();
     assert!(matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
     // The reader still detects the truncation after the offsets are reused.
     let partition = log.raw_partition("t", 0).unwrap();
     (3..9).for_each(|offset| assert_eq!(append(&partition, "other"), Offset(offset)));
-    reader.seek("t", 0, position).unwrap();
+    reader.seek(("t", 0), position).unwrap();
     let detected =
         (0..2).any(|_| matches!(reader.try_poll(), Err(Error::LogTruncation { divergent_offset: Offset(3), .. })));
     assert!(detected, "truncation before {position:?} was not detected");
@@ -100,7 +100,7 @@ fn partition_with_deleted_files_resumes_at_previous_end() {
         log.close().unwrap();
         let log = open(&storage);
         assert!(log.recovery_problems().is_empty());
-        assert_eq!(log.partition("t", 1).unwrap().log_end_offset(), Offset(7));
+        assert_eq!(log.partition(("t", 1)).unwrap().log_end_offset(), Offset(7));
     }
 }
 

@@ -36,7 +36,7 @@ fn send(log: &Log, keys: Range<u32>) {
 }
 
 fn roll(log: &Log) {
-    log.partition("t", 0).unwrap().roll().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
 }
 
 fn compact(log: &Log) {
@@ -139,7 +139,7 @@ fn write_in_transaction(log: &Log, value: &str, count: usize) {
     } else {
         transaction.commit().unwrap();
     }
-    log.partition("t", 0).unwrap().sync().unwrap();
+    log.partition(("t", 0)).unwrap().sync().unwrap();
 }
 
 fn committed_values(log: &Log) -> Vec<String> {

@@ -33,11 +33,12 @@ fn log_with_loss(topic: &str) -> (MemoryStorage, u32) {
     transaction.send("t", Record::new("v")).unwrap();
     transaction.commit().unwrap();
     drop(producer);
-    log.partition("t", 0).unwrap().roll().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
     wal::append(&log.raw_partition("t", 0).unwrap(), 1, "v");
     log.reset_group_offsets("g", "t", OffsetResetTarget::Latest).unwrap();
     log.backup("backup").unwrap();
-    let index = (0..u32::MAX).find(|index| log.partition(topic, *index).unwrap().log_end_offset() > Offset(0)).unwrap();
+    let index =
+        (0..u32::MAX).find(|index| log.partition((topic, *index)).unwrap().log_end_offset() > Offset(0)).unwrap();
     log.close().unwrap();
 
     let mut segments = files_in(&storage, &format!("data/{topic}-{index}"));
@@ -68,7 +69,7 @@ fn backup_fails_until_the_loss_is_acknowledged() {
         assert_eq!(storage.contents("backup/backup.taffrail"), previous);
         assert_verifies(&storage, "backup", "after the failed backups");
 
-        log.partition(topic, index).unwrap().acknowledge_corruption().unwrap();
+        log.partition((topic, index)).unwrap().acknowledge_corruption().unwrap();
         log.backup("backup").unwrap();
     }
 }
@@ -101,7 +102,7 @@ fn read_only_groups_fail_until_the_loss_is_repaired() {
 fn exported_partition_reports_the_loss_of_its_source() {
     let (storage, _) = log_with_loss("t");
     let log = builder(&storage).open().unwrap();
-    log.partition("t", 0).unwrap().export("copy").unwrap();
+    log.partition(("t", 0)).unwrap().export("copy").unwrap();
     let copy = wal::try_open(&storage, "copy", wal::config()).unwrap();
     assert_eq!(copy.recovery().lost_offsets, Some(Offset(2)..Offset(3)));
 }

@@ -118,7 +118,7 @@ fn small_log() -> (MemoryStorage, Log) {
     append_keys(&orders, &[6, 7, 8]);
     append_keys(&state, &[0, 1, 2, 3, 3]);
     state.roll().unwrap();
-    log.compact("state", 0).unwrap();
+    log.compact(("state", 0)).unwrap();
     append_keys(&state, &[4, 5, 6]);
     (storage, log)
 }
@@ -252,7 +252,7 @@ fn damage_to_a_segment_after_a_kill_is_reported_and_repaired() {
 fn offline_partition_and_deleted_directory_are_repaired() {
     let storage = closed_log();
     Damage::Delete.apply(&storage, ORDERS);
-    assert!(builder(&storage).open().unwrap().partition("orders", 0).unwrap().is_offline());
+    assert!(builder(&storage).open().unwrap().partition(("orders", 0)).unwrap().is_offline());
     for path in files_in(&storage, "data/state-0") {
         Damage::Delete.apply(&storage, path);
     }
@@ -260,7 +260,10 @@ fn offline_partition_and_deleted_directory_are_repaired() {
     let lost: Vec<_> = repair(&storage).repaired.into_iter().filter_map(|problem| problem.offsets).collect();
     assert_eq!((lost, problems(&storage)), (vec![Offset(0)..Offset(3), Offset(0)..Offset(8)], vec![]));
     let log = builder(&storage).open().unwrap();
-    assert_eq!((records(&log, "orders").0.len(), log.partition("state", 0).unwrap().log_end_offset()), (5, Offset(8)));
+    assert_eq!(
+        (records(&log, "orders").0.len(), log.partition(("state", 0)).unwrap().log_end_offset()),
+        (5, Offset(8))
+    );
 }
 
 #[test]
@@ -399,7 +402,7 @@ fn concurrent_changes_are_not_reported_as_problems() {
                 orders.advance_log_start_offset(Offset(6)).unwrap();
                 append_keys(&state, &[0, 1]);
                 state.roll().unwrap();
-                writer.compact("state", 0).unwrap();
+                writer.compact(("state", 0)).unwrap();
                 if moment % 2 == 0 {
                     writer.delete_topic("state").unwrap();
                     writer.create_topic("state", TopicConfig::new()).unwrap();
@@ -407,7 +410,7 @@ fn concurrent_changes_are_not_reported_as_problems() {
             }
         });
         assert_eq!(Verifier::new("data").storage(hooked.shared()).verify().unwrap().problems, [], "read {moment}");
-        if log.partition("orders", 0).unwrap().log_start_offset() == Offset(0) {
+        if log.partition(("orders", 0)).unwrap().log_start_offset() == Offset(0) {
             return assert!(moment > 10);
         }
     }
@@ -528,6 +531,6 @@ fn repair_of_a_cluster_node_never_discards_data() {
     assert_eq!(damage_and_repair(&cluster.storage(0), METADATA, Damage::Flip(200)), None);
     cluster.restart(0);
     cluster.restart(1);
-    cluster.run_until("the replica is loaded", || cluster.log(1).partition("orders", 0).is_ok());
+    cluster.run_until("the replica is loaded", || cluster.log(1).partition(("orders", 0)).is_ok());
     assert_eq!(cluster.values(1, "orders", 0), ["value"]);
 }

@@ -123,7 +123,7 @@ fn transaction_does_not_complete_without_its_unavailable_partition() {
     linked.mount();
     let log = linked.open();
     log.transactional_producer("id").open().unwrap();
-    let partition = log.partition("t", 0).unwrap();
+    let partition = log.partition(("t", 0)).unwrap();
     assert_eq!(partition.last_stable_offset(), Offset(3));
 }
 

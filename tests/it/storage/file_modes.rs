@@ -44,7 +44,7 @@ fn assert_private(directory: &Path) {
 fn create_log(path: &Path) -> Log {
     let log = open_with_topic(path);
     send(&log, SECRET).unwrap();
-    log.partition("t", 0).unwrap().roll().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
     send(&log, SECRET).unwrap();
     log
 }
@@ -86,7 +86,7 @@ fn backup_and_restored_log_are_as_private_as_the_source() {
         assert_eq!(mode(&backup.join("t-0")), 0o700);
 
         let restored = Log::open(&backup).unwrap();
-        restored.partition("t", 0).unwrap().roll().unwrap();
+        restored.partition(("t", 0)).unwrap().roll().unwrap();
         send(&restored, SECRET).unwrap();
         assert_eq!(values(&restored).len(), 3);
         assert_private(&backup);
@@ -178,10 +178,10 @@ fn compacted_segment_is_as_private_as_each_of_its_sources() {
     log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
     for value in ["public", SECRET] {
         send(&log, value).unwrap();
-        log.partition("t", 0).unwrap().roll().unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
     }
     set_mode(&path.join("t-0/00000000000000000001.log"), 0o600);
-    log.compact("t", 0).unwrap();
+    log.compact(("t", 0)).unwrap();
     assert_eq!(values(&log), [SECRET]);
     assert_private(&path.join("t-0"));
 }

@@ -39,7 +39,7 @@ fn delete_and_recreate(path: &Path, remaining: &[&str]) {
     for is_reopened in [false, true] {
         let mut log = Log::open(path).unwrap();
         send(&log, "old").unwrap();
-        log.partition("t", 0).unwrap().roll().unwrap();
+        log.partition(("t", 0)).unwrap().roll().unwrap();
         for suffix in ["cut-61", "log.kept", "log.epoch-3.kept", "index.swap", "log.7.deleted"] {
             fs::write(path.join(format!("t-0/{:020}.{suffix}", 9)), "old").unwrap();
         }

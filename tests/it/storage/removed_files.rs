@@ -103,7 +103,7 @@ fn renamed_log_leaves_the_new_log_at_its_path_alone() {
     assert_locked(Log::builder(&path).storage(storage).open());
 
     let before = snapshot_directory(&path);
-    old.partition("t", 0).unwrap().roll().unwrap();
+    old.partition(("t", 0)).unwrap().roll().unwrap();
     send(&old, "b").unwrap();
     old.create_topic("u", TopicConfig::new()).unwrap();
     old.close().unwrap();
@@ -138,8 +138,8 @@ fn log_leaves_a_replaced_partition_directory_alone() {
     fs::rename(path.join("t-0"), root.path().join("moved")).unwrap();
     copy_tree(&root.path().join("moved"), &path.join("t-0"));
     let before = snapshot_directory(&path.join("t-0"));
-    log.partition("t", 0).unwrap().roll().unwrap_err();
-    log.reopen_partition("t", 0).unwrap_err();
+    log.partition(("t", 0)).unwrap().roll().unwrap_err();
+    log.reopen_partition(("t", 0)).unwrap_err();
     send(&log, "b").unwrap_err();
     log.close().unwrap_err();
     assert!(snapshot_directory(&path.join("t-0")) == before);
@@ -166,5 +166,5 @@ fn removed_journal_is_not_used_again() {
     fs::remove_file(path.join("journal-0.taffrail")).unwrap();
     write_rounds();
     assert_eq!(fs::metadata(path.join("journal-1.taffrail")).unwrap().len(), 0);
-    assert_eq!(log.partition("t", 0).unwrap().high_watermark(), Offset(10));
+    assert_eq!(log.partition(("t", 0)).unwrap().high_watermark(), Offset(10));
 }

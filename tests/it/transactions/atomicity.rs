@@ -246,7 +246,7 @@ fn poisoned_partition_receives_marker_after_reopen() {
     );
     assert_eq!(Error::Transaction(TransactionError::ConcurrentTransactions).kind(), ErrorKind::Retriable);
     next.abort().unwrap();
-    fixture.log.reopen_partition("invoices", 0).unwrap();
+    fixture.log.reopen_partition(("invoices", 0)).unwrap();
     tick_for(&fixture, Duration::from_secs(1));
     assert!(committed_values(&fixture, "invoices").contains("a"));
     commit_one(&mut producer, "b");
@@ -334,7 +334,7 @@ fn timestamp_lookup_stops_at_last_stable_offset(mode: Mode) {
     assert_eq!(partition.offset_for_timestamp(start_time).unwrap(), None);
     let mut reader = fixture.log.reader().partitions([("orders", 0)]).open().unwrap();
     reader.seek_to_time("orders", start_time).unwrap();
-    assert_eq!(reader.position("orders", 0).unwrap().offset.0, 0);
+    assert_eq!(reader.position(("orders", 0)).unwrap().offset.0, 0);
     transaction.commit().unwrap();
     fixture.settle();
     assert_eq!(partition.offset_for_timestamp(start_time).unwrap().map(|found| found.offset.0), Some(0));
@@ -435,14 +435,14 @@ fn lost_marker_is_rewritten_after_power_loss() {
         let mut producer = open_producer(&fixture);
         let transaction = producer.begin().unwrap();
         send_and_wait(&transaction, "orders", "old");
-        fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+        fixture.log.partition(("orders", 0)).unwrap().sync().unwrap();
         let result = if should_commit { transaction.commit() } else { transaction.abort() };
         result.unwrap();
         tick_for(&fixture, Duration::from_millis(100));
         drop(producer);
         let fixture = fixture.crash_and_reopen(seed);
         tick_for(&fixture, Duration::from_millis(100));
-        let partition = fixture.log.partition("orders", 0).unwrap();
+        let partition = fixture.log.partition(("orders", 0)).unwrap();
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
         let mut values = if should_commit { set(&["old"]) } else { set(&[]) };
         assert_eq!(committed_values(&fixture, "orders"), values, "seed {seed}");
@@ -499,7 +499,7 @@ fn marker_commits_only_its_own_transaction() {
             let transaction = producer.begin().unwrap();
             send_and_wait(&transaction, "orders", end);
             if end == "aborted" {
-                fixture.log.partition("orders", 0).unwrap().sync().unwrap();
+                fixture.log.partition(("orders", 0)).unwrap().sync().unwrap();
                 transaction.abort().unwrap();
             } else {
                 transaction.commit().unwrap();
@@ -509,7 +509,7 @@ fn marker_commits_only_its_own_transaction() {
         let fixture = fixture.crash_and_reopen(seed);
         tick_for(&fixture, Duration::from_millis(100));
         assert!(!committed_values(&fixture, "orders").contains("aborted"), "seed {seed}");
-        let partition = fixture.log.partition("orders", 0).unwrap();
+        let partition = fixture.log.partition(("orders", 0)).unwrap();
         assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "seed {seed}: hanging transaction");
     }
 }
@@ -597,7 +597,7 @@ fn imported_open_transaction_is_kept_until_topic_is_configured() {
         std::fs::copy(file.path(), to.join("orders-0").join(file.file_name())).unwrap();
     }
     let is_open = |log: &Log| {
-        let partition = log.partition("orders", 0).unwrap();
+        let partition = log.partition(("orders", 0)).unwrap();
         partition.sync().unwrap();
         partition.last_stable_offset() < partition.log_end_offset()
     };
@@ -665,8 +665,8 @@ fn transaction_state_survives_compaction() {
     prepared.commit().unwrap();
     let mut dropped = 0;
     for index in 0..50 {
-        fixture.log.partition(state_topic, index).unwrap().roll().unwrap();
-        dropped += fixture.log.compact(state_topic, index).unwrap().records_dropped;
+        fixture.log.partition((state_topic, index)).unwrap().roll().unwrap();
+        dropped += fixture.log.compact((state_topic, index)).unwrap().records_dropped;
     }
     assert!(dropped > 300, "only {dropped} records were removed");
     let identities: Vec<_> = producers.iter().map(|producer| (producer.producer_id(), producer.epoch())).collect();
@@ -734,7 +734,7 @@ fn transactions_are_atomic_across_power_loss() {
         );
         for topic in ["orders", "invoices"] {
             for index in 0..2 {
-                let partition = fixture.log.partition(topic, index).unwrap();
+                let partition = fixture.log.partition((topic, index)).unwrap();
                 assert_eq!(
                     partition.last_stable_offset(),
                     partition.log_end_offset(),
@@ -777,12 +777,12 @@ fn transaction_with_a_corrupt_marker_has_ended_again_when_the_log_opens() {
         transaction.abort().unwrap();
     }
     log.producer().open().unwrap().send("orders", Record::new("later")).unwrap().wait().unwrap();
-    assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(3));
+    assert_eq!(log.partition(("orders", 0)).unwrap().last_stable_offset(), Offset(3));
 
     let storage = storage.kill();
     let path = "data/orders-0/00000000000000000000.log";
     let marker_position = BatchHeader::parse(&storage.contents(path).unwrap()).unwrap().size();
     storage.flip_bit(path, marker_position + 75, 4).unwrap();
     let log = open(&storage);
-    assert_eq!(log.partition("orders", 0).unwrap().last_stable_offset(), Offset(4));
+    assert_eq!(log.partition(("orders", 0)).unwrap().last_stable_offset(), Offset(4));
 }

@@ -34,7 +34,7 @@ fn setup(mode: Mode) -> (ClientFixture, TransactionalProducer, Consumer) {
 }
 
 fn seek_all(consumer: &mut Consumer, offset: u64) {
-    (0..2).for_each(|partition| consumer.seek("orders", partition, Offset(offset)).unwrap());
+    (0..2).for_each(|partition| consumer.seek(("orders", partition), Offset(offset)).unwrap());
 }
 
 /// Commits the consumer's offsets in a transaction and returns how many were written.
@@ -141,7 +141,7 @@ fn seek_to_committed_replays_aborted_input(mode: Mode) {
     assert_eq!(poll_twice(&mut consumer), [1, 1]);
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 2);
     consumer.seek_to_committed(("orders", 1)).unwrap();
-    assert_eq!(consumer.position("orders", 1).unwrap().offset, Offset(2));
+    assert_eq!(consumer.position(("orders", 1)).unwrap().offset, Offset(2));
     assert_eq!(commit_in_transaction(&fixture, &mut producer, &mut consumer), 0);
     assert!(consumer.seek_to_committed("elsewhere").is_err());
 }

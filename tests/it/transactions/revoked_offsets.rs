@@ -55,7 +55,7 @@ impl RebalanceListener for PauseOnAssign {
         context: &mut RebalanceContext<'_>,
         partitions: &[TopicPartition],
     ) -> Result<()> {
-        partitions.iter().try_for_each(|assigned| context.pause(&assigned.topic, assigned.partition))
+        partitions.iter().try_for_each(|assigned| context.pause(assigned))
     }
 }
 
@@ -198,7 +198,7 @@ fn revocation_without_uncommitted_records_is_allowed(mode: Mode) {
         if covered_by == "the consumer" {
             first.commit().unwrap();
         } else if covered_by == "a seek" {
-            (0..2).for_each(|partition| first.seek("orders", partition, Offset(0)).unwrap());
+            (0..2).for_each(|partition| first.seek(("orders", partition), Offset(0)).unwrap());
         }
         first.pause(PartitionSelector::All).unwrap();
         let mut second = add_second_member(&fixture, &mut first, |first| assert!(first.try_poll().unwrap().is_empty()));

@@ -43,7 +43,7 @@ fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     // The first segment must still be the active one when it is removed.
     first.create_topic("input", topic_config().segment_bytes(1 << 30)).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
-    let has_records = |index| third.partition("input", index).is_ok_and(|replica| replica.high_watermark().0 > 0);
+    let has_records = |index| third.partition(("input", index)).is_ok_and(|replica| replica.high_watermark().0 > 0);
     wait_until("every partition has records", || (0..3).all(has_records));
 
     // The node leads one of the partitions, and follows the others.
@@ -75,9 +75,9 @@ fn replicas_restore_real_files_under_load() {
     first.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
     first.create_topic("input", topic_config()).unwrap();
     let writers = Writers::start(&[&first, &second], "input");
-    let has_records = |index| third.partition("input", index).is_ok_and(|replica| replica.high_watermark().0 > 0);
+    let has_records = |index| third.partition(("input", index)).is_ok_and(|replica| replica.high_watermark().0 > 0);
     wait_until("every partition has records", || (0..3).all(has_records));
-    third.partition("input", 1).unwrap().roll().unwrap();
+    third.partition(("input", 1)).unwrap().roll().unwrap();
 
     third.close().unwrap();
     fs::remove_file(first_segment(NodeId(3), 1)).unwrap();

@@ -106,7 +106,7 @@ fn copy(log: &Log, name: &str, commits: &AtomicU32) {
         transaction.commit().unwrap();
         commits.fetch_add(1, Ordering::Relaxed);
     }
-    let total: u64 = (0..PARTITIONS).map(|partition| consumer.position("input", partition).unwrap().offset.0).sum();
+    let total: u64 = (0..PARTITIONS).map(|partition| consumer.position(("input", partition)).unwrap().offset.0).sum();
     consumer.close().unwrap();
     wait_until("the group has the final offsets", || {
         log.describe_group(name).unwrap().offsets.iter().map(|entry| entry.committed.offset.0).sum::<u64>() == total

@@ -91,10 +91,12 @@ impl Arguments {
     /// Returns the configuration of the topics that clients create.
     fn topic_defaults(&self) -> Result<TopicConfig> {
         let mut defaults = TopicConfig::new().partitions(self.partitions).durability(self.durability);
-        defaults.replication_factor = self.replication_factor;
+        if let Some(replicas) = self.replication_factor {
+            defaults = defaults.replication_factor(replicas);
+        }
         let defaults = self.settings.apply(defaults)?;
         defaults.validate()?;
-        let required_replicas = defaults.replication_factor.max(defaults.min_insync_replicas);
+        let required_replicas = defaults.get_replication_factor().max(defaults.get_min_insync_replicas());
         if let Some(count) = required_replicas
             && count as usize > self.cluster.node_count()
         {
@@ -104,7 +106,7 @@ impl Arguments {
     }
 
     fn group_config(&self) -> Result<GroupConfig> {
-        let heartbeat_interval = GroupConfig::new().heartbeat_interval.min(self.group_session_timeout / 3);
+        let heartbeat_interval = GroupConfig::new().get_heartbeat_interval().min(self.group_session_timeout / 3);
         let config = GroupConfig::new()
             .initial_rebalance_delay(self.initial_rebalance_delay)
             .session_timeout(self.group_session_timeout)

@@ -116,7 +116,7 @@ impl Sampler {
             let previous_status = previous.as_ref().map(|previous| previous.status);
             let mut reader = match previous {
                 Some(previous) => previous.reader,
-                None => self.log.partition(&topic.name, index)?,
+                None => self.log.partition((&topic.name, index))?,
             };
             let status = reader.status()?;
             if let Some(before) = previous_status {

@@ -272,7 +272,7 @@ mod tests {
             Err(Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }))
         ));
         assert!(matches!(send(Some("id"), current, 1), Err(Error::Request(RequestError::OutOfOrderSequence { .. }))));
-        assert_eq!(log.partition("orders", 0).unwrap().log_end_offset(), Offset(0));
+        assert_eq!(log.partition(("orders", 0)).unwrap().log_end_offset(), Offset(0));
         assert!(matches!(send(Some("id"), current, 0), Ok(Offset(0))));
     }
 }
