@@ -165,8 +165,8 @@ impl From<Timestamp> for SystemTime {
 /// A clock that is advanced manually, for tests and simulation.
 ///
 /// Blocking calls measure their timeouts on this clock. With no records available,
-/// [`Consumer::poll`](crate::Consumer::poll) blocks until the clock is advanced past the timeout or the consumer is
-/// woken through [`Consumer::waker`](crate::Consumer::waker). Use [`Consumer::try_poll`](crate::Consumer::try_poll) if
+/// `Consumer::poll` blocks until the clock is advanced past the timeout or the consumer is
+/// woken through `Consumer::waker`. Use `Consumer::try_poll` if
 /// the same thread polls and advances the clock.
 ///
 /// ```

@@ -3,7 +3,7 @@
 //!
 //! taffrail provides topics, producers, consumer groups, transactions, retention and compaction, without a server or an
 //! async runtime. In a standalone log, an acknowledged record survives power loss by default. Several logs can also
-//! form a [cluster](guide::clusters), which replicates partitions and replaces failed leaders.
+//! form a [cluster][guide::clusters], which replicates partitions and replaces failed leaders.
 //!
 //! # Example
 //!
@@ -31,8 +31,8 @@
 //!
 //! # Where to start
 //!
-//! The [guide] covers [concepts](guide::concepts), [durability](guide::durability), [clusters](guide::clusters),
-//! [configuration](guide::configuration), [operations](guide::operations) and the internals.
+//! The [guide] covers [concepts][guide::concepts], [durability][guide::durability], [clusters][guide::clusters],
+//! [configuration][guide::configuration], [operations][guide::operations] and the internals.
 //!
 //! | Task | API |
 //! |---|---|
@@ -41,7 +41,7 @@
 //! | Write to several partitions atomically | [`Log::transactional_producer`] |
 //! | Read in a consumer group | [`Consumer`] |
 //! | Read without a group | [`Reader`] |
-//! | Use futures or delivery callbacks | [Async services](guide::async_services) |
+//! | Use futures or delivery callbacks | [Async services][guide::async_services] |
 //! | Monitor consumer lag | [`Log::lag`], [`Log::monitor`] |
 //! | Run a cluster | [`LogBuilder::cluster`], [`ClusterConfig`], [`cluster::Cluster`], [`Transport`] |
 //! | Replace the replication protocol | [`Replication`] |
@@ -57,18 +57,18 @@
 //!
 //! - `log` (default): [`Log`], with its topics and clients. Without it, only the engine is compiled:
 //!   [`Partition`], [`Segment`], [`record`] and [`storage`].
-//! - `cluster` (default): replicates a log over [several nodes](cluster). `raft`, `tcp` and `wire` enable it.
+//! - `cluster` (default): replicates a log over [several nodes][cluster]. `raft`, `tcp` and `wire` enable it.
 //! - `tracing` (default): events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
-//! - `async`: [futures and streams](guide::async_services) for producers and consumers, which work on any executor.
+//! - `async`: [futures and streams][guide::async_services] for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
-//! - `wire`: serves Kafka's protocol, so that [Kafka clients](guide::kafka_clients) and tools can use the log.
+//! - `wire`: serves Kafka's protocol, so that [Kafka clients][guide::kafka_clients] and tools can use the log.
 //! - `serde`: reads [`TopicConfig`] and `config::Settings` from configuration files, and serializes ids, offsets,
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
-//! - `cli`: the `taffrail` [command-line tool](guide::cli).
+//! - `cli`: the `taffrail` [command-line tool][guide::cli].
 //! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`]
 //!   and [`Replication`].
 //!
@@ -76,6 +76,39 @@
 //!
 //! Only `zstd` and `tls` compile C code. To build without a C compiler, set `default-features = false` and choose from
 //! the other features, for example `features = ["log", "tracing", "gzip", "snappy", "lz4"]`.
+// Links to the items of a disabled feature lead to the list of features.
+#![cfg_attr(
+    not(feature = "cluster"),
+    doc = "",
+    doc = "[guide::clusters]: crate#cargo-features",
+    doc = "[guide]: crate#cargo-features",
+    doc = "[guide::concepts]: crate#cargo-features",
+    doc = "[guide::durability]: crate#cargo-features",
+    doc = "[guide::configuration]: crate#cargo-features",
+    doc = "[guide::operations]: crate#cargo-features",
+    doc = "[guide::async_services]: crate#cargo-features",
+    doc = "[`LogBuilder::cluster`]: crate#cargo-features",
+    doc = "[`ClusterConfig`]: crate#cargo-features",
+    doc = "[`cluster::Cluster`]: crate#cargo-features",
+    doc = "[`Transport`]: crate#cargo-features",
+    doc = "[`Replication`]: crate#cargo-features",
+    doc = "[cluster]: crate#cargo-features",
+    doc = "[guide::kafka_clients]: crate#cargo-features",
+    doc = "[guide::cli]: crate#cargo-features"
+)]
+#![cfg_attr(
+    not(feature = "log"),
+    doc = "",
+    doc = "[`Log`]: crate#cargo-features",
+    doc = "[`TopicConfig`]: crate#cargo-features",
+    doc = "[`Producer`]: crate#cargo-features",
+    doc = "[`Log::transactional_producer`]: crate#cargo-features",
+    doc = "[`Consumer`]: crate#cargo-features",
+    doc = "[`Reader`]: crate#cargo-features",
+    doc = "[`Log::lag`]: crate#cargo-features",
+    doc = "[`Log::monitor`]: crate#cargo-features",
+    doc = "[`LogBuilder`]: crate#cargo-features"
+)]
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]

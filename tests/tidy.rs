@@ -149,6 +149,8 @@ fn strip_comments_and_tests(text: &str) -> String {
         if ["#[cfg(test)]", "#[cfg(all(test"].iter().any(|attribute| line.trim_start().starts_with(attribute)) {
             // Skip to the item's last line, which is indented like the attribute.
             lines.find(|last| indent(last) == indent(line) && last.ends_with([';', '}', ',']));
+        } else if let Some((code, _documentation)) = line.split_once("doc = \"") {
+            kept.push(code);
         } else {
             kept.push(line);
         }

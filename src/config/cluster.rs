@@ -189,7 +189,7 @@ impl ClusterConfig {
     }
 
     /// Sets whether the consumers and readers on this node fetch from the closest in-sync replica (KIP-392): one on
-    /// this node, or else one in this node's [rack](crate::LogBuilder::rack), or else the leader.
+    /// this node, or else one in this node's rack, or else the leader.
     /// Default: `false`. Kafka: `replica.selector.class`.
     ///
     /// This saves traffic between racks, but records become visible about 10 ms later on a follower.

@@ -5,9 +5,9 @@ use crate::error::{Error, Result};
 use crate::types::named_variants;
 
 /// A limit on the total size of the records in a log's directory, set with
-/// [`LogBuilder::disk_quota`](crate::LogBuilder::disk_quota). Kafka has no equivalent.
+/// `LogBuilder::disk_quota`. Kafka has no equivalent.
 ///
-/// The quota applies to [`LogStats::bytes`](crate::admin::LogStats::bytes). Leave additional room on the disk for
+/// The quota applies to `LogStats::bytes`. Leave additional room on the disk for
 /// indexes, metadata, preallocated space, the journal, compaction and deleted segments that readers still reference.
 ///
 /// Offset commits and transaction markers count towards the quota, but are never rejected. In a cluster, each node

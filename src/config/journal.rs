@@ -5,8 +5,8 @@ use crate::error::{Error, Result};
 const MIN_BYTES: u64 = 1 << 10;
 const MAX_BYTES: u64 = 2 << 30;
 
-/// Settings for the [journal](crate::guide::durability#the-journal), which makes the appends to many partitions durable
-/// with one fsync. Set with [`LogBuilder::journal`](crate::LogBuilder::journal). Kafka has no equivalent.
+/// Settings for the [journal][crate::guide::durability#the-journal], which makes the appends to many partitions durable
+/// with one fsync. Set with `LogBuilder::journal`. Kafka has no equivalent.
 ///
 /// The settings affect speed and disk use, but not what is durable. They can change each time the log is opened.
 ///
@@ -16,6 +16,7 @@ const MAX_BYTES: u64 = 2 << 30;
 /// let log = taffrail::Log::builder(&directory).journal(JournalConfig::new().max_bytes(16 << 20)).open()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+#[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::durability#the-journal]: crate#cargo-features")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct JournalConfig {

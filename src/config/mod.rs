@@ -2,7 +2,7 @@
 //!
 //! | Type | Configures |
 //! |---|---|
-//! | [`TopicConfig`] | a topic in a [`Log`](crate::Log); keeps records for 7 days by default, like Kafka |
+//! | [`TopicConfig`] | a topic in a [`Log`][crate::Log]; keeps records for 7 days by default, like Kafka |
 //! | [`PartitionConfig`] | an unmanaged [`Partition`](crate::Partition); keeps all records by default |
 //! | [`Retention`] | the age and size limits of either |
 //! | [`DiskQuota`] | the total size of a log |
@@ -17,8 +17,18 @@
 //! consumers and readers. With the `serde` feature, the properties can come from a file; see `Settings`.
 //!
 //! A configuration is validated as a whole by the call that uses it, such as
-//! [`Log::create_topic`](crate::Log::create_topic). That call returns [`Error::InvalidConfig`] if a value is out of
+//! [`Log::create_topic`][crate::Log::create_topic]. That call returns [`Error::InvalidConfig`] if a value is out of
 //! range or conflicts with another.
+#![cfg_attr(
+    not(feature = "log"),
+    doc = "",
+    doc = "[`TopicConfig`]: crate#cargo-features",
+    doc = "[crate::Log]: crate#cargo-features",
+    doc = "[`GroupConfig`]: crate#cargo-features",
+    doc = "[`ClusterConfig`]: crate#cargo-features",
+    doc = "[`TopicConfig::set`]: crate#cargo-features",
+    doc = "[crate::Log::create_topic]: crate#cargo-features"
+)]
 
 mod cleaner;
 #[cfg(feature = "log")]
@@ -343,7 +353,7 @@ impl PartitionConfig {
     /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
     /// Default: 5 ms. Kafka leaves flushing to the operating system.
     ///
-    /// Inside a [`Log`](crate::Log), a consumer or reader that has read all visible records also counts as waiting.
+    /// Inside a `Log`, a consumer or reader that has read all visible records also counts as waiting.
     pub const fn flush_interval(mut self, interval: Duration) -> Self {
         self.flush_interval = interval;
         self

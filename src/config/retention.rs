@@ -65,7 +65,7 @@ impl Retention {
     /// their total size is at most `max_bytes`. If they grow larger, the age and size limits apply to the oldest of
     /// them again. The deletion of such a segment is reported by
     /// [`DeletionReason::HoldExceeded`](crate::partition::DeletionReason::HoldExceeded),
-    /// [`LagAlert::HoldExceeded`](crate::lag::LagAlert::HoldExceeded) and a logged warning.
+    /// `LagAlert::HoldExceeded` and a logged warning.
     ///
     /// The whole partition is retained, up to `max_bytes`, if a group does not exist or has no committed offset for the
     /// partition. The same applies while the group's offsets are unavailable. The offsets of an inactive group

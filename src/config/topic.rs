@@ -94,7 +94,7 @@ impl TopicConfig {
     }
 
     /// Sets the number of replicas per partition (Kafka: `replication.factor`). To change it later, call
-    /// [`Cluster::set_replication_factor`](crate::cluster::Cluster::set_replication_factor).
+    /// `Cluster::set_replication_factor`.
     ///
     /// Default: the number of registered nodes that can receive replicas, up to 3. Client-only and cordoned nodes do
     /// not count. The default is raised to `min_insync_replicas` if that is higher. A standalone log rejects values
@@ -120,7 +120,7 @@ impl TopicConfig {
     /// (Kafka: `unclean.leader.election.enable`). Default: `false`, which keeps the partition offline.
     ///
     /// **Such an election can lose committed records.** It works like
-    /// [`Cluster::elect_unclean_leader`](crate::cluster::Cluster::elect_unclean_leader). A standalone log ignores this
+    /// `Cluster::elect_unclean_leader`. A standalone log ignores this
     /// setting.
     #[doc(alias = "unclean.leader.election.enable")]
     pub const fn unclean_leader_election(mut self, enabled: bool) -> Self {

@@ -17,7 +17,8 @@
 //! means only that no records have arrived yet.
 //!
 //! Both clients are used by one thread at a time. Another thread can interrupt a blocked poll with a [`PollWaker`].
-//! With the `async` feature, both also have a [counterpart with futures](crate::guide::async_services).
+//! With the `async` feature, both also have a [counterpart with futures][crate::guide::async_services].
+#![cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::async_services]: crate#cargo-features")]
 
 // Both clients read through a `Fetcher` and block in `poll_waiter`. A consumer adds a `GroupSession`, a
 // `CommitManager`, a `PositionInitializer` and a `Rebalancer`. The consumer does not read a partition if the group

@@ -116,7 +116,7 @@ fn finish(lookup: Lookup<'_>, options: &mut FetchOptions) -> Result<()> {
 }
 
 impl ConsumerBuilder {
-    /// Sets a value by its Kafka property name. The [guide](crate::guide::configuration) lists the keys.
+    /// Sets a value by its Kafka property name. The [guide][crate::guide::configuration] lists the keys.
     ///
     /// - `auto.offset.reset` sets both [`start_offset`](Self::start_offset) and
     ///   [`offset_reset_policy`](Self::offset_reset_policy). As in Kafka, records that were deleted before they were
@@ -139,6 +139,7 @@ impl ConsumerBuilder {
     /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         let lookup = Lookup::new("consumer", key, value).setters(CONSUMER_SETTERS.iter().copied(), &mut self);
         finish(lookup, &mut self.options)?;

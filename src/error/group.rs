@@ -58,7 +58,7 @@ pub enum GroupError {
     /// process the same records.
     ///
     /// Abort the transaction that contains the results of processing those records, then call
-    /// [`Consumer::seek_to_committed`](crate::Consumer::seek_to_committed).
+    /// `Consumer::seek_to_committed`.
     #[error(
         "{partition} was revoked or lost before its consumed offsets were committed (group {group:?}); abort \
          the transaction"
@@ -102,7 +102,7 @@ pub enum GroupError {
     },
     /// The member's protocol does not match that of the group's members.
     ///
-    /// A [`Consumer`](crate::Consumer) cannot join a group while Kafka clients use it with `group.protocol=classic`.
+    /// A `Consumer` cannot join a group while Kafka clients use it with `group.protocol=classic`.
     #[error("group {} rejected a member: {reason}", Abbreviated(group))]
     #[doc(alias = "INCONSISTENT_GROUP_PROTOCOL")]
     #[non_exhaustive]

@@ -51,10 +51,20 @@ pub enum ErrorKind {
     /// The failure is transient, such as a full disk or a concurrent append. Retry once the condition has cleared.
     ///
     /// Repeating the call cannot duplicate a record. A call that writes no records, such as an offset commit or a topic
-    /// change, [may already have taken effect](crate::guide::clusters#unknown-outcomes).
+    /// change, [may already have taken effect][crate::guide::clusters#unknown-outcomes].
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::guide::clusters#unknown-outcomes]: crate#cargo-features"
+    )]
     Retriable,
     /// The write may or may not have taken effect, so sending its records again can duplicate them. See
-    /// [Unknown outcomes](crate::guide::clusters#unknown-outcomes) for how to continue.
+    /// [Unknown outcomes][crate::guide::clusters#unknown-outcomes] for how to continue.
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::guide::clusters#unknown-outcomes]: crate#cargo-features"
+    )]
     OutcomeUnknown,
     /// The partition rejects writes because an I/O error left its on-disk state unknown. Reopen the partition.
     /// A cluster does so automatically. Records that were not yet durable may or may not be in the reopened log.
@@ -233,10 +243,10 @@ pub enum LogDirProblem {
          latest directory back, or keep this one and start the node on a new directory"
     )]
     OutdatedVoter,
-    /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) was interrupted.
+    /// `Log::convert_to_cluster` was interrupted.
     #[error("its conversion to a cluster was interrupted; call `Log::convert_to_cluster` again")]
     UnfinishedConversion,
-    /// [`Log::convert_to_cluster`](crate::Log::convert_to_cluster) found no standalone log.
+    /// `Log::convert_to_cluster` found no standalone log.
     #[error("it contains no standalone log to convert; check the path, or create an empty cluster with `Log::format`")]
     NothingToConvert,
     /// The log directory of a Kafka broker was opened as a log.
@@ -290,7 +300,12 @@ pub enum LogDirProblem {
     )]
     PendingBackup,
     /// A partition was read without recovery, but after a power loss some of its records are only in the log's
-    /// [journal](crate::guide::durability#the-journal).
+    /// [journal][crate::guide::durability#the-journal].
+    #[cfg_attr(
+        not(feature = "cluster"),
+        doc = "",
+        doc = "[crate::guide::durability#the-journal]: crate#cargo-features"
+    )]
     #[error(
         "some of its records are only in the log's journal; to restore them, open the log for writing or repair it"
     )]
@@ -337,10 +352,10 @@ pub enum LogDirProblem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum CloseReason {
-    /// [`Log::close`](crate::Log::close) was called.
+    /// `Log::close` was called.
     #[error("the log was closed by `Log::close`")]
     LogClosed,
-    /// The last clone of the [`Log`](crate::Log) was dropped. Clients and partition handles do not keep a log open.
+    /// The last clone of the `Log` was dropped. Clients and partition handles do not keep a log open.
     #[error("the log was closed when the `Log` was dropped; keep the `Log` alive while its handles are in use")]
     LogDropped,
     /// [`Partition::close`](crate::Partition::close) was called.
@@ -490,8 +505,7 @@ pub enum Error {
     /// commit or a partition's user metadata is too large.
     ///
     /// The format limits the size of a key, value or header, and the number of headers, to 2^31 − 1. In a producer, a
-    /// batch containing only this record must fit in
-    /// [`ProducerBuilder::buffer_memory`](crate::producer::ProducerBuilder::buffer_memory).
+    /// batch containing only this record must fit in `ProducerBuilder::buffer_memory`.
     #[error("cannot write {size} bytes: {container} is limited to {limit} bytes")]
     #[non_exhaustive]
     RecordTooLarge {
@@ -554,7 +568,7 @@ pub enum Error {
         cause: Arc<Error>,
     },
     /// The transaction may or may not have been committed, so repeating it could duplicate its records.
-    /// [`TransactionalProducer::begin`](crate::producer::TransactionalProducer::begin) retries the commit.
+    /// `TransactionalProducer::begin` retries the commit.
     #[error("the transaction may or may not have been committed ({cause}); call `begin` to retry the commit")]
     #[non_exhaustive]
     CommitOutcomeUnknown {
@@ -661,8 +675,7 @@ pub enum Error {
         /// The producer's current epoch.
         current: ProducerEpoch,
     },
-    /// A batch was not acknowledged within the producer's
-    /// [`delivery_timeout`](crate::producer::ProducerBuilder::delivery_timeout).
+    /// A batch was not acknowledged within the producer's `delivery_timeout`.
     #[error(
         "a batch for {partition} was not acknowledged within `delivery_timeout` and {}; last error: {}",
         if *is_outcome_unknown { "its outcome is unknown" } else { "was not written" },

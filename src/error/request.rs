@@ -73,7 +73,7 @@ pub enum RequestError {
         /// The base sequence of the batch.
         found: Sequence,
     },
-    /// The key passed to a method such as [`TopicConfig::set`](crate::TopicConfig::set) is unknown.
+    /// The key passed to a method such as `TopicConfig::set` is unknown.
     #[error("unknown {kind} setting {}; the closest valid key is {closest}", Abbreviated(name))]
     #[non_exhaustive]
     UnknownSetting {

@@ -22,7 +22,7 @@ pub enum TransactionError {
     ///
     /// If the error persists, one of that transaction's partitions is poisoned. Find it with
     /// [`Partition::poison_cause`](crate::Partition::poison_cause) and recover it with
-    /// [`Log::reopen_partition`](crate::Log::reopen_partition).
+    /// `Log::reopen_partition`.
     #[error("the previous transaction is still completing; retry, and reopen any poisoned partition that it wrote to")]
     #[doc(alias = "CONCURRENT_TRANSACTIONS")]
     ConcurrentTransactions,

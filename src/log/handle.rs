@@ -35,7 +35,7 @@ use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescri
 /// Only one process can have the directory open at a time. A `Log` is cheap to clone and can be used from any thread.
 /// Dropping the last clone closes it.
 ///
-/// A log is standalone unless [`LogBuilder::cluster`] makes it a node of a [cluster](crate::guide::clusters). Its
+/// A log is standalone unless `LogBuilder::cluster` makes it a node of a [cluster][crate::guide::clusters]. Its
 /// clients then reach the partitions on all nodes.
 ///
 /// # Examples
@@ -59,6 +59,7 @@ use super::admin::topics::{self, EnsureTopicResult, PartitionsAdded, TopicDescri
 /// log.close()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+#[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::clusters]: crate#cargo-features")]
 #[derive(Clone, Debug)]
 pub struct Log {
     inner: Arc<ProcessLocal<LogInner>>,
@@ -144,10 +145,11 @@ impl LogBuilder {
 
     /// Sets whether the log runs flushing, timers, retention and compaction on background threads. Defaults to `true`.
     /// A standalone log has five such threads. A cluster and lag monitors start
-    /// [more](crate::guide::architecture#the-node).
+    /// [more][crate::guide::architecture#the-node].
     ///
     /// If disabled, the log never starts a thread and the application must call [`Log::tick`]. Blocking calls also run
     /// scheduled tasks while they wait.
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::architecture#the-node]: crate#cargo-features")]
     pub const fn background_threads(mut self, enabled: bool) -> Self {
         self.background_threads = enabled;
         self
@@ -188,7 +190,8 @@ impl LogBuilder {
     /// reserve. Kafka has no equivalent.
     ///
     /// On a full disk, the log uses this space to commit offsets, and to reconfigure and delete topics. Appends that
-    /// need space fail until the reserve is back at its full size. See the [runbook](crate::guide::runbook#disk-full).
+    /// need space fail until the reserve is back at its full size. See the [runbook][crate::guide::runbook#disk-full].
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::runbook#disk-full]: crate#cargo-features")]
     pub const fn disk_reserve_bytes(mut self, bytes: u64) -> Self {
         self.disk_reserve_bytes = bytes;
         self
@@ -240,7 +243,7 @@ impl LogBuilder {
     /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as an unmanaged `Partition`.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
-    ///   [Import](crate::guide::runbook#import).
+    ///   [Import][crate::guide::runbook#import].
     /// - [`Error::InvalidLogDir`] if this node is the only voter and is not formatted, or if the directory belongs to
     ///   another node id. Also if a standalone log is opened as a node of a cluster, or the reverse.
     /// - [`Error::InvalidName`] or [`Error::InvalidConfig`] if the cluster id or a setting is invalid.
@@ -249,6 +252,7 @@ impl LogBuilder {
     /// - [`DataError::CorruptMetadataLog`], [`Error::Corrupt`] or [`Error::CorruptFile`] if the cluster metadata is
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::runbook#import]: crate#cargo-features")]
     pub fn open(mut self) -> Result<Log> {
         let opener = self.opener.take();
         let client_address = self.client_address.take();
@@ -857,7 +861,7 @@ impl Log {
     /// Returns the time on the log's [`Clock`] at which [`Self::tick`] next has work, or `None` if the log is closed.
     ///
     /// The time may be in the past. Using the log or one of its clients can make it earlier. In a cluster, also call
-    /// `tick` whenever a frame has arrived on the [`Transport`](crate::Transport).
+    /// `tick` whenever a frame has arrived on the `Transport`.
     #[must_use]
     pub fn next_tick(&self) -> Option<MonotonicTime> {
         if self.node().check_open().is_err() {

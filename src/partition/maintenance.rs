@@ -69,7 +69,7 @@ impl Partition {
     ///
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
-    /// A [`Log`](crate::Log) maintains its own partitions. A direct call does not know the committed offsets, so
+    /// A `Log` maintains its own partitions. A direct call does not know the committed offsets, so
     /// [`Retention::hold_for_groups`](crate::config::Retention::hold_for_groups) treats all records as unread.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
 //! A single append-only log made of segments, the equivalent of Kafka's `UnifiedLog`.
 //!
-//! A [`Partition`] works by itself, for example as a write-ahead log, or as part of a [`Log`](crate::Log). This module
+//! A [`Partition`] works by itself, for example as a write-ahead log, or as part of a `Log`. This module
 //! contains the options and results of its methods.
 //!
 //! # Terms
@@ -130,7 +130,7 @@ pub(crate) use self::{
     verify::verifier::{PartitionVerifier, VerifiedPartition},
 };
 
-/// A commit log stored in one directory, either by itself or as part of a [`Log`](crate::Log).
+/// A commit log stored in one directory, either by itself or as part of a `Log`.
 ///
 /// Clones are cheap handles to the same partition. Calling [`Partition::close`] or dropping the last handle syncs the
 /// log, writes its checkpoints and records a clean shutdown.
@@ -176,7 +176,7 @@ impl Partition {
     /// Opens the partition in `directory`, creating or recovering it as needed.
     ///
     /// The directory can have any name, and should be used for nothing else. If it is named `<topic>-<partition>`, as
-    /// in a [`Log`](crate::Log) or a Kafka broker, the partition also takes a shared lock on the parent directory's
+    /// in a `Log` or a Kafka broker, the partition also takes a shared lock on the parent directory's
     /// lock file, and uses the parent's checkpoints if it has none of its own.
     ///
     /// By default, all partitions in the process share one limit on open files; see [`PartitionBuilder::storage`]. To

@@ -14,10 +14,11 @@
 //!
 //! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback), for
 //! [waits with a timeout](Delivery::wait_timeout) in a standalone log and, with the `async` feature, for
-//! [futures](crate::guide::async_services).
+//! [futures][crate::guide::async_services].
 //!
 //! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
 //! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
+#![cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::async_services]: crate#cargo-features")]
 
 // `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
 // partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from

@@ -89,7 +89,7 @@ fn finish(lookup: Lookup<'_>, config: &mut ProducerConfig) -> Result<()> {
 }
 
 impl ProducerBuilder {
-    /// Sets a value by its Kafka property name. The [guide](crate::guide::configuration) lists the keys.
+    /// Sets a value by its Kafka property name. The [guide][crate::guide::configuration] lists the keys.
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;
@@ -104,6 +104,7 @@ impl ProducerBuilder {
     /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Ranges are
     ///   checked by [`open`](Self::open).
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         finish(Lookup::new("producer", key, value), &mut self.config)?;
         Ok(self)

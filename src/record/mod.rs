@@ -1,6 +1,6 @@
 //! Records, and the batches that store them in Kafka's record format (v2).
 //!
-//! To write, create a [`Record`] and send it with a [`Producer`](crate::Producer), or collect records in a
+//! To write, create a [`Record`] and send it with a `Producer`, or collect records in a
 //! [`BatchBuilder`] and append it to a [`Partition`](crate::Partition).
 //!
 //! Reads return views that borrow the fetched bytes. [`Batches`] is a sequence of [`Batch`]es, each with a

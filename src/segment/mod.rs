@@ -1,7 +1,7 @@
 //! Direct access to a single log segment: one `.log` file and its indexes, in Kafka's formats.
 //!
 //! Use this module to inspect or generate segment files, including those of a Kafka broker. To store records, use a
-//! [`Log`](crate::Log) or a [`Partition`](crate::Partition), which manage their segments for you.
+//! `Log` or a [`Partition`](crate::Partition), which manage their segments for you.
 //!
 //! The files of a segment are named after its base offset, as in `00000000000000000100.log`:
 //!

@@ -1,7 +1,7 @@
 //! File system abstraction.
 //!
 //! A log uses [`FileStorage`], the operating system's file system, by default. Pass your own instance to
-//! [`LogBuilder::storage`](crate::LogBuilder::storage) to choose the [`ReadMode`] or to limit open files.
+//! `LogBuilder::storage` to choose the [`ReadMode`] or to limit open files.
 //!
 //! To store data elsewhere, implement [`Storage`] and [`StorageFile`]. The `testkit` feature provides a conformance
 //! suite for them, and `MemoryStorage`, which keeps files in memory and simulates crashes and I/O errors. An

@@ -182,7 +182,8 @@ fn describe_partition(
     let leader_id = state.leader.filter(is_reachable);
     let error = if leader_id.is_some() { None } else { Some(codes::LEADER_NOT_AVAILABLE) };
     let leader_epoch = match &route.replica {
-        // A standalone log's partition keeps its own leader epoch. Clients ignore metadata that is older than their records.
+        // A standalone log's partition keeps its own leader epoch. Clients ignore metadata that is older than their
+        // records.
         Some(replica) if replica.is_standalone() => replica.partition().leader_epoch(),
         _ => state.leader_epoch,
     };

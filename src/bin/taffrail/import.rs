@@ -73,5 +73,6 @@ fn print_problem(problem: &str, names: &[String], out: Output) -> Result<()> {
 }
 
 fn topic_to_json(topic: &ImportedTopic) -> Value {
-    json!({"topic": topic.name, "partitions": topic.config.get_partitions(), "settings": settings::to_json(&topic.config)})
+    let partitions = topic.config.get_partitions();
+    json!({"topic": topic.name, "partitions": partitions, "settings": settings::to_json(&topic.config)})
 }

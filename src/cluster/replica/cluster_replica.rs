@@ -1,5 +1,5 @@
-//! Switches a replica between leading and following, and passes fetches, responses and timer events to its [`LeaderReplica`]
-//! or [`Follower`] state.
+//! Switches a replica between leading and following, and passes fetches, responses and timer events to its
+//! [`LeaderReplica`] or [`Follower`] state.
 //!
 //! # Locking
 //!

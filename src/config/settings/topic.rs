@@ -306,7 +306,7 @@ impl TopicConfig {
     /// Sets a value by key, in the format used by Kafka's tools and [`TopicConfig::settings`].
     ///
     /// Every topic property of Kafka 4.4 is accepted at its default value. The keys `num.partitions` and
-    /// `replication.factor` are accepted too. The [guide](crate::guide::configuration) lists all keys.
+    /// `replication.factor` are accepted too. The [guide][crate::guide::configuration] lists all keys.
     ///
     /// ```
     /// use taffrail::TopicConfig;
@@ -327,6 +327,7 @@ impl TopicConfig {
     /// - [`RequestError::UnknownSetting`] if the key is unknown. It names the closest valid key.
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the value is malformed or not supported. Conflicts
     ///   between settings are detected when the configuration is used.
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::configuration]: crate#cargo-features")]
     pub fn set(mut self, key: &str, value: &str) -> Result<Self> {
         self.look_up_stored(key, value)
             .setters(COUNTS.iter().copied(), &mut self)

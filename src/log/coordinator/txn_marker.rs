@@ -66,8 +66,8 @@ impl TxnMarkerEntry {
         }
     }
 
-    /// Appends one marker. If a standalone log's partition has a higher coordinator epoch and the transaction is still open,
-    /// retries with that epoch.
+    /// Appends one marker. If a standalone log's partition has a higher coordinator epoch and the transaction is still
+    /// open, retries with that epoch.
     fn append(
         self,
         partition: &Partition,

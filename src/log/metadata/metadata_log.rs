@@ -13,8 +13,8 @@
 //! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted. If there is
 //! corruption in the middle of this partition, opening it fails, because truncating it would lose topics.
 //!
-//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its snapshot marker
-//! has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
+//! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its
+//! snapshot marker has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -12,8 +12,8 @@
 //!
 //! # Invariants
 //!
-//! 1. Each entry carries the id of a [`JournalToken`], an empty file in the partition's directory. The entry applies only
-//!    while that file exists.
+//! 1. Each entry carries the id of a [`JournalToken`], an empty file in the partition's directory. The entry applies
+//!    only while that file exists.
 //! 2. While a token exists, the bytes that its entries describe never change. A partition syncs its segment and
 //!    removes the token before it truncates or replaces a segment, and a new token gets a new id. Any valid entry can
 //!    therefore be replayed at any time, even a stale one in a reused file or one from a failed commit.

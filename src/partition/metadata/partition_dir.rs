@@ -25,8 +25,8 @@
 //! ```
 //!
 //! Inside a log, the lock file, clean-shutdown file and [`OffsetCheckpoints`] belong to the log. A local `.lock` shows that
-//! the partition was opened without a log. The partition's own files then take precedence over the log's, and are removed
-//! once the log has saved their contents.
+//! the partition was opened without a log. The partition's own files then take precedence over the log's, and are
+//! removed once the log has saved their contents.
 //!
 //! # `history.taffrail`
 //!
@@ -503,7 +503,8 @@ impl PartitionDir {
         self.locks.lock().clear();
     }
 
-    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened without a log.
+    /// Returns whether the directory had its own `.lock` file on open, which shows that it was once opened without a
+    /// log.
     pub(crate) const fn has_unmanaged_files(&self) -> bool {
         self.had_lock_file
     }

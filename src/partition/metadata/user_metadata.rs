@@ -102,7 +102,7 @@ impl Partition {
     /// # Errors
     ///
     /// - [`Error::RecordTooLarge`] if `value` exceeds [`Partition::MAX_USER_METADATA_BYTES`]. The old value is kept.
-    /// - [`RequestError::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log), which would neither
+    /// - [`RequestError::ManagedPartition`] if the partition belongs to a `Log`, which would neither
     ///   replicate the value nor back it up.
     /// - [`Error::Io`] if a file operation fails. The call can be retried.
     /// - [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`] if the partition is not writable.

@@ -19,7 +19,7 @@ impl Partition {
     /// coordinator epochs. Under [`TransactionVersion::V2`] (KIP-890), a repeated marker is not written and is reported
     /// as a duplicate with an empty offset range.
     ///
-    /// A [`Log`](crate::Log) writes the markers for its own transactions, so this method is for applications that
+    /// A `Log` writes the markers for its own transactions, so this method is for applications that
     /// coordinate transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never
     /// allocates. Otherwise the log may end your open transactions when it is next opened, because they have its
     /// producer ids but are unknown to its coordinators. The log makes an exception for a topic that it discovered in

@@ -61,7 +61,7 @@ impl AppendInfo<'_> {
     /// if they have been truncated since.
     ///
     /// In a cluster this covers only the local replica, so a change of leader can still discard the records. To wait
-    /// until they are committed, send them with a [`Producer`](crate::Producer).
+    /// until they are committed, send them with a `Producer`.
     ///
     /// # Errors
     ///

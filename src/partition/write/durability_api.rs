@@ -131,7 +131,7 @@ impl Partition {
     ///
     /// - [`Error::Io`] or [`Error::Poisoned`] if the shutdown was not clean. The partition is still closed, and the
     ///   next open recovers it.
-    /// - [`RequestError::ManagedPartition`] if the partition belongs to a [`Log`](crate::Log).
+    /// - [`RequestError::ManagedPartition`] if the partition belongs to a `Log`.
     /// - [`Error::Forked`] if called in a forked child process.
     pub fn close(self) -> Result<()> {
         if !self.inner.dir.is_unmanaged() {
