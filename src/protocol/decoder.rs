@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::encoder::LengthType;
 use super::error_details::DetailReader;
+use crate::record::varint;
 
 /// The bytes that decoding may allocate per byte of input. This suffices for the valid input that expands the most:
 /// arrays of empty strings, or of structs with little more than an error code.
@@ -82,6 +83,11 @@ impl<'a> Decoder<'a> {
         &mut self.error_details
     }
 
+    /// Returns the number of unread bytes.
+    pub(super) fn remaining(&self) -> usize {
+        self.input.remaining
+    }
+
     /// Reads the next `N` bytes.
     pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let mut bytes = [0; N];
@@ -102,18 +108,16 @@ impl<'a> Decoder<'a> {
     }
 
     pub(super) fn unsigned_varint(&mut self) -> Result<usize, DecodeError> {
-        let mut value = 0;
-        for shift in [0, 7, 14, 21, 28] {
-            let [byte] = self.fixed()?;
-            if shift == 28 && byte > 0x0f {
+        // The varint can span chunks, so gather its bytes first.
+        let mut bytes = [0; varint::MAX_VARINT_BYTES];
+        for byte in &mut bytes {
+            *byte = u8::from_be_bytes(self.fixed()?);
+            if *byte < 0x80 {
                 break;
             }
-            value |= usize::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
         }
-        Err(DecodeError::new("varint exceeds 32 bits"))
+        let value = varint::decode_unsigned(bytes).ok_or(DecodeError::new("varint exceeds 32 bits"))?;
+        Ok(value as usize)
     }
 
     /// Reads the length of a string or an array. Rejects a length that exceeds the number of remaining bytes.
@@ -130,6 +134,13 @@ impl<'a> Decoder<'a> {
         };
         let length = length.ok_or(DecodeError::new("invalid length"))?;
         if length <= self.input.remaining { Ok(length) } else { Err(TRUNCATED) }
+    }
+
+    /// Reads the length of an array, and charges the memory of its elements to the budget.
+    pub(super) fn array_length(&mut self, element_bytes: usize) -> Result<usize, DecodeError> {
+        let length = self.length(LengthType::Int32)?;
+        self.charge(length.saturating_mul(element_bytes))?;
+        Ok(length)
     }
 
     pub(super) fn string(&mut self) -> Result<String, DecodeError> {

@@ -2,6 +2,9 @@
 
 use bytes::Bytes;
 
+use super::field::Field;
+use crate::record::varint;
+
 /// Byte strings of at least this size become separate chunks instead of being copied. Shorter ones are cheaper to copy.
 const MIN_SHARED_BYTES: usize = 512;
 
@@ -26,6 +29,8 @@ pub(crate) enum LengthType {
 pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
+    /// Whether the message is the key or value of a record. See [`Self::encode_stored`].
+    is_stored: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
     error_details: Vec<u8>,
@@ -41,7 +46,26 @@ struct SharedBytes {
 
 impl Encoder {
     pub(super) fn new(version: i16, is_flexible: bool) -> Self {
-        Self { version, is_flexible, buffer: Vec::with_capacity(256), shared: Vec::new(), error_details: Vec::new() }
+        Self {
+            version,
+            is_flexible,
+            is_stored: false,
+            buffer: Vec::with_capacity(256),
+            shared: Vec::new(),
+            error_details: Vec::new(),
+        }
+    }
+
+    /// Returns `prefix` followed by `message`, as the key or value of a record.
+    ///
+    /// A string that is too long for its length prefix is truncated, so that the record stays readable.
+    pub(crate) fn encode_stored(prefix: &[u8], message: &dyn Field, version: i16, is_flexible: bool) -> Vec<u8> {
+        let buffer = Vec::with_capacity(64);
+        let mut encoder =
+            Self { version, is_flexible, is_stored: true, buffer, shared: Vec::new(), error_details: Vec::new() };
+        encoder.put(prefix);
+        message.write(&mut encoder);
+        encoder.buffer
     }
 
     pub(super) fn version(&self) -> i16 {
@@ -60,21 +84,27 @@ impl Encoder {
         self.buffer.extend_from_slice(bytes);
     }
 
+    pub(super) fn put_string(&mut self, mut text: &str) {
+        if self.is_stored && !self.is_flexible {
+            text = &text[..text.floor_char_boundary(i16::MAX as usize)];
+        }
+        self.put_length(text.len(), LengthType::Int16);
+        self.put(text.as_bytes());
+    }
+
     /// Writes a byte string. A large one is not copied, but becomes a chunk of the encoded message.
     pub(super) fn put_shared(&mut self, bytes: &Bytes) {
-        if bytes.len() < MIN_SHARED_BYTES {
+        if self.is_stored || bytes.len() < MIN_SHARED_BYTES {
             self.put(bytes);
         } else {
             self.shared.push(SharedBytes { position: self.buffer.len(), bytes: bytes.clone() });
         }
     }
 
-    pub(super) fn put_unsigned_varint(&mut self, mut value: usize) {
-        while value >= 0x80 {
-            self.buffer.push(value.to_le_bytes()[0] | 0x80);
-            value >>= 7;
-        }
-        self.buffer.push(value.to_le_bytes()[0]);
+    pub(super) fn put_unsigned_varint(&mut self, value: usize) {
+        let mut bytes = [0; varint::MAX_VARLONG_BYTES];
+        let end = varint::put(&mut bytes, 0, value as u64);
+        self.put(&bytes[..end]);
     }
 
     /// Writes a length prefix. If `length` does not fit, writes an invalid value so that the receiver rejects it.

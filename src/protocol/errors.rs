@@ -56,10 +56,6 @@ impl From<DecodeError> for Error {
 }
 
 impl Field for Option<Error> {
-    fn initial() -> Self {
-        None
-    }
-
     fn is_initial(&self) -> bool {
         self.is_none()
     }

@@ -1,6 +1,5 @@
 //! The types that a field of a request or response can have, and their encodings.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,13 +10,15 @@ use super::encoder::{Encoder, LengthType};
 use super::sampler::Sampler;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
-/// A value in a message.
-pub(crate) trait Field: Debug {
-    /// Returns the default value. This replaces `Default`, which some id types do not implement.
-    fn initial() -> Self
-    where
-        Self: Sized;
+/// The default value of a field. Unlike `Default`, this exists for all id types, and generates no code.
+pub(crate) trait Initial {
+    const INITIAL: Self;
+}
 
+/// A value in a message.
+///
+/// Every method is compiled for every field type, so this trait does not require `Debug`.
+pub(crate) trait Field {
     /// Returns `true` if a tagged field with this value can be omitted.
     fn is_initial(&self) -> bool {
         false
@@ -44,7 +45,7 @@ pub(crate) trait Field: Debug {
 }
 
 /// A type `T` for which `Option<T>` also implements `Field`.
-pub(crate) trait Nullable: Field + Sized {
+pub(crate) trait Nullable: Field + Initial + Sized {
     /// The encoding of `None` for this type.
     const NULL: Null = Null::PrefixByte;
 }
@@ -61,6 +62,21 @@ pub(crate) enum Null {
 }
 
 impl Null {
+    /// Consumes a null or a prefix byte, if there is one. Returns `true` if a value follows.
+    fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
+        let is_null = decoder.skip_prefix(self.bytes(decoder.is_flexible()));
+        if is_null {
+            return Ok(false);
+        }
+        if matches!(self, Self::PrefixByte) {
+            let [prefix] = decoder.fixed()?;
+            if prefix != 1 {
+                return Err(OUT_OF_RANGE);
+            }
+        }
+        Ok(true)
+    }
+
     fn bytes(self, is_flexible: bool) -> &'static [u8] {
         match self {
             Self::Sentinel(bytes) => bytes,
@@ -78,13 +94,13 @@ const OUT_OF_RANGE: DecodeError = DecodeError::new("value out of range");
 /// encode, decode;`. `None` is encoded by repeating `null_byte`.
 macro_rules! scalars {
     ($($type:ty as $wire:ty = $initial:expr, $null:literal, |$value:ident| $encode:expr, $decode:expr;)*) => {$(
-        impl Field for $type {
-            fn initial() -> Self {
-                $initial
-            }
+        impl Initial for $type {
+            const INITIAL: Self = $initial;
+        }
 
+        impl Field for $type {
             fn is_initial(&self) -> bool {
-                *self == Self::initial()
+                *self == Self::INITIAL
             }
 
             fn write(&self, encoder: &mut Encoder) {
@@ -142,18 +158,17 @@ scalars! {
         match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None };
 }
 
-impl Field for String {
-    fn initial() -> Self {
-        Self::new()
-    }
+impl Initial for String {
+    const INITIAL: Self = Self::new();
+}
 
+impl Field for String {
     fn is_initial(&self) -> bool {
         self.is_empty()
     }
 
     fn write(&self, encoder: &mut Encoder) {
-        encoder.put_length(self.len(), LengthType::Int16);
-        encoder.put(self.as_bytes());
+        encoder.put_string(self);
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
@@ -171,11 +186,11 @@ impl Nullable for String {
     const NULL: Null = Null::Length(LengthType::Int16);
 }
 
-impl Field for Bytes {
-    fn initial() -> Self {
-        Self::new()
-    }
+impl Initial for Bytes {
+    const INITIAL: Self = Self::new();
+}
 
+impl Field for Bytes {
     fn is_initial(&self) -> bool {
         self.is_empty()
     }
@@ -204,11 +219,11 @@ impl Nullable for Bytes {
     const NULL: Null = Null::Length(LengthType::Int32);
 }
 
-impl<T: Field> Field for Vec<T> {
-    fn initial() -> Self {
-        Self::new()
-    }
+impl<T> Initial for Vec<T> {
+    const INITIAL: Self = Self::new();
+}
 
+impl<T: Field + Initial> Field for Vec<T> {
     fn is_initial(&self) -> bool {
         self.is_empty()
     }
@@ -221,11 +236,10 @@ impl<T: Field> Field for Vec<T> {
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        let length = decoder.length(LengthType::Int32)?;
-        decoder.charge(length.saturating_mul(size_of::<T>()))?;
+        let length = decoder.array_length(size_of::<T>())?;
         *self = Self::with_capacity(length);
         for _ in 0..length {
-            let mut element = T::initial();
+            let mut element = T::INITIAL;
             element.read(decoder)?;
             self.push(element);
         }
@@ -235,22 +249,22 @@ impl<T: Field> Field for Vec<T> {
     #[cfg(feature = "internals")]
     fn randomize(&mut self, sampler: &mut Sampler) {
         for index in 0..sampler.array_length() {
-            let mut element = T::initial();
+            let mut element = T::INITIAL;
             sampler.nested(&index, &mut |sampler| element.randomize(sampler));
             self.push(element);
         }
     }
 }
 
-impl<T: Field> Nullable for Vec<T> {
+impl<T: Field + Initial> Nullable for Vec<T> {
     const NULL: Null = Null::Length(LengthType::Int32);
 }
 
-impl<T: Nullable> Field for Option<T> {
-    fn initial() -> Self {
-        None
-    }
+impl<T> Initial for Option<T> {
+    const INITIAL: Self = None;
+}
 
+impl<T: Nullable> Field for Option<T> {
     fn is_initial(&self) -> bool {
         self.is_none()
     }
@@ -263,18 +277,12 @@ impl<T: Nullable> Field for Option<T> {
     }
 
     fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-        let is_null = decoder.skip_prefix(T::NULL.bytes(decoder.is_flexible()));
-        if is_null {
+        let is_present = T::NULL.read_presence(decoder)?;
+        if !is_present {
             *self = None;
             return Ok(());
         }
-        if matches!(T::NULL, Null::PrefixByte) {
-            let [prefix] = decoder.fixed()?;
-            if prefix != 1 {
-                return Err(OUT_OF_RANGE);
-            }
-        }
-        let value = self.insert(T::initial());
+        let value = self.insert(T::INITIAL);
         value.read(decoder)
     }
 
@@ -287,7 +295,7 @@ impl<T: Nullable> Field for Option<T> {
 
     fn read_tagged(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
         if matches!(T::NULL, Null::PrefixByte) {
-            let value = self.insert(T::initial());
+            let value = self.insert(T::INITIAL);
             value.read(decoder)
         } else {
             self.read(decoder)
@@ -299,7 +307,7 @@ impl<T: Nullable> Field for Option<T> {
         if sampler.choose_null() {
             *self = None;
         } else {
-            let value = self.insert(T::initial());
+            let value = self.insert(T::INITIAL);
             value.randomize(sampler);
         }
     }

@@ -1,8 +1,9 @@
 //! The traits that requests and responses implement, and the macro that pairs a request with its response.
 
+use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::decoder::{DecodeError, Decoder};
 use super::encoder::{Encoded, Encoder};
@@ -11,7 +12,7 @@ use super::field::Field;
 use crate::types::NodeId;
 
 /// A request or a response.
-pub(crate) trait Message: Field + Default + Clone + Send + Sync + 'static {
+pub(crate) trait Message: Field + Debug + Default + Clone + Send + Sync + 'static {
     const FORMAT: Format;
     /// The version in which nodes send this message: the newest one that is supported.
     const VERSION: i16 = *Self::FORMAT.versions.end();
@@ -89,9 +90,51 @@ impl Format {
         message.read(&mut decoder)
     }
 
+    /// Encodes the key or value of a coordinator's record: an `int16` version, followed by the message.
+    pub(crate) fn encode_record(&self, message: &dyn Field, version: i16) -> Vec<u8> {
+        debug_assert!(self.versions.contains(&version));
+        Encoder::encode_stored(&version.to_be_bytes(), message, version, self.is_flexible(version))
+    }
+
+    /// Decodes the output of [`Self::encode_record`] into `message`, which must have its default value. Returns the
+    /// version.
+    pub(crate) fn decode_record(&self, message: &mut dyn Field, bytes: &[u8]) -> Result<i16, String> {
+        let (version, body) = split_version(bytes)?;
+        if !self.versions.contains(&version) {
+            return Err(format!("unsupported record version {version}: the latest is {}", self.versions.end()));
+        }
+        let mut body = Bytes::copy_from_slice(body);
+        decode_prefix(message, version, self.is_flexible(version), &mut body)?;
+        if !body.is_empty() {
+            return Err(format!("unexpected trailing bytes: {}", body.len()));
+        }
+        Ok(version)
+    }
+
     pub(crate) fn is_flexible(&self, version: i16) -> bool {
         self.flexible_since.is_some_and(|first| version >= first)
     }
+}
+
+/// Splits the key or value of a coordinator's record into its version and its message.
+pub(crate) fn split_version(bytes: &[u8]) -> Result<(i16, &[u8]), String> {
+    let (version, body) = bytes.split_first_chunk().ok_or("unexpected end of input in field version")?;
+    Ok((i16::from_be_bytes(*version), body))
+}
+
+/// Decodes the start of `input` into `message`, which must have its default value. Leaves the rest in `input`.
+pub(crate) fn decode_prefix(
+    message: &mut dyn Field,
+    version: i16,
+    is_flexible: bool,
+    input: &mut Bytes,
+) -> Result<(), String> {
+    let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
+    let mut decoder = Decoder::new(version, is_flexible, std::slice::from_ref(input), error_details);
+    message.read(&mut decoder).map_err(|error| error.to_string())?;
+    let consumed = input.len() - decoder.remaining();
+    input.advance(consumed);
+    Ok(())
 }
 
 /// Implements [`Request`] and [`Message`]: `request!(10000: PingRequest => PingResponse, 0..=0, flexible 0)`.
@@ -116,13 +159,20 @@ macro_rules! request {
 }
 pub(crate) use request;
 
+/// A message that tests can print.
+#[cfg(feature = "testkit")]
+pub(crate) trait DebugField: Field + Debug {}
+
+#[cfg(feature = "testkit")]
+impl<M: Message> DebugField for M {}
+
 /// Describes a type of message, for tests that cover all of them.
 #[cfg(feature = "internals")]
 pub(crate) struct MessageType {
     pub(crate) api_key: i16,
     pub(crate) name: &'static str,
     pub(crate) format: Format,
-    pub(crate) new: fn() -> Box<dyn Field>,
+    pub(crate) new: fn() -> Box<dyn DebugField>,
 }
 
 #[cfg(feature = "internals")]

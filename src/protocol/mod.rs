@@ -1,4 +1,5 @@
-//! The requests and responses that nodes exchange, in Kafka's layouts.
+//! Kafka's message encoding, and the requests and responses that nodes exchange. The records of the coordinators use
+//! the same encoding.
 //!
 //! Each struct is declared once with [`structs!`], and `apis` pairs requests with their responses, keys and versions.
 //! Additions to Kafka's protocol use tags and API keys from 10000.
@@ -43,8 +44,8 @@ pub(crate) use encoder::{Encoded, Encoder};
 #[cfg(feature = "wire")]
 pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
-pub(crate) use field::{Field, Nullable};
-pub(crate) use message::{Format, Message, Request, request};
+pub(crate) use field::{Field, Initial, Nullable};
+pub(crate) use message::{Format, Message, Request, decode_prefix, request, split_version};
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
 

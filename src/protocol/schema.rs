@@ -25,7 +25,8 @@ pub(crate) const FIRST_EXTENSION: u16 = 10_000;
 /// }
 /// ```
 ///
-/// Tags must ascend. A field has its default when its tag is absent or the version does not include it.
+/// Tags must ascend. A field has its default when its tag is absent or the version does not include it. A default
+/// must be a constant.
 macro_rules! structs {
     ($(
         $(#[$attribute:meta])*
@@ -43,7 +44,7 @@ macro_rules! structs {
 
         const _: () = {
             use $crate::protocol::schema::Schema;
-            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Nullable};
+            use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, Nullable};
 
             const SCHEMA: Schema = Schema::new(&[$($crate::protocol::schema::FieldSpec {
                 name: stringify!($field),
@@ -52,17 +53,18 @@ macro_rules! structs {
                 has_custom_default: structs!(@is_present $($default)?),
             }),*]);
 
+            impl Initial for $name {
+                const INITIAL: Self = Self { $($field: structs!(@first $($default,)? Initial::INITIAL)),* };
+            }
+
             impl Default for $name {
+                #[inline]
                 fn default() -> Self {
-                    Self { $($field: structs!(@first $($default,)? Field::initial())),* }
+                    Self::INITIAL
                 }
             }
 
             impl Field for $name {
-                fn initial() -> Self {
-                    Self::default()
-                }
-
                 fn write(&self, encoder: &mut Encoder) {
                     SCHEMA.write(&[$(&self.$field),*], encoder);
                 }

@@ -23,6 +23,14 @@ structs! {
         records: Vec<Bytes> [versions 2..=2] [tag 10000],
     }
 
+    struct TestRecord {
+        text: String,
+        names: Vec<Option<String>>,
+        id: [u8; 16],
+        arrays: Vec<Option<Vec<i8>>>,
+        number: i8 [tag 0],
+    }
+
     struct TestResponse {
         errors: Vec<Option<Error>>,
     }
@@ -85,6 +93,57 @@ fn malformed_messages_are_rejected() {
     for (bytes, expected) in cases {
         assert_eq!(decode::<TestRequest>(bytes).unwrap_err(), expected);
     }
+}
+
+const RECORD_FORMAT: Format = Format { versions: 0..=1, flexible_since: Some(1) };
+
+fn decode_record(bytes: &[u8]) -> Result<TestRecord, String> {
+    let mut record = TestRecord::default();
+    RECORD_FORMAT.decode_record(&mut record, bytes)?;
+    Ok(record)
+}
+
+#[test]
+fn flexible_record_round_trips() {
+    let record = TestRecord {
+        text: "é".repeat(100),
+        names: vec![None, Some("b".to_owned())],
+        id: [9; 16],
+        arrays: vec![None, Some(Vec::new()), Some(vec![1; 300])],
+        number: 7,
+    };
+    let bytes = RECORD_FORMAT.encode_record(&record, 1);
+    let untagged = bytes.strip_suffix(&[1, 0, 1, 7]).unwrap();
+    // Add the unknown tags 5 and 200.
+    let extended = [untagged, &[3, 0, 1, 7, 5, 2, 1, 2, 0xc8, 1, 0]].concat();
+    assert_eq!(format!("{:?}", decode_record(&extended).unwrap()), format!("{record:?}"));
+}
+
+#[test]
+fn malformed_records_are_rejected() {
+    let untagged = [&[0, 1, 1, 1][..], &[0; 16], &[1]].concat();
+    let with_tags = |tags: &[u8]| [&untagged[..], tags].concat();
+    let cases: [(&[u8], &str); 9] = [
+        (&[0, 1, 0], "invalid length in field text"),
+        (&[0, 1, 9, 1], "unexpected end of input in field text"),
+        (&[0, 1, 1, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80], "varint exceeds 32 bits in field names"),
+        (&[0, 1, 1, 0xff, 0xff, 0xff, 0xff, 0x1f], "varint exceeds 32 bits in field names"),
+        (&with_tags(&[2, 1, 0, 0, 0]), "tags out of order"),
+        (&with_tags(&[1, 0, 2, 9, 9]), "trailing bytes in field number"),
+        (&[0, 0, 0xff, 0xff], "invalid length in field text"),
+        (&[0, 0, 0xff, 0xfe], "invalid length in field text"),
+        (&[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xfe], "invalid length in field names"),
+    ];
+    for (bytes, expected) in cases {
+        assert_eq!(decode_record(bytes).unwrap_err(), expected);
+    }
+}
+
+#[test]
+fn record_with_an_overlong_string_stays_readable() {
+    let record = TestRecord { text: "é".repeat(20_000), ..TestRecord::default() };
+    let bytes = RECORD_FORMAT.encode_record(&record, 0);
+    assert_eq!(decode_record(&bytes).unwrap().text.len(), 32_766);
 }
 
 #[test]

@@ -11,6 +11,7 @@
 //! Decoding never panics or reads out of bounds. Almost all varints in a record have one or two bytes, so those cases
 //! are inlined and the rest use a cold path.
 
+pub(crate) const MAX_VARINT_BYTES: usize = 5;
 pub(crate) const MAX_VARLONG_BYTES: usize = 10;
 
 /// Maps 0, −1, 1, −2, … to 0, 1, 2, 3, …, so that small negative values also have short encodings.
@@ -94,7 +95,7 @@ pub(crate) fn read_i32(bytes: &mut &[u8]) -> Option<i32> {
             Some(unzigzag32(u32::from(*a & 0x7f) | u32::from(*b) << 7))
         }
         _ => {
-            let (value, rest) = read_slow::<5>(bytes)?;
+            let (value, rest) = read_slow::<MAX_VARINT_BYTES>(bytes)?;
             *bytes = rest;
             Some(unzigzag32(low_u32(value)))
         }
@@ -119,6 +120,17 @@ pub(crate) fn read_i64(bytes: &mut &[u8]) -> Option<i64> {
             Some(unzigzag64(value))
         }
     }
+}
+
+/// Decodes the unsigned varint at the start of `bytes`, which has no zigzag encoding. Returns `None` if it exceeds 32
+/// bits.
+#[inline]
+pub(crate) fn decode_unsigned(bytes: [u8; MAX_VARINT_BYTES]) -> Option<u32> {
+    if bytes[0] < 0x80 {
+        return Some(u32::from(bytes[0]));
+    }
+    let (value, _) = read_slow::<MAX_VARINT_BYTES>(&bytes)?;
+    u32::try_from(value).ok()
 }
 
 /// Discards the high bits, as Kafka does for an overflowing varint.

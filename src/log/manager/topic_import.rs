@@ -1,13 +1,15 @@
 //! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
 
+use bytes::Bytes;
+
 use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{DataError, Error, Result};
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
-use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
 use crate::log::state_machine::partition_for::partition_for;
+use crate::protocol::{decode_prefix, split_version};
 use crate::segment::SegmentFileName;
 use crate::storage::directory::list;
 use crate::types::{TopicId, TopicPartition};
@@ -116,10 +118,8 @@ fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&s
                 return Ok(());
             }
             for record in batch.records() {
-                let mut key = MessageReader::new(record.key().unwrap_or_default(), Encoding::NonFlexible);
-                let Ok(_key_type) = key.i16("the key type") else { continue };
-                if let Ok(id) = key.string("the id") {
-                    visit(id);
+                if let Ok(id) = decode_id(record.key().unwrap_or_default()) {
+                    visit(&id);
                 }
             }
             Ok(())
@@ -130,6 +130,14 @@ fn for_each_id(log_dir: &LogDir, name: &TopicPartition, visit: &mut dyn FnMut(&s
         }
     }
     Ok(())
+}
+
+/// Decodes the group id or transactional id, which is the first field of every type of key.
+fn decode_id(key: &[u8]) -> std::result::Result<String, String> {
+    let (key_type, fields) = split_version(key)?;
+    let mut id = String::new();
+    decode_prefix(&mut id, key_type, /* is_flexible */ false, &mut Bytes::copy_from_slice(fields))?;
+    Ok(id)
 }
 
 /// Returns `true` if the directory is left over from a deleted topic.

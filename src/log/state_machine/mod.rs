@@ -16,7 +16,6 @@
 //! - [`RaftStateMachine`]: as entries in the metadata log, with snapshots to bound the replay.
 //! - [`CoordinatorShard`]: as Kafka key-value records in a compacted partition.
 
-pub(crate) mod kafka_codec;
 pub(crate) mod partition_for;
 
 use std::fmt;

@@ -1,21 +1,16 @@
 //! Encodes the metadata records with which a Kafka cluster starts.
 //!
 //! `kafka-storage format` writes a *bootstrap snapshot* with the cluster's feature levels and credentials. The first
-//! controller copies its records into the empty metadata log. An export adds these records to the snapshot, all in
-//! version 0 and in the flexible encoding:
-//!
-//! ```text
-//!  ProducerIdsRecord   i32 broker id, i64 broker epoch, i64 next producer id
-//!  TopicRecord         string name, uuid topic id
-//!  ConfigRecord        i8 resource type, string resource name, string name, string value
-//!  PartitionRecord     i32 index, uuid topic id, [i32] replicas, [i32] ISR, [i32] removing replicas,
-//!                      [i32] adding replicas, i32 leader, i32 leader epoch, i32 partition epoch
-//! ```
+//! controller copies its records into the empty metadata log. An export adds the next producer id, the topics, their
+//! settings and their partitions to the snapshot, all in version 0.
 
 use super::settings::Settings;
 use crate::log::metadata::state_machine::TopicImage;
-use crate::log::state_machine::kafka_codec::FlexibleWriter;
-use crate::tools::kafka_metadata::{CONFIG, FRAME_VERSION, PARTITION, PRODUCER_IDS, TOPIC, TOPIC_RESOURCE};
+use crate::protocol::{Encoder, Field};
+use crate::tools::kafka_metadata::{
+    CONFIG, ConfigRecord, FRAME_VERSION, PARTITION, PRODUCER_IDS, PartitionRecord, ProducerIdsRecord, TOPIC,
+    TOPIC_RESOURCE, TopicRecord,
+};
 use crate::types::{LeaderEpoch, NodeId, ProducerId, TopicId};
 
 /// A topic as Kafka will know it.
@@ -41,37 +36,32 @@ pub(super) fn records(
     next_producer_id: ProducerId,
 ) -> Vec<Vec<u8>> {
     let leader = replicas[0];
-    let mut records = vec![record(PRODUCER_IDS, |writer| {
-        writer.put(&leader.0.to_be_bytes());
-        writer.put(&0_i64.to_be_bytes());
-        writer.put(&next_producer_id.0.to_be_bytes());
-    })];
+    let producer_ids =
+        ProducerIdsRecord { broker_id: Some(leader), broker_epoch: 0, next_producer_id: next_producer_id.0 };
+    let mut records = vec![encode(PRODUCER_IDS, &producer_ids)];
     let mut replicas = replicas.to_vec();
     for topic in topics {
-        records.push(record(TOPIC, |writer| {
-            writer.string(&topic.name);
-            writer.put(&topic.id.0);
-        }));
+        records.push(encode(TOPIC, &TopicRecord { name: topic.name.clone(), topic_id: topic.id }));
         for (name, value) in &topic.settings {
-            records.push(record(CONFIG, |writer| {
-                writer.put(&TOPIC_RESOURCE.to_be_bytes());
-                writer.string(&topic.name);
-                writer.string(name);
-                writer.string(value);
-            }));
+            let config = ConfigRecord {
+                resource_type: TOPIC_RESOURCE,
+                resource_name: topic.name.clone(),
+                name: (*name).to_owned(),
+                value: Some(value.clone()),
+            };
+            records.push(encode(CONFIG, &config));
         }
-        for index in 0..topic.partitions {
-            records.push(record(PARTITION, |writer| {
-                writer.put(&index.to_be_bytes());
-                writer.put(&topic.id.0);
-                write_nodes(writer, &replicas);
-                write_nodes(writer, &[leader]); // The ISR.
-                write_nodes(writer, &[]); // The replicas being removed.
-                write_nodes(writer, &[]); // The replicas being added.
-                writer.put(&leader.0.to_be_bytes());
-                writer.put(&leader_epoch.0.to_be_bytes());
-                writer.put(&0_i32.to_be_bytes());
-            }));
+        for partition_id in 0..topic.partitions {
+            let partition = PartitionRecord {
+                partition_id,
+                topic_id: topic.id,
+                replicas: replicas.clone(),
+                isr: vec![leader],
+                leader: Some(leader),
+                leader_epoch: leader_epoch.0,
+                ..PartitionRecord::default()
+            };
+            records.push(encode(PARTITION, &partition));
             // Kafka moves each leadership to the first replica once that is in sync, which spreads the leaders.
             replicas.rotate_left(1);
         }
@@ -79,22 +69,12 @@ pub(super) fn records(
     records
 }
 
-fn write_nodes(writer: &mut FlexibleWriter, nodes: &[NodeId]) {
-    writer.array_len(Some(nodes.len()));
-    for node in nodes {
-        writer.put(&node.0.to_be_bytes());
-    }
-}
-
 /// Returns `true` for the first value that [`records`] returns. `kafka-storage format` writes no such record.
 pub(super) fn is_first_record(value: &[u8]) -> bool {
     value.starts_with(&[FRAME_VERSION.cast_unsigned(), PRODUCER_IDS.cast_unsigned()])
 }
 
-fn record(record_type: i8, write_fields: impl FnOnce(&mut FlexibleWriter)) -> Vec<u8> {
-    let mut writer = FlexibleWriter::default();
-    writer.put(&[FRAME_VERSION.cast_unsigned(), record_type.cast_unsigned(), 0]);
-    write_fields(&mut writer);
-    writer.tagged_fields(&[]);
-    writer.into_bytes()
+fn encode(record_type: i8, record: &dyn Field) -> Vec<u8> {
+    let header = [FRAME_VERSION.cast_unsigned(), record_type.cast_unsigned(), 0];
+    Encoder::encode_stored(&header, record, /* version */ 0, /* is_flexible */ true)
 }

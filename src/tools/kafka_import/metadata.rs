@@ -1,19 +1,22 @@
 //! Reads a broker's metadata log (KIP-631): the latest snapshot (KIP-630), and then the records after it.
 //!
-//! Only the record types and leading fields that an import needs are decoded.
+//! Only the record types that an import needs are decoded.
 
 use std::path::Path;
+
+use bytes::Bytes;
 
 use crate::config::MAX_PARTITIONS;
 use crate::error::{Corruption, Error, Result};
 use crate::log::manager::batch_file::for_each_batch;
-use crate::log::state_machine::kafka_codec::{Encoding, MessageReader};
+use crate::protocol::{Field, decode_prefix};
 use crate::record::Batch;
 use crate::segment::SegmentFileName;
 use crate::storage::{DirEntry, Storage};
 use crate::tools::kafka_metadata::{
-    ABORT_TRANSACTION, BEGIN_TRANSACTION, BROKER_RESOURCE, CONFIG, END_TRANSACTION, FRAME_VERSION, PARTITION,
-    PARTITION_CHANGE, PRODUCER_IDS, REMOVE_TOPIC, TOPIC, TOPIC_RESOURCE,
+    ABORT_TRANSACTION, BEGIN_TRANSACTION, BROKER_RESOURCE, CONFIG, ConfigRecord, END_TRANSACTION, FRAME_VERSION,
+    PARTITION, PARTITION_CHANGE, PRODUCER_IDS, PartitionChangeRecord, PartitionRecord, ProducerIdsRecord, REMOVE_TOPIC,
+    RecordHeader, RemoveTopicRecord, TOPIC, TOPIC_RESOURCE, TopicRecord,
 };
 use crate::types::{NodeId, Offset, TopicId};
 use crate::util::collections::SortedMap;
@@ -22,9 +25,6 @@ type DecodeResult<T> = std::result::Result<T, String>;
 
 /// Maps the names of settings to their values.
 pub(super) type Settings = SortedMap<String, String>;
-
-/// The tag of the ISR field in a `PartitionChangeRecord`.
-const ISR_TAG: u32 = 0;
 
 /// The part of a Kafka cluster's metadata that an import needs.
 #[derive(Clone, Default)]
@@ -73,45 +73,26 @@ impl BrokerMetadata {
         Ok(replay.before_transaction.unwrap_or(replay.metadata))
     }
 
-    fn apply_partition(&mut self, record_type: i8, reader: &mut MessageReader<'_>) -> DecodeResult<()> {
-        let index = match u32::try_from(reader.i32("the partition index")?) {
-            Ok(index) if index < MAX_PARTITIONS => index,
-            _ => return Err("the partition index is out of range".to_owned()),
-        };
-        let id = TopicId(reader.uuid("the topic id")?);
-        let topic = self.topics.get_mut(&id).ok_or_else(|| format!("topic id {id} is unknown"))?;
-        let isr = topic.isrs.entry(index).or_default();
-        if record_type == PARTITION {
-            read_nodes(reader, "the replicas")?;
-            *isr = read_nodes(reader, "the ISR")?;
-            return Ok(());
+    /// Returns the ISR of a partition. Adds the partition if it is new.
+    fn isr_mut(&mut self, id: TopicId, index: u32) -> DecodeResult<&mut Vec<NodeId>> {
+        if index >= MAX_PARTITIONS {
+            return Err("the partition index is out of range".to_owned());
         }
-        reader.tagged_fields(|tag, field| {
-            if tag != ISR_TAG {
-                return Ok(false);
-            }
-            let nodes = read_nodes(field, "the ISR")?;
-            if !nodes.is_empty() {
-                *isr = nodes;
-            }
-            Ok(true)
-        })
+        let topic = self.topics.get_mut(&id).ok_or_else(|| format!("topic id {id} is unknown"))?;
+        Ok(topic.isrs.entry(index).or_default())
     }
 
-    fn apply_config(&mut self, reader: &mut MessageReader<'_>) -> DecodeResult<()> {
-        let resources = match reader.i8("the resource type")? {
+    fn apply_config(&mut self, record: ConfigRecord) {
+        let resources = match record.resource_type {
             TOPIC_RESOURCE => &mut self.topic_settings,
             BROKER_RESOURCE => &mut self.broker_settings,
-            _ => return Ok(()),
+            _ => return,
         };
-        let resource_name = reader.string("the resource name")?;
-        let settings = resources.entry(resource_name.to_owned()).or_default();
-        let name = reader.string("the setting's name")?;
-        match reader.nullable_string("the setting's value")? {
-            Some(value) => settings.insert(name.to_owned(), value.to_owned()),
-            None => settings.remove(name),
+        let settings = resources.entry(record.resource_name).or_default();
+        match record.value {
+            Some(value) => settings.insert(record.name, value),
+            None => settings.remove(&record.name),
         };
-        Ok(())
     }
 }
 
@@ -168,31 +149,54 @@ impl Replay {
     }
 
     fn apply_record(&mut self, value: &[u8]) -> DecodeResult<()> {
-        let mut reader = MessageReader::new(value, Encoding::Flexible);
-        let metadata = &mut self.metadata;
-        if reader.i8("the frame version")? != FRAME_VERSION {
+        let mut input = Bytes::copy_from_slice(value);
+        let mut header = RecordHeader::default();
+        decode_prefix(&mut header, 0, /* is_flexible */ false, &mut input)?;
+        let RecordHeader { frame_version, record_type, version } = header;
+        if frame_version != FRAME_VERSION {
             return Err("the frame version is not supported".to_owned());
         }
-        let record_type = reader.i8("the record type")?;
-        let version = reader.i8("the record version")?;
+        let mut decode =
+            |record: &mut dyn Field| decode_prefix(record, version.into(), /* is_flexible */ true, &mut input);
+        let metadata = &mut self.metadata;
         match (record_type, version) {
             (TOPIC, 0) => {
-                let name = reader.string("the topic name")?.to_owned();
-                let id = TopicId(reader.uuid("the topic id")?);
-                metadata.topics.insert(id, BrokerTopic { name, isrs: SortedMap::new() });
+                let mut record = TopicRecord::default();
+                decode(&mut record)?;
+                metadata.topics.insert(record.topic_id, BrokerTopic { name: record.name, isrs: SortedMap::new() });
             }
-            (PARTITION | PARTITION_CHANGE, 0..=2) => metadata.apply_partition(record_type, &mut reader)?,
-            (CONFIG, 0) => metadata.apply_config(&mut reader)?,
+            (PARTITION, 0..=2) => {
+                let mut record = PartitionRecord::default();
+                decode(&mut record)?;
+                let isr = metadata.isr_mut(record.topic_id, record.partition_id)?;
+                *isr = record.isr;
+            }
+            (PARTITION_CHANGE, 0..=2) => {
+                let mut record = PartitionChangeRecord::default();
+                decode(&mut record)?;
+                let isr = metadata.isr_mut(record.topic_id, record.partition_id)?;
+                if let Some(nodes) = record.isr
+                    && !nodes.is_empty()
+                {
+                    *isr = nodes;
+                }
+            }
+            (CONFIG, 0) => {
+                let mut record = ConfigRecord::default();
+                decode(&mut record)?;
+                metadata.apply_config(record);
+            }
             (REMOVE_TOPIC, 0) => {
-                let id = TopicId(reader.uuid("the topic id")?);
-                if let Some(topic) = metadata.topics.remove(&id) {
+                let mut record = RemoveTopicRecord::default();
+                decode(&mut record)?;
+                if let Some(topic) = metadata.topics.remove(&record.topic_id) {
                     metadata.topic_settings.remove(&topic.name);
                 }
             }
             (PRODUCER_IDS, 0) => {
-                reader.i32("the broker id")?;
-                reader.i64("the broker epoch")?;
-                metadata.next_producer_id = reader.i64("the next producer id")?;
+                let mut record = ProducerIdsRecord::default();
+                decode(&mut record)?;
+                metadata.next_producer_id = record.next_producer_id;
             }
             (TOPIC | PARTITION | CONFIG | PARTITION_CHANGE | REMOVE_TOPIC | PRODUCER_IDS, _) => {
                 return Err(format!("version {version} of record type {record_type} is not supported"));
@@ -204,15 +208,6 @@ impl Replay {
         }
         Ok(())
     }
-}
-
-fn read_nodes(reader: &mut MessageReader<'_>, field: &str) -> DecodeResult<Vec<NodeId>> {
-    let count = reader.array_len(field)?.unwrap_or(0);
-    let mut nodes = Vec::new();
-    for _ in 0..count {
-        nodes.push(NodeId(reader.i32(field)?.cast_unsigned()));
-    }
-    Ok(nodes)
 }
 
 fn corrupt(path: &Path, reason: &str) -> Error {

@@ -1,36 +1,20 @@
 //! Encodes and decodes `__consumer_offsets` records in Kafka's format.
 //!
-//! ```text
-//!  key       i16 type, string group (never flexible), then by type:
-//!            0, 1:     string topic, i32 partition (type 1 is written)
-//!            5, 7, 8:  string member id
+//! A key starts with its type, and a value with its version. A null value is a tombstone.
 //!
-//!  type      value (null is a tombstone)
-//!  0, 1      i16 version: reads 0 to 4; writes 3, or 4 with a topic id, or 1 with an expire timestamp
-//!            v0, v2: i64 offset, string metadata, i64 commit timestamp
-//!            v1:     as v0, then i64 expire timestamp (-1 for none)
-//!            v3:     i64 offset, i32 leader epoch (-1 for none), string metadata,
-//!                    i64 commit timestamp
-//!            v4:     as v3, flexible, tag 0: uuid topic id
-//!  2         a classic group, see `ClassicGroupRecord`
-//!  3         i16 version 0 (flexible, like all below), i32 group epoch
-//!  4         subscribed topic metadata (skipped)
-//!  5         i16 version 0, string? instance id, string? rack, string client id,
-//!            string client host, [string] topics, string? pattern,
-//!            i32 rebalance timeout in ms, string? assignor,
-//!            tag 0: classic member metadata (skipped)
-//!  6         i16 version 0, i32 target assignment epoch
-//!  7         i16 version 0, partitions
-//!  8         i16 version 0, i32 member epoch (-2 if temporarily left), i32 previous epoch,
-//!            i8 state (0 stable, 1 unrevoked, 2 unreleased),
-//!            partitions assigned, partitions pending revocation
+//! | Type | Key | Value |
+//! |---|---|---|
+//! | 0, 1 (written) | [`OffsetCommitKey`] | [`OffsetCommitValue`] |
+//! | 2 | [`GroupKey`] | [`ClassicGroupRecord`] |
+//! | 3 | [`GroupKey`] | [`EpochValue`] of the group |
+//! | 4 | [`GroupKey`] | subscribed topic metadata (skipped) |
+//! | 5 | [`MemberKey`] | [`MemberMetadataValue`] |
+//! | 6 | [`GroupKey`] | [`EpochValue`] of the target assignment |
+//! | 7 | [`MemberKey`] | [`TargetAssignmentValue`] |
+//! | 8 | [`MemberKey`] | [`CurrentAssignmentValue`] |
 //!
-//!  partitions = [uuid topic id, [i32] partition indexes]
-//! ```
-//!
-//! `string?` is a nullable string. Records of unknown types are skipped and stay in the log. The coordinator does not
-//! use type 4, so it decodes only its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote
-//! the record.
+//! Records of unknown types are skipped and stay in the log. The coordinator does not use type 4, so it decodes only
+//! its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote the record.
 //!
 //! Decoded epochs and partition indexes are never negative. A negative offset decodes as a cleared one, an unknown
 //! assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and pending
@@ -45,9 +29,8 @@ use super::protocol::{Assignor, Epoch, MemberDetails, ReconciliationPhase, Subsc
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
-use crate::log::state_machine::kafka_codec::{Encoding, FlexibleWriter, MessageReader, put_non_flexible_string};
+use crate::protocol::{Format, split_version, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
-use crate::util::collections::SortedSet;
 
 type DecodeResult<T> = Result<T, String>;
 
@@ -64,327 +47,326 @@ const CURRENT_ASSIGNMENT_KEY: i16 = 8;
 const DEFAULT_OFFSET_VERSION: i16 = 3;
 const EXPIRING_OFFSET_VERSION: i16 = 1;
 const FLEXIBLE_OFFSET_VERSION: i16 = 4;
-const TOPIC_ID_TAG: u32 = 0;
 const GROUP_RECORD_VERSION: i16 = 0;
 /// The member epoch that Kafka stores for a static member that has left temporarily.
 const STATIC_LEAVE_EPOCH: i32 = -2;
+
+const KEY_FORMAT: Format = Format { versions: LEGACY_OFFSET_COMMIT_KEY..=CURRENT_ASSIGNMENT_KEY, flexible_since: None };
+const OFFSET_FORMAT: Format =
+    Format { versions: 0..=FLEXIBLE_OFFSET_VERSION, flexible_since: Some(FLEXIBLE_OFFSET_VERSION) };
+const GROUP_FORMAT: Format = Format { versions: 0..=GROUP_RECORD_VERSION, flexible_since: Some(0) };
+
+structs! {
+    struct OffsetCommitKey {
+        group: String,
+        topic: String,
+        partition: u32,
+    }
+
+    struct GroupKey {
+        group: String,
+    }
+
+    struct MemberKey {
+        group: String,
+        member_id: String,
+    }
+
+    struct OffsetCommitValue {
+        offset: i64,
+        leader_epoch: i32 [versions 3..=4] = -1,
+        metadata: String,
+        commit_timestamp: Timestamp,
+        expire_timestamp: i64 [versions 1..=1] = -1,
+        topic_id: Option<TopicId> [tag 0],
+    }
+
+    struct EpochValue {
+        epoch: u32,
+    }
+
+    struct MemberMetadataValue {
+        instance_id: Option<String>,
+        rack: Option<String>,
+        client_id: String,
+        client_host: String,
+        topics: Vec<String>,
+        pattern: Option<String>,
+        rebalance_timeout: Duration,
+        assignor: Option<String>,
+    }
+
+    struct TargetAssignmentValue {
+        topics: Vec<AssignedTopic>,
+    }
+
+    struct CurrentAssignmentValue {
+        member_epoch: i32,
+        previous_member_epoch: i32,
+        state: i8,
+        assigned: Vec<AssignedTopic>,
+        revoking: Vec<AssignedTopic>,
+    }
+
+    struct AssignedTopic {
+        topic_id: TopicId,
+        partitions: Vec<u32>,
+    }
+}
 
 pub(super) fn encode(event: &Event) -> CoordinatorRecord {
     let group = event.group_id();
     match event {
         Event::OffsetCommit { partition, committed, .. } => {
-            let mut key = encode_key(OFFSET_COMMIT_KEY, &[group, &partition.topic]);
-            key.extend_from_slice(&partition.partition.to_be_bytes());
+            let key = OffsetCommitKey {
+                group: group.clone(),
+                topic: partition.topic.clone(),
+                partition: partition.partition,
+            };
+            let key = KEY_FORMAT.encode_record(&key, OFFSET_COMMIT_KEY);
             CoordinatorRecord { key, value: committed.as_ref().map(encode_offset_commit) }
         }
         Event::GroupEpoch { epoch, .. } => {
-            CoordinatorRecord { key: encode_key(GROUP_EPOCH_KEY, &[group]), value: epoch.map(encode_epoch) }
+            CoordinatorRecord { key: encode_group_key(GROUP_EPOCH_KEY, group), value: epoch.map(encode_epoch) }
         }
         Event::TargetEpoch { epoch, .. } => {
-            CoordinatorRecord { key: encode_key(TARGET_EPOCH_KEY, &[group]), value: epoch.map(encode_epoch) }
+            CoordinatorRecord { key: encode_group_key(TARGET_EPOCH_KEY, group), value: epoch.map(encode_epoch) }
         }
         Event::MemberMetadata { member_id, details, .. } => CoordinatorRecord {
-            key: encode_key(MEMBER_METADATA_KEY, &[group, member_id]),
+            key: encode_member_key(MEMBER_METADATA_KEY, group, member_id),
             value: details.as_deref().map(encode_member),
         },
         Event::TargetAssignment { member_id, partitions, .. } => CoordinatorRecord {
-            key: encode_key(TARGET_ASSIGNMENT_KEY, &[group, member_id]),
+            key: encode_member_key(TARGET_ASSIGNMENT_KEY, group, member_id),
             value: partitions.as_ref().map(encode_target_assignment),
         },
         Event::CurrentAssignment { member_id, current, .. } => CoordinatorRecord {
-            key: encode_key(CURRENT_ASSIGNMENT_KEY, &[group, member_id]),
+            key: encode_member_key(CURRENT_ASSIGNMENT_KEY, group, member_id),
             value: current.as_ref().map(encode_current_assignment),
         },
         Event::ClassicGroup { record, .. } => CoordinatorRecord {
-            key: encode_key(CLASSIC_GROUP_KEY, &[group]),
+            key: encode_group_key(CLASSIC_GROUP_KEY, group),
             value: record.as_deref().map(ClassicGroupRecord::encode),
         },
         Event::PartitionMetadataTombstone { .. } => {
-            CoordinatorRecord { key: encode_key(PARTITION_METADATA_KEY, &[group]), value: None }
+            CoordinatorRecord { key: encode_group_key(PARTITION_METADATA_KEY, group), value: None }
         }
     }
 }
 
 pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> DecodeResult<Option<Event>> {
-    let mut reader = MessageReader::new(key, Encoding::NonFlexible);
-    let key_type = reader.i16("the key type")?;
-    if !(LEGACY_OFFSET_COMMIT_KEY..=CURRENT_ASSIGNMENT_KEY).contains(&key_type) {
-        return Ok(None);
-    }
-    let group = reader.string("the group id")?.to_owned();
+    let (key_type, _) = split_version(key)?;
     let event = match key_type {
         LEGACY_OFFSET_COMMIT_KEY | OFFSET_COMMIT_KEY => {
-            let topic = reader.string("the topic")?.to_owned();
-            let partition = non_negative(reader.i32("the partition")?, "the partition")?;
-            let partition = TopicPartition { topic, partition };
-            Event::OffsetCommit { group, partition, committed: value.map(decode_offset_commit).transpose()? }
+            let mut stored = OffsetCommitKey::default();
+            KEY_FORMAT.decode_record(&mut stored, key)?;
+            let partition = TopicPartition { topic: stored.topic, partition: stored.partition };
+            let committed = value.map(decode_offset_commit).transpose()?;
+            Event::OffsetCommit { group: stored.group, partition, committed }
         }
         CLASSIC_GROUP_KEY => {
+            let group = decode_group_key(key)?;
             let record = value.map(ClassicGroupRecord::decode).transpose()?;
             Event::ClassicGroup { group, record: record.map(Arc::new) }
         }
         PARTITION_METADATA_KEY => {
-            reader.finish()?;
+            let group = decode_group_key(key)?;
             if value.is_some() {
                 return Ok(None);
             }
-            return Ok(Some(Event::PartitionMetadataTombstone { group }));
+            Event::PartitionMetadataTombstone { group }
         }
-        GROUP_EPOCH_KEY => Event::GroupEpoch { group, epoch: value.map(decode_epoch).transpose()? },
-        TARGET_EPOCH_KEY => Event::TargetEpoch { group, epoch: value.map(decode_epoch).transpose()? },
+        GROUP_EPOCH_KEY => {
+            Event::GroupEpoch { group: decode_group_key(key)?, epoch: value.map(decode_epoch).transpose()? }
+        }
+        TARGET_EPOCH_KEY => {
+            Event::TargetEpoch { group: decode_group_key(key)?, epoch: value.map(decode_epoch).transpose()? }
+        }
         MEMBER_METADATA_KEY => {
-            let member_id = reader.string("the member id")?.to_owned();
+            let MemberKey { group, member_id } = decode_member_key(key)?;
             let details = value.map(decode_member).transpose()?;
             Event::MemberMetadata { group, member_id, details: details.map(Arc::new) }
         }
         TARGET_ASSIGNMENT_KEY => {
-            let member_id = reader.string("the member id")?.to_owned();
+            let MemberKey { group, member_id } = decode_member_key(key)?;
             let partitions = value.map(decode_target_assignment).transpose()?;
             Event::TargetAssignment { group, member_id, partitions }
         }
-        // Only `CURRENT_ASSIGNMENT_KEY` is left.
-        _ => {
-            let member_id = reader.string("the member id")?.to_owned();
+        CURRENT_ASSIGNMENT_KEY => {
+            let MemberKey { group, member_id } = decode_member_key(key)?;
             let current = value.map(decode_current_assignment).transpose()?;
             Event::CurrentAssignment { group, member_id, current }
         }
+        _ => return Ok(None),
     };
-    reader.finish()?;
     Ok(Some(event))
 }
 
-fn encode_key(key_type: i16, fields: &[&String]) -> Vec<u8> {
-    let mut key = key_type.to_be_bytes().to_vec();
-    for field in fields {
-        put_non_flexible_string(field, &mut key);
-    }
-    key
+fn encode_group_key(key_type: i16, group: &str) -> Vec<u8> {
+    KEY_FORMAT.encode_record(&GroupKey { group: group.to_owned() }, key_type)
+}
+
+fn decode_group_key(key: &[u8]) -> DecodeResult<String> {
+    let mut stored = GroupKey::default();
+    KEY_FORMAT.decode_record(&mut stored, key)?;
+    Ok(stored.group)
+}
+
+fn encode_member_key(key_type: i16, group: &str, member_id: &str) -> Vec<u8> {
+    KEY_FORMAT.encode_record(&MemberKey { group: group.to_owned(), member_id: member_id.to_owned() }, key_type)
+}
+
+fn decode_member_key(key: &[u8]) -> DecodeResult<MemberKey> {
+    let mut stored = MemberKey::default();
+    KEY_FORMAT.decode_record(&mut stored, key)?;
+    Ok(stored)
 }
 
 fn encode_offset_commit(committed: &OffsetCommit) -> Vec<u8> {
-    let OffsetCommit { value: offset, commit_timestamp, expire_timestamp, topic_id } = committed;
-    let leader_epoch = match offset.leader_epoch {
+    let version = if committed.topic_id.is_some() {
+        FLEXIBLE_OFFSET_VERSION
+    } else if committed.expire_timestamp.is_some() {
+        EXPIRING_OFFSET_VERSION
+    } else {
+        DEFAULT_OFFSET_VERSION
+    };
+    let leader_epoch = match committed.value.leader_epoch {
         Some(epoch) => epoch.0,
         None => -1,
     };
-    if let Some(topic_id) = topic_id {
-        let mut writer = FlexibleWriter::default();
-        writer.put(&FLEXIBLE_OFFSET_VERSION.to_be_bytes());
-        writer.put(&offset.kafka_offset().to_be_bytes());
-        writer.put(&leader_epoch.to_be_bytes());
-        writer.string(&offset.metadata);
-        writer.put(&commit_timestamp.0.to_be_bytes());
-        writer.tagged_fields(&[(TOPIC_ID_TAG, &topic_id.0)]);
-        return writer.into_bytes();
-    }
-    let version = if expire_timestamp.is_some() { EXPIRING_OFFSET_VERSION } else { DEFAULT_OFFSET_VERSION };
-    let mut value = version.to_be_bytes().to_vec();
-    value.extend_from_slice(&offset.kafka_offset().to_be_bytes());
-    if version == DEFAULT_OFFSET_VERSION {
-        value.extend_from_slice(&leader_epoch.to_be_bytes());
-    }
-    put_non_flexible_string(&offset.metadata, &mut value);
-    value.extend_from_slice(&commit_timestamp.0.to_be_bytes());
-    if let Some(expire_timestamp) = expire_timestamp {
-        value.extend_from_slice(&expire_timestamp.0.to_be_bytes());
-    }
-    value
+    let stored = OffsetCommitValue {
+        offset: committed.value.kafka_offset(),
+        leader_epoch,
+        metadata: committed.value.metadata.clone(),
+        commit_timestamp: committed.commit_timestamp,
+        expire_timestamp: Timestamp::to_i64(committed.expire_timestamp),
+        topic_id: committed.topic_id,
+    };
+    OFFSET_FORMAT.encode_record(&stored, version)
 }
 
 fn decode_offset_commit(value: &[u8]) -> DecodeResult<OffsetCommit> {
-    let (version, mut reader) = value_reader(value, |version| match version {
-        0..=DEFAULT_OFFSET_VERSION => Some(Encoding::NonFlexible),
-        FLEXIBLE_OFFSET_VERSION => Some(Encoding::Flexible),
-        _ => None,
-    })?;
-    let offset = reader.i64("the offset")?;
-    let has_epoch = version >= DEFAULT_OFFSET_VERSION;
-    let leader_epoch = if has_epoch { LeaderEpoch::from_i32(reader.i32("the leader epoch")?) } else { None };
-    let metadata = reader.string("the metadata")?.to_owned();
-    let commit_timestamp = Timestamp(reader.i64("the commit timestamp")?);
-    let expire_timestamp = if version == EXPIRING_OFFSET_VERSION {
-        Timestamp::from_i64(reader.i64("the expire timestamp")?)
-    } else {
-        None
-    };
-    let mut topic_id = None;
-    reader.tagged_fields(|tag, field| {
-        if tag != TOPIC_ID_TAG {
-            return Ok(false);
-        }
-        let id = field.uuid("the topic id")?;
-        topic_id = if id == [0; 16] { None } else { Some(TopicId(id)) };
-        Ok(true)
-    })?;
-    reader.finish()?;
-    let value = OffsetAndMetadata::from_kafka(offset, leader_epoch, metadata);
-    Ok(OffsetCommit { value, commit_timestamp, expire_timestamp, topic_id })
+    let mut stored = OffsetCommitValue::default();
+    OFFSET_FORMAT.decode_record(&mut stored, value)?;
+    let leader_epoch = LeaderEpoch::from_i32(stored.leader_epoch);
+    Ok(OffsetCommit {
+        value: OffsetAndMetadata::from_kafka(stored.offset, leader_epoch, stored.metadata),
+        commit_timestamp: stored.commit_timestamp,
+        expire_timestamp: Timestamp::from_i64(stored.expire_timestamp),
+        topic_id: stored.topic_id,
+    })
 }
 
 fn encode_epoch(epoch: Epoch) -> Vec<u8> {
-    let mut writer = value_writer();
-    writer.put(&epoch.to_i32().to_be_bytes());
-    writer.tagged_fields(&[]);
-    writer.into_bytes()
+    GROUP_FORMAT.encode_record(&EpochValue { epoch: epoch.0 }, GROUP_RECORD_VERSION)
 }
 
 fn decode_epoch(value: &[u8]) -> DecodeResult<Epoch> {
-    let (_, mut reader) = value_reader(value, group_record_encoding)?;
-    let epoch = non_negative(reader.i32("the epoch")?, "the epoch")?;
-    finish_value(reader)?;
-    Ok(Epoch(epoch))
+    let mut stored = EpochValue::default();
+    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    Ok(Epoch(stored.epoch))
 }
 
 fn encode_member(details: &MemberDetails) -> Vec<u8> {
-    let mut writer = value_writer();
-    writer.nullable_string(details.instance_id.as_deref());
-    writer.nullable_string(details.rack.as_deref());
-    writer.string(&details.client_id);
-    writer.string(&details.client_host);
-    writer.array_len(Some(details.subscription.topics.len()));
-    for topic in &details.subscription.topics {
-        writer.string(topic);
-    }
-    writer.nullable_string(details.subscription.pattern.as_deref());
-    let millis = i32::try_from(details.rebalance_timeout.as_millis()).unwrap_or(i32::MAX);
-    writer.put(&millis.to_be_bytes());
-    writer.nullable_string(details.assignor.map(Assignor::name));
-    writer.tagged_fields(&[]);
-    writer.into_bytes()
+    let stored = MemberMetadataValue {
+        instance_id: details.instance_id.clone(),
+        rack: details.rack.clone(),
+        client_id: details.client_id.clone(),
+        client_host: details.client_host.clone(),
+        topics: details.subscription.topics.iter().cloned().collect(),
+        pattern: details.subscription.pattern.clone(),
+        rebalance_timeout: round_down_to_millis(details.rebalance_timeout),
+        assignor: details.assignor.map(|assignor| assignor.name().to_owned()),
+    };
+    GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
 
 fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
-    let (_, mut reader) = value_reader(value, group_record_encoding)?;
-    let instance_id = reader.nullable_string("the instance id")?.map(ToOwned::to_owned);
-    let rack = reader.nullable_string("the rack")?.map(ToOwned::to_owned);
-    let client_id = reader.string("the client id")?.to_owned();
-    let client_host = reader.string("the client host")?.to_owned();
-    let mut topics = SortedSet::new();
-    for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
-        topics.insert(reader.string("the topic name")?.to_owned());
-    }
-    let pattern = reader.nullable_string("the pattern")?.map(ToOwned::to_owned);
-    let millis = reader.i32("the rebalance timeout")?;
-    let rebalance_timeout = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
-    let assignor = reader.nullable_string("the assignor")?.and_then(|name| name.parse::<Assignor>().ok());
-    finish_value(reader)?;
-    let subscription = Subscription { topics, pattern };
-    let session_timeout = None;
+    let mut stored = MemberMetadataValue::default();
+    GROUP_FORMAT.decode_record(&mut stored, value)?;
     Ok(MemberDetails {
-        instance_id,
-        rack,
-        client_id,
-        client_host,
-        subscription,
-        assignor,
-        rebalance_timeout,
-        session_timeout,
+        instance_id: stored.instance_id,
+        rack: stored.rack,
+        client_id: stored.client_id,
+        client_host: stored.client_host,
+        subscription: Subscription { topics: stored.topics.into_iter().collect(), pattern: stored.pattern },
+        assignor: stored.assignor.and_then(|name| name.parse::<Assignor>().ok()),
+        rebalance_timeout: stored.rebalance_timeout,
+        session_timeout: None,
     })
 }
 
 fn encode_target_assignment(partitions: &PartitionSet) -> Vec<u8> {
-    let mut writer = value_writer();
-    write_partitions(partitions, &mut writer);
-    writer.tagged_fields(&[]);
-    writer.into_bytes()
+    let stored = TargetAssignmentValue { topics: encode_partitions(partitions) };
+    GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
 
 fn decode_target_assignment(value: &[u8]) -> DecodeResult<PartitionSet> {
-    let (_, mut reader) = value_reader(value, group_record_encoding)?;
-    let partitions = read_partitions(&mut reader)?;
-    finish_value(reader)?;
-    Ok(partitions)
+    let mut stored = TargetAssignmentValue::default();
+    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    Ok(decode_partitions(&stored.topics))
 }
 
 fn encode_current_assignment(current: &CurrentAssignment) -> Vec<u8> {
-    let mut writer = value_writer();
-    let epoch = match current.presence {
+    let member_epoch = match current.presence {
         Presence::Active(epoch) => epoch.to_i32(),
         Presence::TemporarilyLeft => STATIC_LEAVE_EPOCH,
     };
-    writer.put(&epoch.to_be_bytes());
-    writer.put(&current.previous_epoch.to_i32().to_be_bytes());
-    let phase: u8 = match current.phase {
+    let state = match current.phase {
         ReconciliationPhase::Stable => 0,
         ReconciliationPhase::Unrevoked => 1,
         ReconciliationPhase::Unreleased => 2,
     };
-    writer.put(&[phase]);
-    write_partitions(&current.assigned, &mut writer);
-    write_partitions(&current.revoking, &mut writer);
-    writer.tagged_fields(&[]);
-    writer.into_bytes()
+    let stored = CurrentAssignmentValue {
+        member_epoch,
+        previous_member_epoch: current.previous_epoch.to_i32(),
+        state,
+        assigned: encode_partitions(&current.assigned),
+        revoking: encode_partitions(&current.revoking),
+    };
+    GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
 
 fn decode_current_assignment(value: &[u8]) -> DecodeResult<CurrentAssignment> {
-    let (_, mut reader) = value_reader(value, group_record_encoding)?;
-    let presence = match reader.i32("the epoch")? {
+    let mut stored = CurrentAssignmentValue::default();
+    GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let presence = match stored.member_epoch {
         STATIC_LEAVE_EPOCH => Presence::TemporarilyLeft,
-        epoch => Presence::Active(Epoch(non_negative(epoch, "the epoch")?)),
+        epoch if epoch < 0 => return Err(format!("the epoch is negative: {epoch}")),
+        epoch => Presence::Active(Epoch(epoch.cast_unsigned())),
     };
     // Kafka writes -1 if the member has no previous epoch.
-    let previous_epoch = Epoch(u32::try_from(reader.i32("the previous epoch")?).unwrap_or(0));
-    let phase = match reader.i8("the state")? {
+    let previous_epoch = Epoch(u32::try_from(stored.previous_member_epoch).unwrap_or(0));
+    let phase = match stored.state {
         0 => ReconciliationPhase::Stable,
         1 => ReconciliationPhase::Unrevoked,
         2 => ReconciliationPhase::Unreleased,
         other => return Err(format!("unknown member state {other}")),
     };
-    let assigned = read_partitions(&mut reader)?;
-    let revoking = read_partitions(&mut reader)?.difference(&assigned);
-    finish_value(reader)?;
+    let assigned = decode_partitions(&stored.assigned);
+    let revoking = decode_partitions(&stored.revoking).difference(&assigned);
     Ok(CurrentAssignment { presence, previous_epoch, phase, assigned, revoking })
 }
 
-fn write_partitions(partitions: &PartitionSet, writer: &mut FlexibleWriter) {
-    writer.array_len(Some(partitions.topics().count()));
-    for (topic, indexes) in partitions.topics() {
-        writer.put(&topic.0);
-        writer.array_len(Some(indexes.len()));
-        for index in indexes {
-            writer.put(&index.to_be_bytes());
-        }
-        writer.tagged_fields(&[]);
+fn encode_partitions(partitions: &PartitionSet) -> Vec<AssignedTopic> {
+    let mut topics = Vec::new();
+    for (topic_id, indexes) in partitions.topics() {
+        topics.push(AssignedTopic { topic_id, partitions: indexes.iter().copied().collect() });
     }
+    topics
 }
 
-fn read_partitions(reader: &mut MessageReader<'_>) -> DecodeResult<PartitionSet> {
+fn decode_partitions(topics: &[AssignedTopic]) -> PartitionSet {
     let mut partitions = PartitionSet::default();
-    for _ in 0..reader.array_len("the number of topics")?.unwrap_or(0) {
-        let topic = TopicId(reader.uuid("the topic id")?);
-        for _ in 0..reader.array_len("the number of partitions")?.unwrap_or(0) {
-            let index = non_negative(reader.i32("the partition index")?, "the partition index")?;
-            partitions.insert(topic, index);
+    for topic in topics {
+        for index in &topic.partitions {
+            partitions.insert(topic.topic_id, *index);
         }
-        reader.tagged_fields(|_, _| Ok(false))?;
     }
-    Ok(partitions)
+    partitions
 }
 
-/// Starts a flexible value by writing its version.
-fn value_writer() -> FlexibleWriter {
-    let mut writer = FlexibleWriter::default();
-    writer.put(&GROUP_RECORD_VERSION.to_be_bytes());
-    writer
-}
-
-const fn group_record_encoding(version: i16) -> Option<Encoding> {
-    if version == GROUP_RECORD_VERSION { Some(Encoding::Flexible) } else { None }
-}
-
-/// Returns the version of `value` and a reader for the rest, in that version's encoding.
-fn value_reader(value: &[u8], encoding: impl Fn(i16) -> Option<Encoding>) -> DecodeResult<(i16, MessageReader<'_>)> {
-    let version = MessageReader::new(value, Encoding::NonFlexible).i16("the version")?;
-    let encoding = encoding(version).ok_or_else(|| format!("unsupported record version {version}"))?;
-    Ok((version, MessageReader::new(value.get(2..).unwrap_or_default(), encoding)))
-}
-
-/// Skips the tagged fields and checks that no bytes remain.
-fn finish_value(mut reader: MessageReader<'_>) -> DecodeResult<()> {
-    reader.tagged_fields(|_, _| Ok(false))?;
-    reader.finish()
-}
-
-fn non_negative(value: i32, field: &str) -> DecodeResult<u32> {
-    u32::try_from(value).map_err(|_| format!("{field} is negative: {value}"))
+/// Records store their timeouts rounded down, whereas the encoder would round them up.
+pub(super) fn round_down_to_millis(timeout: Duration) -> Duration {
+    Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
 }

@@ -1,25 +1,15 @@
 //! The record that stores a classic group (Kafka's `GroupMetadataValue`).
 //!
-//! ```text
-//!  i16 version: reads 0 to 4 (4 is flexible), writes 3
-//!  string protocol type, i32 generation, string? protocol, string? leader, i64 timestamp (v2+, -1 for none),
-//!  [string member id, string? instance id (v3+), string client id, string client host,
-//!   i32 rebalance timeout in ms (v1+), i32 session timeout in ms, bytes metadata, bytes assignment]
-//! ```
-//!
-//! The metadata and the assignment are opaque, except that those of the protocol type `consumer` start like this:
-//!
-//! ```text
-//!  metadata     i16 version, [string] topics
-//!  assignment   i16 version, [string topic, [i32] partitions]
-//! ```
+//! A member's metadata and assignment are opaque, except that those of the protocol type `consumer` start with a
+//! [`ConsumerSubscription`] and a [`ConsumerAssignment`].
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::log::group::state_machine::codec::round_down_to_millis;
 use crate::log::group::state_machine::{Epoch, PartitionSet, TopicsSnapshot};
-use crate::log::state_machine::kafka_codec::{Encoding, MessageReader, put_non_flexible_string};
+use crate::protocol::{Format, decode_prefix, structs};
 use crate::types::Timestamp;
 use crate::util::collections::SortedSet;
 
@@ -27,7 +17,7 @@ use crate::util::collections::SortedSet;
 pub(crate) const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
 const WRITTEN_VERSION: i16 = 3;
-const FLEXIBLE_VERSION: i16 = 4;
+const FORMAT: Format = Format { versions: 0..=4, flexible_since: Some(4) };
 
 /// A classic group at one generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,140 +31,100 @@ pub(crate) struct ClassicGroupRecord {
     pub(crate) members: Vec<ClassicMemberRecord>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ClassicMemberRecord {
-    pub(crate) member_id: String,
-    pub(crate) instance_id: Option<String>,
-    pub(crate) client_id: String,
-    pub(crate) client_host: String,
-    pub(crate) rebalance_timeout: Duration,
-    pub(crate) session_timeout: Duration,
-    /// The member's metadata for the group's protocol.
-    pub(crate) metadata: Bytes,
-    pub(crate) assignment: Bytes,
+structs! {
+    struct GroupMetadataValue {
+        protocol_type: String,
+        generation: u32,
+        protocol: Option<String>,
+        leader: Option<String>,
+        timestamp: i64 [versions 2..=4] = -1,
+        members: Vec<ClassicMemberRecord>,
+    }
+
+    #[derive(PartialEq, Eq)]
+    struct ClassicMemberRecord {
+        member_id: String,
+        instance_id: Option<String> [versions 3..=4],
+        client_id: String,
+        client_host: String,
+        rebalance_timeout: Duration [versions 1..=4],
+        session_timeout: Duration,
+        /// The member's metadata for the group's protocol.
+        metadata: Bytes,
+        assignment: Bytes,
+    }
+
+    struct ConsumerSubscription {
+        version: i16,
+        topics: Vec<String>,
+    }
+
+    struct ConsumerAssignment {
+        version: i16,
+        topics: Vec<ConsumerAssignmentTopic>,
+    }
+
+    struct ConsumerAssignmentTopic {
+        name: String,
+        partitions: Vec<u32>,
+    }
 }
 
 impl ClassicGroupRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = WRITTEN_VERSION.to_be_bytes().to_vec();
-        put_non_flexible_string(&self.protocol_type, &mut out);
-        out.extend(self.generation.to_i32().to_be_bytes());
-        put_nullable_string(self.protocol.as_deref(), &mut out);
-        put_nullable_string(self.leader.as_deref(), &mut out);
-        out.extend(Timestamp::to_i64(self.timestamp).to_be_bytes());
-        put_i32(self.members.len(), &mut out);
-        for member in &self.members {
-            put_non_flexible_string(&member.member_id, &mut out);
-            put_nullable_string(member.instance_id.as_deref(), &mut out);
-            put_non_flexible_string(&member.client_id, &mut out);
-            put_non_flexible_string(&member.client_host, &mut out);
-            put_i32(member.rebalance_timeout.as_millis(), &mut out);
-            put_i32(member.session_timeout.as_millis(), &mut out);
-            put_bytes(&member.metadata, &mut out);
-            put_bytes(&member.assignment, &mut out);
+        let mut stored = GroupMetadataValue {
+            protocol_type: self.protocol_type.clone(),
+            generation: self.generation.0,
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            timestamp: Timestamp::to_i64(self.timestamp),
+            members: self.members.clone(),
+        };
+        for member in &mut stored.members {
+            member.rebalance_timeout = round_down_to_millis(member.rebalance_timeout);
+            member.session_timeout = round_down_to_millis(member.session_timeout);
         }
-        out
+        FORMAT.encode_record(&stored, WRITTEN_VERSION)
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Self, String> {
-        let version = MessageReader::new(value, Encoding::NonFlexible).i16("the version")?;
-        let encoding = match version {
-            0..FLEXIBLE_VERSION => Encoding::NonFlexible,
-            FLEXIBLE_VERSION => Encoding::Flexible,
-            _ => return Err(format!("unsupported record version {version}")),
-        };
-        let mut reader = MessageReader::new(value.get(2..).unwrap_or_default(), encoding);
-        let protocol_type = reader.string("the protocol type")?.to_owned();
-        let generation = reader.i32("the generation")?;
-        let generation = generation.try_into().map_err(|_| format!("the generation is negative: {generation}"))?;
-        let protocol = reader.nullable_string("the protocol")?.map(ToOwned::to_owned);
-        let leader = reader.nullable_string("the leader")?.map(ToOwned::to_owned);
-        let timestamp = if version >= 2 { Timestamp::from_i64(reader.i64("the timestamp")?) } else { None };
-        let mut members = Vec::new();
-        for _ in 0..reader.array_len("the number of members")?.unwrap_or(0) {
-            members.push(ClassicMemberRecord::read(&mut reader, version)?);
+        let mut stored = GroupMetadataValue::default();
+        let version = FORMAT.decode_record(&mut stored, value)?;
+        if version == 0 {
+            for member in &mut stored.members {
+                member.rebalance_timeout = member.session_timeout;
+            }
         }
-        reader.tagged_fields(|_, _| Ok(false))?;
-        reader.finish()?;
-        Ok(Self { protocol_type, generation: Epoch(generation), protocol, leader, timestamp, members })
+        Ok(Self {
+            protocol_type: stored.protocol_type,
+            generation: Epoch(stored.generation),
+            protocol: stored.protocol,
+            leader: stored.leader,
+            timestamp: Timestamp::from_i64(stored.timestamp),
+            members: stored.members,
+        })
     }
 }
 
 impl ClassicMemberRecord {
-    fn read(reader: &mut MessageReader<'_>, version: i16) -> Result<Self, String> {
-        let member_id = reader.string("the member id")?.to_owned();
-        let instance_id = if version >= 3 { reader.nullable_string("the instance id")? } else { None };
-        let client_id = reader.string("the client id")?.to_owned();
-        let client_host = reader.string("the client host")?.to_owned();
-        let rebalance_timeout = if version >= 1 { Some(reader.i32("the rebalance timeout")?) } else { None };
-        let session_timeout = reader.i32("the session timeout")?;
-        let metadata = Bytes::copy_from_slice(reader.byte_string("the metadata")?);
-        let assignment = Bytes::copy_from_slice(reader.byte_string("the assignment")?);
-        reader.tagged_fields(|_, _| Ok(false))?;
-        Ok(Self {
-            member_id,
-            instance_id: instance_id.map(ToOwned::to_owned),
-            client_id,
-            client_host,
-            rebalance_timeout: timeout_from_millis(rebalance_timeout.unwrap_or(session_timeout)),
-            session_timeout: timeout_from_millis(session_timeout),
-            metadata,
-            assignment,
-        })
-    }
-
     /// Parses the topics that a consumer subscribes to. Returns `None` if the metadata is malformed.
     pub(crate) fn subscribed_topics(&self) -> Option<SortedSet<String>> {
-        let mut reader = MessageReader::new(self.metadata.get(2..)?, Encoding::NonFlexible);
-        let mut topics = SortedSet::new();
-        for _ in 0..read_array_len(&mut reader)? {
-            let topic = reader.string("the topic name").ok()?;
-            topics.insert(topic.to_owned());
-        }
-        Some(topics)
+        let mut subscription = ConsumerSubscription::default();
+        decode_prefix(&mut subscription, 0, /* is_flexible */ false, &mut self.metadata.clone()).ok()?;
+        Some(subscription.topics.into_iter().collect())
     }
 
     /// Parses a consumer's assignment, omitting unknown topics. Returns `None` if it is malformed.
     pub(crate) fn assigned_partitions(&self, topics: &TopicsSnapshot) -> Option<PartitionSet> {
-        let mut reader = MessageReader::new(self.assignment.get(2..)?, Encoding::NonFlexible);
+        let mut assignment = ConsumerAssignment::default();
+        decode_prefix(&mut assignment, 0, /* is_flexible */ false, &mut self.assignment.clone()).ok()?;
         let mut partitions = PartitionSet::default();
-        for _ in 0..read_array_len(&mut reader)? {
-            let name = reader.string("the topic name").ok()?;
-            let topic = topics.id(name);
-            for _ in 0..read_array_len(&mut reader)? {
-                let index = reader.i32("the partition index").ok()?;
-                let index = u32::try_from(index).ok()?;
-                if let Some(topic) = topic {
-                    partitions.insert(topic, index);
-                }
+        for topic in &assignment.topics {
+            let Some(topic_id) = topics.id(&topic.name) else { continue };
+            for index in &topic.partitions {
+                partitions.insert(topic_id, *index);
             }
         }
         Some(partitions)
     }
-}
-
-/// Reads the length of an array. Returns `None` if the array is null or its length is malformed.
-fn read_array_len(reader: &mut MessageReader<'_>) -> Option<u32> {
-    reader.array_len("the array length").ok().flatten()
-}
-
-/// Converts a stored timeout. A negative one becomes zero.
-fn timeout_from_millis(millis: i32) -> Duration {
-    Duration::from_millis(u64::try_from(millis).unwrap_or(0))
-}
-
-fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
-    put_i32(bytes.len(), out);
-    out.extend_from_slice(bytes);
-}
-
-fn put_nullable_string(text: Option<&str>, out: &mut Vec<u8>) {
-    match text {
-        Some(text) => put_non_flexible_string(text, out),
-        None => out.extend((-1_i16).to_be_bytes()),
-    }
-}
-
-fn put_i32(value: impl TryInto<i32>, out: &mut Vec<u8>) {
-    out.extend(value.try_into().unwrap_or(i32::MAX).to_be_bytes());
 }

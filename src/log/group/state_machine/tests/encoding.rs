@@ -184,16 +184,13 @@ fn skips_unused_record_types() {
 #[test]
 fn malformed_records_report_reason() {
     let reason = |key: &str, value: &str| decode_hex(key, Some(value)).unwrap_err();
-    assert_eq!(reason(OFFSET_KEY, "0009"), "unsupported record version 9");
-    assert_eq!(reason("0003 0003677270", "0000 ffffffff 00"), "the epoch is negative: -1");
-    assert_eq!(reason("0003 0003677270", "0001 00000005 00"), "unsupported record version 1");
+    assert_eq!(reason(OFFSET_KEY, "0009"), "unsupported record version 9: the latest is 4");
+    assert_eq!(reason("0003 0003677270", "0000 ffffffff 00"), "value out of range in field epoch");
+    assert_eq!(reason("0003 0003677270", "0001 00000005 00"), "unsupported record version 1: the latest is 0");
     assert_eq!(reason("0008 0003677270 00026d31", "0000 00000001 00000000 03 01 01 00"), "unknown member state 3");
-    assert_eq!(reason("0001 0003677270 00066f7264657273 ffffffff", "0000"), "the partition is negative: -1");
+    assert_eq!(reason("0001 0003677270 00066f7264657273 ffffffff", "0000"), "value out of range in field partition");
     assert_eq!(reason("0003 0003677270 00", "0000 00000005 00"), "unexpected trailing bytes: 1");
-    assert_eq!(
-        decode_hex("0003 0005677270", None),
-        Err("cannot read the group id: expected 5 bytes, found 3".to_owned())
-    );
+    assert_eq!(decode_hex("0003 0005677270", None), Err("unexpected end of input in field group".to_owned()));
 }
 
 pub(super) fn any_partitions() -> impl Strategy<Value = PartitionSet> {

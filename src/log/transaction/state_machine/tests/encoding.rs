@@ -120,26 +120,30 @@ fn previous_and_next_producer_ids_are_tagged_fields() {
 #[test]
 fn decode_error_names_invalid_field() {
     let decode_error = |value: &str| TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(value))).unwrap_err();
-    assert_eq!(decode_error("0002"), "unsupported record version 2, expected 0 or 1");
-    assert_eq!(decode_error("0000 ffffffffffffffff"), "invalid producer id -1");
-    assert_eq!(decode_error("0000 0000000000000001 ffff"), "invalid producer epoch -1");
-    assert_eq!(decode_error("0000 0000000000000001 0000 ffffffff"), "invalid transaction timeout -1");
+    assert_eq!(decode_error("0002"), "unsupported record version 2: the latest is 1");
+    assert_eq!(decode_error("0000 ffffffffffffffff"), "value out of range in field producer_id");
+    assert_eq!(decode_error("0000 0000000000000001 ffff"), "value out of range in field producer_epoch");
+    assert_eq!(decode_error("0000 0000000000000001 0000 ffffffff"), "value out of range in field timeout_ms");
     let prefix = "0000 0000000000000001 0000 00000001";
     for state in ["06", "07", "ff"] {
-        assert!(decode_error(&format!("{prefix} {state}")).starts_with("invalid transaction state "));
+        let value = format!("{prefix} {state} ffffffff 0000000000000002 ffffffffffffffff");
+        assert!(decode_error(&value).starts_with("invalid transaction state "));
     }
     assert_eq!(
         decode_error(&format!("{prefix} 01 7fffffff")),
-        "cannot read topic name: expected 2 bytes, found 0",
+        "unexpected end of input in field topics",
         "an untrusted count must not size an allocation"
     );
-    assert_eq!(decode_error(&format!("{prefix} 01 00000001 0001 61 00000001 ffffffff")), "invalid partition index -1");
+    assert_eq!(
+        decode_error(&format!("{prefix} 01 00000001 0001 61 00000001 ffffffff")),
+        "value out of range in field partitions"
+    );
     let valid = format!("{prefix} 00 ffffffff 0000000000000002 ffffffffffffffff");
     assert!(TransactionCoordinatorShard::decode(&hex(KEY), Some(&hex(&valid))).is_ok());
     assert_eq!(decode_error(&format!("{valid} 00")), "unexpected trailing bytes: 1");
     assert_eq!(
         TransactionCoordinatorShard::decode(&[0], None).unwrap_err(),
-        "cannot read key version: expected 2 bytes, found 1"
+        "unexpected end of input in field version"
     );
     assert_eq!(
         TransactionCoordinatorShard::decode(&hex("0000 0000 00"), None).unwrap_err(),
