@@ -1,5 +1,6 @@
-//! Walks the batches of a `.log` file in order, without opening its segment. Everything that reads a whole file uses
-//! this scan, so that recovery, verification and copies agree on which batches are valid.
+//! Walks the batches of a `.log` file in order, without opening its segment. Recovery, verification, copies, index
+//! builds and searches all use this scan, so that they agree on which batches are valid. Only fetches have their own
+//! loop (`read_batches.rs`), which returns the buffer that it reads.
 
 use std::io;
 use std::ops::Range;
@@ -93,9 +94,19 @@ impl<'a> FileScan<'a> {
     /// Starts a scan of the first `len` bytes of `file`.
     pub(crate) fn with_len(file: &'a dyn StorageFile, len: u64, base: Offset, bounds: &ReadBounds<'a>) -> Self {
         let validator = BatchValidator::with_bounds(base, bounds);
+        Self::with_validator(file, len, &validator, CHUNK_BYTES)
+    }
+
+    /// Starts a scan of the first `len` bytes of `file`, which reads `chunk_bytes` at a time.
+    pub(super) fn with_validator(
+        file: &'a dyn StorageFile,
+        len: u64,
+        validator: &BatchValidator<'a>,
+        chunk_bytes: u64,
+    ) -> Self {
         Self {
-            cursor: BatchCursor::new(file, len, CHUNK_BYTES),
-            validator,
+            cursor: BatchCursor::new(file, len, chunk_bytes),
+            validator: *validator,
             expected: validator.expected_at_start(),
             remaining: 0..len,
             allows_overflow: false,
@@ -183,21 +194,36 @@ impl<'a> FileScan<'a> {
         if entry.position <= self.position() {
             return Ok(false);
         }
-        let mut position = entry.position;
-        let mut expected = ExpectedOffset { offset: self.expected.offset, exact: false };
-        while let Ok(header) = self.cursor.read_header(position, &self.validator, expected)? {
-            if header.last_offset() > entry.offset {
+        let previous_position = self.position();
+        let previous_expected = self.expected;
+        self.move_to(entry.position, ExpectedOffset { offset: self.expected.offset, exact: false });
+        if let Some(header) = self.skip_to_batch_ending_at(entry.offset)? {
+            self.expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+            return Ok(true);
+        }
+        self.move_to(previous_position, previous_expected);
+        Ok(false)
+    }
+
+    /// Continues the scan at byte `position`, where a batch with the `expected` base offset should start.
+    pub(super) const fn move_to(&mut self, position: u64, expected: ExpectedOffset) {
+        self.remaining.start = position;
+        self.expected = expected;
+    }
+
+    /// Moves past the batches that end before `offset`. Returns the next header if valid headers lead to it, and its
+    /// last offset is exactly `offset`.
+    pub(super) fn skip_to_batch_ending_at(&mut self, offset: Offset) -> io::Result<Option<BatchHeader>> {
+        while let Some(header) = self.peek_header()? {
+            if header.last_offset() == offset {
+                return Ok(Some(header));
+            }
+            if header.last_offset() > offset {
                 break;
             }
-            if header.last_offset() == entry.offset {
-                self.remaining.start = position;
-                self.expected = ExpectedOffset { offset: header.base_offset(), exact: true };
-                return Ok(true);
-            }
-            position += header.size();
-            expected = self.validator.expected_after(&header);
+            self.move_to(self.position() + header.size(), self.validator.expected_after(&header));
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// Returns the next batch without moving past it. The inner error means that the batch is corrupt, and is
@@ -209,8 +235,31 @@ impl<'a> FileScan<'a> {
         }
     }
 
-    /// Returns the header of the next batch if it is valid. Unlike [`Self::peek`], normally skips the checksum.
+    /// Returns the next `len` bytes without moving past them, or fewer at the end of the file.
+    pub(super) fn peek_bytes(&mut self, len: u64) -> io::Result<&[u8]> {
+        self.cursor.read_bytes(self.remaining.start, len)
+    }
+
+    /// Returns the next header without checking its offsets, leader epoch or checksum. Returns `None` if it is
+    /// malformed, or if its batch extends past the end of the file.
+    pub(super) fn peek_unvalidated_header(&mut self) -> io::Result<Option<BatchHeader>> {
+        let header = self.cursor.parse_header(self.remaining.start)?;
+        Ok(header.ok())
+    }
+
+    /// Returns the next header, or `None` if it is invalid or the file has ended. Does not verify the checksum.
+    #[inline]
     pub(super) fn peek_header(&mut self) -> io::Result<Option<BatchHeader>> {
+        if self.is_at_end() {
+            return Ok(None);
+        }
+        let header = self.cursor.read_header(self.remaining.start, &self.validator, self.expected)?;
+        Ok(header.ok())
+    }
+
+    /// Like [`Self::peek_header`], but verifies the whole batch if the header after it does not fit. A scan that
+    /// continues after corruption needs this, because a corrupt length or offset would make it reject valid batches.
+    pub(super) fn peek_header_with_lookahead(&mut self) -> io::Result<Option<BatchHeader>> {
         let position = self.position();
         let header = self.cursor.read_header_with_lookahead(position, &self.validator, self.expected)?;
         Ok(header.ok())
@@ -225,21 +274,32 @@ impl<'a> FileScan<'a> {
 
     /// Returns the position of the first valid batch after the next one, which is corrupt.
     pub(crate) fn find_next_valid_batch(&self) -> io::Result<Option<u64>> {
+        self.search_valid_batch(&|_| None)
+    }
+
+    fn search_valid_batch(&self, next_anchor: &dyn Fn(u64) -> Option<u64>) -> io::Result<Option<u64>> {
         if self.is_at_end() {
             return Ok(None);
         }
         let Range { start, end } = self.remaining;
-        find_next_valid_batch(self.cursor.file(), end, start, &self.validator, self.expected, |_| None)
+        find_next_valid_batch(self.cursor.file(), end, start, &self.validator, self.expected, next_anchor)
     }
 
     /// Moves from a corrupt batch to the next valid one, and returns its base offset. Moves to the end of the file if
     /// there is none.
     pub(crate) fn skip_corruption(&mut self) -> io::Result<Option<Offset>> {
-        self.remaining.start = self.find_next_valid_batch()?.unwrap_or(self.remaining.end);
+        self.skip_to_valid_batch(&|_| None)?;
+        let header = self.peek_unvalidated_header()?;
+        Ok(header.map(|header| header.base_offset()))
+    }
+
+    /// Moves from a corrupt batch to the next valid one, or to the end of the file. `next_anchor` returns the first
+    /// indexed position after a given position.
+    pub(super) fn skip_to_valid_batch(&mut self, next_anchor: &dyn Fn(u64) -> Option<u64>) -> io::Result<()> {
+        self.remaining.start = self.search_valid_batch(next_anchor)?.unwrap_or(self.remaining.end);
         self.expected.exact = false;
         self.follows_corruption = true;
-        let header = self.cursor.parse_header(self.remaining.start)?;
-        Ok(header.ok().map(|header| header.base_offset()))
+        Ok(())
     }
 
     /// Makes the next call read the file again, in case another process has changed it.
@@ -255,7 +315,7 @@ impl<'a> FileScan<'a> {
     }
 
     /// Verifies the next batch. The outer error is a failed read. The inner error means that the batch is corrupt.
-    fn verify(&mut self) -> io::Result<Result<BatchHeader, Corruption>> {
+    pub(super) fn verify(&mut self) -> io::Result<Result<BatchHeader, Corruption>> {
         if self.is_at_end() {
             return Ok(Err(Corruption::Missing));
         }

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::config::SegmentConfig;
+use super::file_scan::FileScan;
 use super::files::{FileKind, SegmentFiles};
-use super::scan::{BatchCursor, HEADER_CHUNK_BYTES, find_next_valid_batch};
-use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, DataError, Error, Result};
+use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
+use super::validator::BatchValidator;
+use crate::error::{Corruption, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
 use crate::storage::{Storage, StorageFile};
@@ -78,9 +79,17 @@ impl LogFile {
         self.max_decompressed_bytes.store(bytes, Ordering::Release);
     }
 
-    /// Returns a cursor for scanning batch headers up to byte `end`.
+    /// Returns a cursor for reading single batch headers up to byte `end`.
     pub(super) fn header_cursor(&self, end: u64) -> BatchCursor<'_> {
         BatchCursor::new(self.file(), end, HEADER_CHUNK_BYTES)
+    }
+
+    /// Starts a scan of the byte range `range`, with reads that are sized for headers. The first batch may have any
+    /// base offset in the segment.
+    pub(super) fn scan<'a>(&'a self, range: Range<u64>, validator: &BatchValidator<'a>) -> FileScan<'a> {
+        let mut scan = FileScan::with_validator(self.file(), range.end, validator, HEADER_CHUNK_BYTES);
+        scan.move_to(range.start, validator.expected_anywhere());
+        scan
     }
 
     /// Scans from byte `start` for the first header that satisfies `predicate`.
@@ -90,61 +99,29 @@ impl LogFile {
         validator: &BatchValidator<'_>,
         predicate: impl Fn(&BatchHeader) -> bool,
     ) -> Result<HeaderSearch> {
-        let end = self.size();
-        let mut cursor = self.header_cursor(end);
-        let mut position = start;
-        let mut expected = if start == 0 { validator.expected_at_start() } else { validator.expected_anywhere() };
-        while position < end {
-            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
-            let Ok(header) = header else { return Ok(HeaderSearch::InvalidHeader) };
+        let mut scan = self.scan(start..self.size(), validator);
+        if start == 0 {
+            scan.move_to(0, validator.expected_at_start());
+        }
+        while let Some(header) = scan.peek_header().map_err(|e| self.read_error(e))? {
             if predicate(&header) {
                 return Ok(HeaderSearch::Found(header));
             }
-            expected = validator.expected_after(&header);
-            position += header.size();
+            scan.advance(&header);
         }
-        Ok(HeaderSearch::NotFound)
-    }
-
-    /// Returns `true` if valid headers lead from byte `start` to a batch whose last offset is `offset`.
-    pub(super) fn reaches_offset(
-        &self,
-        cursor: &mut BatchCursor<'_>,
-        start: u64,
-        offset: Offset,
-        validator: &BatchValidator<'_>,
-    ) -> Result<bool> {
-        let mut position = start;
-        let mut expected = validator.expected_anywhere();
-        loop {
-            let header = cursor.read_header(position, validator, expected).map_err(|e| self.read_error(e))?;
-            match header {
-                Ok(header) if header.last_offset() < offset => {
-                    position += header.size();
-                    expected = validator.expected_after(&header);
-                }
-                Ok(header) => return Ok(header.last_offset() == offset),
-                Err(_) => return Ok(false),
-            }
-        }
+        if scan.is_at_end() { Ok(HeaderSearch::NotFound) } else { Ok(HeaderSearch::InvalidHeader) }
     }
 
     /// Returns the offset after the last batch that is within the first `size` bytes, scanning from byte `start`.
     pub(super) fn end_offset_at(&self, start: u64, size: u64, validator: &BatchValidator<'_>) -> Result<Offset> {
-        let mut cursor = self.header_cursor(size);
-        let mut position = start;
-        let mut expected = validator.expected_anywhere();
+        let mut scan = self.scan(start..size, validator);
         let mut end_offset = self.base_offset;
-        while position < size {
-            let header =
-                cursor.read_header_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
-            if let Ok(header) = header {
+        while !scan.is_at_end() {
+            if let Some(header) = scan.peek_header_with_lookahead().map_err(|e| self.read_error(e))? {
                 end_offset = header.next_offset();
-                position += header.size();
-                expected = validator.expected_after(&header);
+                scan.advance(&header);
             } else {
-                let next = find_next_valid_batch(self.file(), size, position, validator, expected, |_| None);
-                position = next.map_err(|e| self.read_error(e))?.unwrap_or(size);
+                scan.skip_corruption().map_err(|e| self.read_error(e))?;
             }
         }
         Ok(end_offset)
@@ -158,46 +135,30 @@ impl LogFile {
         size: u64,
         validator: &BatchValidator<'_>,
     ) -> Result<Option<Offset>> {
-        let mut cursor = self.header_cursor(size);
-        let mut position = start;
-        let mut expected = validator.expected_anywhere();
+        let mut scan = self.scan(start..size, validator);
         let mut end_offset = Some(self.base_offset);
-        while position < size {
-            let header = cursor.verify_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
-            if let Ok(header) = header {
+        while !scan.is_at_end() {
+            if let Ok(header) = scan.verify().map_err(|e| self.read_error(e))? {
                 end_offset = Some(header.next_offset());
-                position += header.size();
-                expected = validator.expected_after(&header);
+                scan.advance(&header);
             } else {
                 end_offset = None;
-                let next = find_next_valid_batch(self.file(), size, position, validator, expected, |_| None);
-                position = next.map_err(|e| self.read_error(e))?.unwrap_or(size);
+                scan.skip_corruption().map_err(|e| self.read_error(e))?;
             }
         }
         Ok(end_offset)
     }
 
     /// Returns the largest timestamp in the batches from byte `start` onwards. Invalid headers are skipped.
-    pub(super) fn largest_timestamp_from(
-        &self,
-        start: u64,
-        validator: &BatchValidator<'_>,
-        mut expected: ExpectedOffset,
-    ) -> Result<Option<Timestamp>> {
-        let end = self.size();
-        let mut cursor = self.header_cursor(end);
+    pub(super) fn largest_timestamp_from(&self, start: u64) -> Result<Option<Timestamp>> {
+        let mut scan = self.scan(start..self.size(), &BatchValidator::new(self.base_offset));
         let mut largest = None;
-        let mut position = start;
-        while position < end {
-            let header =
-                cursor.read_header_with_lookahead(position, validator, expected).map_err(|e| self.read_error(e))?;
-            if let Ok(header) = header {
+        while !scan.is_at_end() {
+            if let Some(header) = scan.peek_header_with_lookahead().map_err(|e| self.read_error(e))? {
                 largest = largest.max(header.max_timestamp());
-                expected = validator.expected_after(&header);
-                position += header.size();
+                scan.advance(&header);
             } else {
-                let next = find_next_valid_batch(self.file(), end, position, validator, expected, |_| None);
-                position = next.map_err(|e| self.read_error(e))?.unwrap_or(end);
+                scan.skip_corruption().map_err(|e| self.read_error(e))?;
             }
         }
         Ok(largest)

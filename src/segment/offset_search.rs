@@ -15,16 +15,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
+use super::file_scan::FileScan;
 use super::index::cache::IndexCache;
-use super::index::offset_index::OffsetIndex;
+use super::index::offset_index::{IndexEntry, OffsetIndex};
 use super::log_file::LogFile;
 use super::read_batches::{ReadOutput, ReadRequest, RejectedBatch, read_batches};
-use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use super::scan::VERIFY_CHUNK_BYTES;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
-use crate::record::header::{BatchHeader, HEADER_BYTES};
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::types::Offset;
 
 /// Finds batches by offset, using the offset index.
@@ -35,9 +36,9 @@ pub(super) struct OffsetSearch<'a> {
 
 /// The byte position and header of a valid batch.
 #[derive(Debug)]
-pub(super) struct BatchLocation {
-    pub(super) position: u64,
-    pub(super) header: BatchHeader,
+pub(crate) struct BatchLocation {
+    pub(crate) position: u64,
+    pub(crate) header: BatchHeader,
 }
 
 /// The point from which `locate` scans.
@@ -109,48 +110,46 @@ impl OffsetSearch<'_> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
         let read_error = |e: io::Error| self.log.read_error(e);
         let end = self.log.size();
-        let ScanStart { offset_index, mut position, mut expected } = self.find_scan_start(from, &validator, end)?;
-        let mut cursor = BatchCursor::new(self.log.file(), end, VERIFY_CHUNK_BYTES);
+        let ScanStart { offset_index, position, expected } = self.find_scan_start(from, &validator, end)?;
+        let mut scan = FileScan::with_validator(self.log.file(), end, &validator, VERIFY_CHUNK_BYTES);
+        scan.move_to(position, expected);
         // The position and reason of the first corruption since the last valid batch.
         let mut corruption: Option<(u64, Corruption)> = None;
-        while position < end {
-            let validated =
-                self.validate_batch(&mut cursor, position, &validator, expected, from, bounds.log_end_offset);
+        while !scan.is_at_end() {
+            let position = scan.position();
+            let validated = self.validate_batch(&mut scan, from, bounds.log_end_offset);
             match validated.map_err(read_error)? {
                 Ok(header) if header.last_offset() < from => {
                     corruption = None;
-                    expected = validator.expected_after(&header);
-                    position += header.size();
+                    scan.advance(&header);
                 }
                 Ok(header) => {
                     if let Some((start, reason)) = corruption
                         && header.base_offset() > from
                     {
                         let unreadable = from..header.base_offset();
+                        let mut cursor = self.log.header_cursor(end);
                         return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, unreadable, reason));
                     }
                     return Ok(Some(BatchLocation { position, header }));
                 }
                 Err(reason) => {
                     let next_indexed = |after| offset_index.first_after_position(after).map(|entry| entry.position);
-                    let next =
-                        find_next_valid_batch(self.log.file(), end, position, &validator, expected, next_indexed)
-                            .map_err(read_error)?;
+                    scan.skip_to_valid_batch(&next_indexed).map_err(read_error)?;
                     if corruption.is_none() {
                         corruption = Some((position, reason));
                     }
-                    expected.exact = false;
-                    position = next.unwrap_or(end);
                 }
             }
         }
         let resume_offset = bounds.next_base_offset.unwrap_or(bounds.up_to).max(from.plus(1));
         if let Some((start, reason)) = corruption {
+            let mut cursor = self.log.header_cursor(end);
             return Err(self.log.corrupt_or_legacy_error(&mut cursor, start, from..resume_offset, reason));
         }
         if bounds.contiguous
             && let Some(next) = bounds.next_base_offset
-            && expected.offset.max(from) < next
+            && scan.next_offset().max(from) < next
         {
             // The log has no offset gaps, yet this segment ends before the next one starts, so batches were lost.
             let missing = Corruption::Truncated { needed: end + HEADER_BYTES as u64, available: end };
@@ -163,20 +162,15 @@ impl OffsetSearch<'_> {
     /// of the segment. The first mismatch triggers an index rebuild.
     fn find_scan_start(&self, from: Offset, validator: &BatchValidator<'_>, end: u64) -> Result<ScanStart> {
         let mut offset_index = self.indexes.offset_index(self.log, validator)?;
-        let mut cursor = self.log.header_cursor(end);
+        let mut scan = self.log.scan(0..end, validator);
         let mut target = from;
         loop {
             let entry = offset_index.lookup(target);
             if entry.position == 0 {
                 break;
             }
-            let verified = cursor
-                .verify_batch(entry.position, validator, validator.expected_anywhere())
-                .map_err(|e| self.log.read_error(e))?;
-            if let Ok(header) = verified
-                && header.last_offset() <= entry.offset
-                && self.log.reaches_offset(&mut cursor, entry.position, entry.offset, validator)?
-            {
+            scan.move_to(entry.position, validator.expected_anywhere());
+            if let Some(header) = confirm_entry(&mut scan, entry).map_err(|e| self.log.read_error(e))? {
                 let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
                 return Ok(ScanStart { offset_index, position: entry.position, expected });
             }
@@ -193,28 +187,25 @@ impl OffsetSearch<'_> {
         Ok(ScanStart { offset_index, position: 0, expected: validator.expected_at_start() })
     }
 
-    /// Validates the batch at `position`. Its records are validated too if a read at `from` would return it.
+    /// Validates the next batch of `scan`. Its records are validated too if a read at `from` would return it.
     ///
     /// The outer error is a failed read. The inner error means that the batch is corrupt.
     fn validate_batch(
         &self,
-        cursor: &mut BatchCursor<'_>,
-        position: u64,
-        validator: &BatchValidator<'_>,
-        expected: ExpectedOffset,
+        scan: &mut FileScan<'_>,
         from: Offset,
         log_end_offset: Offset,
     ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
-        let header = match cursor.verify_with_lookahead(position, validator, expected)? {
+        let header = match scan.verify()? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
         if header.last_offset() >= from {
             if header.next_offset() > log_end_offset {
                 let found = header.base_offset().to_i64();
-                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: expected.offset }));
+                return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: scan.next_offset() }));
             }
-            let bytes = Bytes::copy_from_slice(cursor.read_bytes(position, header.size())?);
+            let bytes = Bytes::copy_from_slice(scan.peek_bytes(header.size())?);
             let result = Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes());
             if let Err(BatchError::Corrupt(reason)) = result {
                 return Ok(Err(reason));
@@ -222,4 +213,15 @@ impl OffsetSearch<'_> {
         }
         Ok(Ok(header))
     }
+}
+
+/// Returns the next header of `scan` if its batch is intact, and valid headers lead from it to the offset of `entry`.
+fn confirm_entry(scan: &mut FileScan<'_>, entry: IndexEntry) -> io::Result<Option<BatchHeader>> {
+    let Some(first) = scan.peek_header()? else { return Ok(None) };
+    let bytes = scan.peek_bytes(first.size())?;
+    if verify_checksum(bytes, &first).is_err() {
+        return Ok(None);
+    }
+    let last = scan.skip_to_batch_ending_at(entry.offset)?;
+    if last.is_some() { Ok(Some(first)) } else { Ok(None) }
 }

@@ -14,9 +14,9 @@ use super::index::time_index::TimeIndex;
 use super::index::txn_index::{AbortedTransaction, TxnIndex};
 use super::index::txn_index_cache::TxnIndexCache;
 use super::log_file::LogFile;
-use super::offset_search::OffsetSearch;
+use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
-use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use super::scan::VERIFY_CHUNK_BYTES;
 use super::timestamp_search::TimestampSearch;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, DataError, Error, Result};
@@ -138,15 +138,13 @@ impl SegmentReader {
     ///
     /// Returns an empty vector if offsets decrease or exceed `end`, because that indicates corruption.
     pub(crate) fn split_points(&self, end: Offset) -> Result<Vec<(Offset, u64)>> {
-        let mut cursor = self.log.header_cursor(self.size());
         let mut base = self.base_offset();
-        let mut next_offset = self.base_offset();
-        let mut position = 0;
+        let mut scan = self.log.scan(0..self.size(), &BatchValidator::new(base));
         let mut parts = vec![(base, 0)];
-        while let Ok(header) = cursor.parse_header(position).map_err(|e| self.log.read_error(e))? {
-            let is_in_order = next_offset <= header.base_offset() && header.next_offset() <= end;
+        while let Some(header) = scan.peek_unvalidated_header().map_err(|e| self.log.read_error(e))? {
+            let is_in_order = scan.next_offset() <= header.base_offset() && header.next_offset() <= end;
             if !is_in_order || i32::try_from(header.last_offset().0 - base.0).is_err() {
-                let bytes = cursor.read_bytes(position, header.size()).map_err(|e| self.log.read_error(e))?;
+                let bytes = scan.peek_bytes(header.size()).map_err(|e| self.log.read_error(e))?;
                 if verify_checksum(bytes, &header).is_err() {
                     break;
                 }
@@ -154,10 +152,9 @@ impl SegmentReader {
                     return Ok(Vec::new());
                 }
                 base = header.base_offset();
-                parts.push((base, position));
+                parts.push((base, scan.position()));
             }
-            next_offset = header.next_offset();
-            position += header.size();
+            scan.advance(&header);
         }
         Ok(parts)
     }
@@ -169,7 +166,7 @@ impl SegmentReader {
     /// Returns [`Error::Corrupt`], [`DataError::LegacyFormat`] or [`Error::Io`] under the same conditions as
     /// [`SegmentReader::read`].
     pub fn position_of(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<u64>> {
-        let location = self.search().locate(offset.max(self.log.base_offset), bounds)?;
+        let location = self.locate(offset, bounds)?;
         Ok(location.map(|location| location.position))
     }
 
@@ -207,7 +204,7 @@ impl SegmentReader {
             return self.scan_largest_timestamp();
         }
         let position = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
-        let scanned = self.log.largest_timestamp_from(position, &validator, validator.expected_anywhere())?;
+        let scanned = self.log.largest_timestamp_from(position)?;
         Ok(indexed.max(scanned))
     }
 
@@ -217,8 +214,7 @@ impl SegmentReader {
     ///
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
     pub fn scan_largest_timestamp(&self) -> Result<Option<Timestamp>> {
-        let validator = BatchValidator::new(self.log.base_offset);
-        self.log.largest_timestamp_from(0, &validator, validator.expected_at_start())
+        self.log.largest_timestamp_from(0)
     }
 
     /// Returns the max timestamp of the first batch, from which the segment's age is measured (Kafka: `segment.ms`).
@@ -286,9 +282,14 @@ impl SegmentReader {
         self.log.set_max_decompressed_bytes(bytes);
     }
 
+    /// Finds the first valid batch whose last offset is at or after `offset`. Fails if `offset` is in a corrupt range.
+    pub(crate) fn locate(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchLocation>> {
+        self.search().locate(offset.max(self.log.base_offset), bounds)
+    }
+
     /// Returns the header of the first batch whose last offset is at or after `offset`.
     pub(crate) fn header_for_offset(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchHeader>> {
-        let location = self.search().locate(offset.max(self.log.base_offset), bounds)?;
+        let location = self.locate(offset, bounds)?;
         Ok(location.map(|location| location.header))
     }
 
@@ -342,19 +343,6 @@ impl SegmentReader {
         self.log.end_offset_at(start, position, &validator)
     }
 
-    /// Returns the end offset after removing the batch or corrupt range that contains `offset`, and all later ones.
-    pub(crate) fn truncation_point(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Offset> {
-        let offset = offset.max(self.log.base_offset);
-        match self.search().locate(offset, bounds) {
-            Ok(Some(batch)) => self.truncation_point_at(batch.position, batch.header.base_offset().min(offset)),
-            Ok(None) => self.truncation_point_at(self.size(), offset),
-            Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
-                self.truncation_point_at(position, offset)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
     /// Returns the end offset after cutting the segment to `size` bytes, which hold only offsets below `limit`.
     ///
     /// If those bytes end in corrupt data, it may hold any offset below `limit`, so the segment ends there. The corrupt
@@ -385,21 +373,15 @@ impl SegmentReader {
     pub(super) fn clean_end_offset(&self) -> Result<Option<Offset>> {
         let validator = BatchValidator::new(self.base_offset());
         let start = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
-        let mut cursor = self.log.header_cursor(self.size());
-        let mut position = start;
-        let mut expected = validator.expected_anywhere();
-        while position < self.size() {
-            let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
-            let Ok(header) = header else { return Ok(None) };
-            expected = validator.expected_after(&header);
-            position += header.size();
+        let size = self.size();
+        let mut scan = self.log.scan(start..size, &validator);
+        while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {
+            scan.advance(&header);
         }
-        if position != self.size() {
+        if scan.position() != size {
             return Ok(None);
         }
-        let is_empty = position == 0;
-        let end_offset = if is_empty { self.base_offset() } else { expected.offset };
-        Ok(Some(end_offset))
+        Ok(Some(scan.next_offset()))
     }
 
     /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
@@ -416,30 +398,26 @@ impl SegmentReader {
         }
         let mut has_skipped = false;
         let validator = BatchValidator::new(self.log.base_offset);
-        let log = self.log.file();
         let read_error = |e| self.log.read_error(e);
         let end = self.size();
-        let mut cursor = BatchCursor::new(log, end, VERIFY_CHUNK_BYTES);
-        let mut position = self.indexed_position(from)?;
-        let mut expected = validator.expected_anywhere();
-        while position < end {
-            let header = cursor.read_header_with_lookahead(position, &validator, expected).map_err(read_error)?;
-            let Ok(header) = header else {
-                if expected.offset < to {
+        let start = self.indexed_position(from)?;
+        let mut scan = self.log.scan(start..end, &validator);
+        scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
+        while !scan.is_at_end() {
+            let Some(header) = scan.peek_header_with_lookahead().map_err(read_error)? else {
+                if scan.next_offset() < to {
                     has_skipped = true;
                 }
-                let next = find_next_valid_batch(log, end, position, &validator, expected, |_| None);
-                position = next.map_err(read_error)?.unwrap_or(end);
+                scan.skip_corruption().map_err(read_error)?;
                 continue;
             };
             if header.base_offset() >= to {
                 break;
             }
             if header.last_offset() >= from {
-                visit(&header, cursor.read_bytes(position, header.size()).map_err(read_error)?);
+                visit(&header, scan.peek_bytes(header.size()).map_err(read_error)?);
             }
-            expected = validator.expected_after(&header);
-            position += header.size();
+            scan.advance(&header);
         }
         Ok(has_skipped)
     }
@@ -472,38 +450,33 @@ impl SegmentReader {
         should_skip: &mut dyn FnMut(&BatchHeader, &[u8]) -> bool,
     ) -> Result<(u64, Offset)> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, &bounds);
-        let mut cursor = self.log.header_cursor(self.size());
-        let mut position = start;
-        let mut expected = ExpectedOffset { offset: min_offset, exact: false };
-        while position < self.size().min(start.saturating_add(max_bytes)) {
-            let read_error = |e| self.log.read_error(e);
-            let Ok(header) = cursor.read_header(position, &validator, expected).map_err(read_error)? else { break };
-            let bytes = cursor.read_bytes(position, HEADER_BYTES as u64).map_err(read_error)?;
-            if position + header.size() >= self.size() || !should_skip(&header, bytes) {
+        let read_error = |e| self.log.read_error(e);
+        let mut scan = self.log.scan(0..self.size(), &validator);
+        scan.move_to(start, ExpectedOffset { offset: min_offset, exact: false });
+        while scan.position() < start.saturating_add(max_bytes) {
+            let Some(header) = scan.peek_header().map_err(read_error)? else { break };
+            let is_last = scan.position() + header.size() >= self.size();
+            let bytes = scan.peek_bytes(HEADER_BYTES as u64).map_err(read_error)?;
+            if is_last || !should_skip(&header, bytes) {
                 break;
             }
-            expected = validator.expected_after(&header);
-            position += header.size();
+            scan.advance(&header);
         }
-        Ok((position, expected.offset))
+        Ok((scan.position(), scan.next_offset()))
     }
 
     /// Sums the record counts of the data batches whose last offset is at or after `from`. Stops at the first invalid
     /// header.
     pub(crate) fn count_records(&self, from: Offset) -> Result<u64> {
         let validator = BatchValidator::new(self.log.base_offset);
-        let mut cursor = self.log.header_cursor(self.size());
-        let mut position = self.indexed_position(from)?;
-        let mut expected = validator.expected_anywhere();
+        let start = self.indexed_position(from)?;
+        let mut scan = self.log.scan(start..self.size(), &validator);
         let mut count = 0_u64;
-        while position < self.size() {
-            let header = cursor.read_header(position, &validator, expected).map_err(|e| self.log.read_error(e))?;
-            let Ok(header) = header else { break };
+        while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {
             if header.last_offset() >= from && !header.is_control() {
                 count += u64::from(header.record_count());
             }
-            expected = validator.expected_after(&header);
-            position += header.size();
+            scan.advance(&header);
         }
         Ok(count)
     }

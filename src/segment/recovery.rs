@@ -266,7 +266,7 @@ impl RecoveryScan<'_> {
     /// Indexes the batches before `start_position` from their headers.
     fn index_trusted_prefix(&mut self) -> io::Result<()> {
         while self.batches.position() < self.options.start_position {
-            let Some(header) = self.batches.peek_header()? else { break };
+            let Some(header) = self.batches.peek_header_with_lookahead()? else { break };
             self.accept(&header);
         }
         Ok(())

@@ -297,7 +297,7 @@ pub(super) fn find_next_valid_batch(
     position: u64,
     validator: &BatchValidator<'_>,
     expected: ExpectedOffset,
-    next_anchor: impl Fn(u64) -> Option<u64>,
+    next_anchor: &dyn Fn(u64) -> Option<u64>,
 ) -> io::Result<Option<u64>> {
     let mut probe = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
     let mut position = position;

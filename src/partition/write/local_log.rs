@@ -339,9 +339,17 @@ impl LocalLog {
             return Ok(offset);
         }
         let bounds = view.truncation_bounds(offset, self.published.log_end());
-        match segment.header_for_offset(offset, &bounds) {
-            Ok(Some(batch)) => segment.truncation_point(batch.base_offset().min(offset), &bounds),
-            Ok(None) => segment.truncation_point(offset, &bounds),
+        match segment.locate(offset, &bounds) {
+            Ok(Some(batch)) => {
+                let base = batch.header.base_offset();
+                if base < offset && batch.header.last_offset() == offset {
+                    // An index entry can lead straight to a batch's last offset. The later steps search for its base
+                    // offset, so they start at an earlier entry and may find corruption that this search has skipped.
+                    return self.truncation_point(view, base);
+                }
+                segment.truncation_point_at(batch.position, base.min(offset))
+            }
+            Ok(None) => segment.truncation_point_at(segment.size(), offset),
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.log_start.min(offset);

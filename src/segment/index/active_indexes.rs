@@ -114,15 +114,10 @@ impl ActiveIndexes {
 
 /// Updates the indexer's max timestamp from the batches at and after the last offset index entry.
 fn scan_tail_timestamps(log: &LogFile, indexer: &mut Indexer, validator: &BatchValidator<'_>) -> Result<()> {
-    let mut cursor = log.header_cursor(log.size());
-    let mut position = indexer.last_position;
-    let mut expected = validator.expected_anywhere();
-    while position < log.size() {
-        let header = cursor.read_header(position, validator, expected).map_err(|e| log.read_error(e))?;
-        let Ok(header) = header else { break };
+    let mut scan = log.scan(indexer.last_position..log.size(), validator);
+    while let Some(header) = scan.peek_header().map_err(|e| log.read_error(e))? {
         indexer.update_max_timestamp(&header);
-        position += header.size();
-        expected = validator.expected_after(&header);
+        scan.advance(&header);
     }
     Ok(())
 }

@@ -35,37 +35,20 @@ pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io
 
 /// Returns `true` if the headers starting at the entry's position lead to a batch that ends at the entry's offset.
 fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool> {
-    let size = log.size();
-    let validator = BatchValidator::new(log.base_offset);
-    let mut cursor = log.header_cursor(size);
-    let mut position = entry.position;
-    let mut expected = validator.expected_anywhere();
-    while position < size {
-        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
-        if header.last_offset() >= entry.offset {
-            return Ok(header.last_offset() == entry.offset);
-        }
-        position += header.size();
-        expected = validator.expected_after(&header);
-    }
-    Ok(false)
+    let mut scan = log.scan(entry.position..log.size(), &BatchValidator::new(log.base_offset));
+    let header = scan.skip_to_batch_ending_at(entry.offset)?;
+    Ok(header.is_some())
 }
 
 /// Returns `true` if a batch starts more than one index interval after byte `last_indexed`. Stops and returns `false`
 /// at an invalid header.
 fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> {
-    let size = log.size();
-    let validator = BatchValidator::new(log.base_offset);
-    let mut cursor = log.header_cursor(size);
-    let mut position = last_indexed;
-    let mut expected = validator.expected_anywhere();
-    while position < size {
-        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(false) };
-        if position - last_indexed > log.config.index_interval_bytes.into() {
+    let mut scan = log.scan(last_indexed..log.size(), &BatchValidator::new(log.base_offset));
+    while let Some(header) = scan.peek_header()? {
+        if scan.position() - last_indexed > log.config.index_interval_bytes.into() {
             return Ok(true);
         }
-        position += header.size();
-        expected = validator.expected_after(&header);
+        scan.advance(&header);
     }
     Ok(false)
 }
@@ -99,16 +82,12 @@ fn time_entry_matches_log(
     offset_index: &OffsetIndex,
     is_last: bool,
 ) -> io::Result<bool> {
-    let size = log.size();
-    let validator = BatchValidator::new(log.base_offset);
-    let mut cursor = log.header_cursor(size);
     // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
     let mut matched = entry.timestamp.0 < 0;
     let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
-    let mut position = start;
-    let mut expected = validator.expected_anywhere();
-    while position < size {
-        let Ok(header) = cursor.read_header(position, &validator, expected)? else { return Ok(true) };
+    let mut scan = log.scan(start..log.size(), &BatchValidator::new(log.base_offset));
+    while !scan.is_at_end() {
+        let Some(header) = scan.peek_header()? else { return Ok(true) };
         let last_offset: Offset = header.last_offset();
         if !matched && last_offset >= entry.offset {
             if last_offset != entry.offset || header.max_timestamp() != Some(entry.timestamp) {
@@ -122,8 +101,7 @@ fn time_entry_matches_log(
         if matched && header.max_timestamp().is_some_and(|timestamp| timestamp > entry.timestamp) {
             return Ok(false);
         }
-        position += header.size();
-        expected = validator.expected_after(&header);
+        scan.advance(&header);
     }
     Ok(matched)
 }

@@ -11,7 +11,8 @@ use std::io;
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::time_index::{TimeIndex, TimeIndexEntry};
 use crate::record::header::BatchHeader;
-use crate::segment::scan::{BatchCursor, HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES, find_next_valid_batch};
+use crate::segment::file_scan::FileScan;
+use crate::segment::scan::{HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES};
 use crate::segment::validator::BatchValidator;
 use crate::storage::StorageFile;
 
@@ -78,14 +79,11 @@ pub(crate) fn build_from_headers(
     time_index: &TimeIndex,
 ) -> io::Result<bool> {
     let mut indexer = Indexer::new(interval);
-    let mut cursor = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
-    let mut position = 0;
-    let mut expected = validator.expected_at_start();
-    while position < end {
-        let Ok(header) = cursor.read_header(position, validator, expected)? else { return Ok(false) };
-        indexer.add_batch(position, &header, offset_index, time_index);
-        position += header.size();
-        expected = validator.expected_after(&header);
+    let mut scan = FileScan::with_validator(file, end, validator, HEADER_CHUNK_BYTES);
+    while !scan.is_at_end() {
+        let Some(header) = scan.peek_header()? else { return Ok(false) };
+        indexer.add_batch(scan.position(), &header, offset_index, time_index);
+        scan.advance(&header);
     }
     indexer.append_time_entry(time_index);
     Ok(true)
@@ -101,20 +99,13 @@ pub(crate) fn build_skipping_corruption(
     time_index: &TimeIndex,
 ) -> io::Result<()> {
     let mut indexer = Indexer::new(interval);
-    let mut cursor = BatchCursor::new(file, end, VERIFY_CHUNK_BYTES);
-    let mut position = 0;
-    let mut expected = validator.expected_at_start();
-    while position < end {
-        if let Ok(header) = cursor.verify_with_lookahead(position, validator, expected)? {
-            indexer.add_batch(position, &header, offset_index, time_index);
-            position += header.size();
-            expected = validator.expected_after(&header);
+    let mut scan = FileScan::with_validator(file, end, validator, VERIFY_CHUNK_BYTES);
+    while !scan.is_at_end() {
+        if let Ok(header) = scan.verify()? {
+            indexer.add_batch(scan.position(), &header, offset_index, time_index);
+            scan.advance(&header);
         } else {
-            expected.exact = false;
-            match find_next_valid_batch(file, end, position, validator, expected, |_| None)? {
-                Some(next) => position = next,
-                None => break,
-            }
+            scan.skip_corruption()?;
         }
     }
     indexer.append_time_entry(time_index);
