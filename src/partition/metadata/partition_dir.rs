@@ -780,7 +780,7 @@ impl PartitionDir {
     }
 
     /// Reads the flags file. A corrupt or missing one counts as [`PartitionFlags::UNKNOWN`].
-    fn stored_flags(&self) -> Result<PartitionFlags> {
+    pub(crate) fn stored_flags(&self) -> Result<PartitionFlags> {
         match self.read_flags() {
             Ok(Some(flags)) => Ok(flags),
             Ok(None) | Err(Error::CorruptFile { .. }) => Ok(PartitionFlags::UNKNOWN),

@@ -183,7 +183,8 @@ fn complete_interrupted_swap(
         && last_base < swap_base
     {
         let last_segment = open_segment(last_base, last_len)?;
-        batch_split::remove_original(last_segment, swap_base)?;
+        let contiguous = !dir.stored_flags()?.has_gaps;
+        batch_split::remove_original(last_segment, swap_base, contiguous)?;
     }
     swaps.remove_replaced_files(dir, entries)?;
     dir.sync_directory()?;

@@ -81,17 +81,25 @@ impl BatchSplit {
 }
 
 /// Repeats step 5 after a crash: durably removes the batch at `base` from the end of `segment`, if it is still there.
-pub(crate) fn remove_original(mut segment: Segment, base: Offset) -> Result<()> {
-    let has_original = match segment.reader().header_for_offset(base, &ReadBounds::default()) {
-        Ok(header) => header.is_some(),
+///
+/// `contiguous` means that the log has never had an offset gap. An earlier batch with a corrupt base offset must not be
+/// taken for the original, because it has to stay to be reported and repaired.
+pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bool) -> Result<()> {
+    let bounds = ReadBounds { contiguous, ..ReadBounds::default() };
+    let reader = segment.reader();
+    let has_original = match reader.header_for_offset(base, &bounds) {
+        Ok(None) => false,
+        Ok(Some(header)) => header.base_offset() == base || reader.valid_end_offset(base)? == base,
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
-        Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
-            segment.reader().valid_end_offset(base)? == base || starts_with_offset(&segment, position, base)?
+        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+            let follows_valid_batch = reader.valid_end_offset(base)? == base;
+            let follows_gap = !contiguous && starts_with_offset(&segment, position, base)?;
+            follows_valid_batch || follows_gap
         }
         Err(error) => return Err(error),
     };
     if has_original {
-        segment.truncate(base, &ReadBounds::default())?;
+        segment.truncate(base, &bounds)?;
         segment.seal()?;
     }
     segment.reader().sync()
@@ -103,4 +111,47 @@ fn starts_with_offset(segment: &Segment, position: u64, base: Offset) -> Result<
     let end = reader.size().min(position + 8);
     let bytes = reader.log_file().read(position..end).map_err(|error| Error::io("read", reader.path(), error))?;
     Ok(base.0.to_be_bytes().starts_with(&bytes))
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::PartitionConfig;
+    use crate::record::{BatchBuilder, Record};
+    use crate::segment::SegmentFileName;
+    use crate::storage::{FileStorage, Storage};
+
+    /// Removes the original at offset 3 from a segment that has a batch of one record at each of `offsets`. Returns the
+    /// number of remaining batches.
+    fn remaining_batches(offsets: &[u64], contiguous: bool) -> usize {
+        let mut bytes = Vec::new();
+        for offset in offsets {
+            let mut batch = BatchBuilder::new();
+            batch.base_offset(Offset(*offset));
+            batch.push(&Record::new("value")).unwrap();
+            bytes.extend_from_slice(batch.encode().unwrap());
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let path = SegmentFileName::log(Offset::ZERO).path_in(directory.path());
+        std::fs::write(&path, &bytes).unwrap();
+        let storage: Arc<dyn Storage> = Arc::new(FileStorage::new());
+        let config = SegmentConfig::from(&PartitionConfig::new());
+        let segment = Segment::load(&storage, directory.path(), Offset::ZERO, bytes.len() as u64, &config).unwrap();
+        remove_original(segment, Offset(3), contiguous).unwrap();
+        let batch_size = bytes.len() / offsets.len();
+        std::fs::read(&path).unwrap().len() / batch_size
+    }
+
+    #[test]
+    fn batch_with_a_corrupt_base_offset_is_not_taken_for_the_original() {
+        for contiguous in [false, true] {
+            assert_eq!(remaining_batches(&[0, 1, 2, 3], contiguous), 3);
+            // The original is already gone, and a bit of the base offset 2 has flipped.
+            assert_eq!(remaining_batches(&[0, 1, 6], contiguous), 3);
+        }
+        assert_eq!(remaining_batches(&[0, 1, 3], /* contiguous */ true), 3);
+        assert_eq!(remaining_batches(&[0, 1, 3], /* contiguous */ false), 2);
+    }
 }
