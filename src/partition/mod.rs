@@ -61,7 +61,6 @@ use handles::Handles;
 use health::{Health, Status};
 use metadata::partition_dir::PartitionDir;
 use metadata::user_metadata::UserMetadata;
-use producers::state::ProducerState;
 use published::PublishedState;
 use read::offset_location::AppendCounter;
 use replica::high_watermark::HighWatermark;
@@ -90,6 +89,7 @@ pub use write::writer::TruncateMode;
 
 #[cfg(feature = "internals")]
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
+pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 pub(crate) use write::quota::DiskFullHandler;
 

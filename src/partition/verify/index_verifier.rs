@@ -4,20 +4,16 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use crate::error::{Corruption, Error, Result};
-use crate::partition::producers::state::parse_control_record;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
-use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
 use crate::segment::{AbortedTransaction, IndexEntry, OffsetIndex, TimeIndex, TimeIndexEntry, TxnIndex};
 use crate::storage::Storage;
 use crate::storage::checkpoint::read_all;
-use crate::types::{Offset, ProducerId, Timestamp};
+use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedMap;
 
 /// Enough for a time index entry for every batch of the largest segment.
 const MAX_INDEX_BYTES: u64 = 512 << 20;
-/// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
-const MAX_OPEN_TRANSACTIONS: usize = 100_000;
 
 /// One of the three index files of a segment.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -216,36 +212,5 @@ impl IndexVerifier {
 
     fn report(&mut self, kind: IndexKind, description: String) {
         self.problems.entry(kind.extension()).or_insert(description);
-    }
-}
-
-/// The transactions that are known to be open during a scan.
-#[derive(Default)]
-pub(crate) struct OpenTransactions {
-    first_offsets: SortedMap<ProducerId, Offset>,
-    next_offset: Offset,
-}
-
-impl OpenTransactions {
-    /// Applies the next batch. If it aborts a transaction, returns the first offset seen of that transaction.
-    pub(crate) fn apply(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
-        // An offset gap may have contained markers, so the transactions are no longer known to be open.
-        if header.base_offset() != self.next_offset || self.first_offsets.len() >= MAX_OPEN_TRANSACTIONS {
-            self.first_offsets.clear();
-        }
-        self.next_offset = header.next_offset();
-        if !header.is_transactional() {
-            return None;
-        }
-        let producer = header.producer_id()?;
-        if header.is_control() {
-            let is_abort = matches!(parse_control_record(header, bytes), Some(ControlRecord::Abort { .. }));
-            let first_offset = self.first_offsets.remove(&producer);
-            return if is_abort { first_offset } else { None };
-        }
-        if header.record_count() > 0 {
-            self.first_offsets.entry(producer).or_insert(header.base_offset());
-        }
-        None
     }
 }

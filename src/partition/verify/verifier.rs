@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::index_verifier::{IndexVerifier, OpenTransactions};
+use super::index_verifier::IndexVerifier;
 use super::problem::{PartitionSummary, Problem, ProblemKind};
 use super::stored_state::{StoredCheckpoints, StoredState};
 use crate::error::{Corruption, Error, Result};
@@ -14,7 +14,9 @@ use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
+use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::record::batches::Batches;
+use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
@@ -26,6 +28,8 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
 /// The decompression limit for one batch, if records are decoded.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+/// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
+const MAX_OPEN_TRANSACTIONS: usize = 100_000;
 
 /// A partition directory to check.
 pub(crate) struct PartitionVerifier<'a> {
@@ -84,7 +88,10 @@ struct Scan<'a> {
     epoch: Option<LeaderEpoch>,
     /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
     epoch_mismatch: Option<Corruption>,
-    transactions: OpenTransactions,
+    /// The producers that are known to have an open transaction.
+    producers: ProducerState,
+    /// The offset after the last batch that `producers` includes.
+    producers_end: Offset,
     result: VerifiedPartition,
 }
 
@@ -111,7 +118,8 @@ impl<'a> Scan<'a> {
             next_offset: Offset::ZERO,
             epoch: None,
             epoch_mismatch: None,
-            transactions: OpenTransactions::default(),
+            producers: ProducerState::default(),
+            producers_end: Offset::ZERO,
             result,
         };
         let mut segments = state.segments.iter().peekable();
@@ -194,7 +202,7 @@ impl<'a> Scan<'a> {
             }
             let (kind, resume_offset, description) = match region {
                 Region::Batch(header, batch) => {
-                    let aborted_from = self.transactions.apply(&header, batch);
+                    let aborted_from = self.track_transactions(&header, batch);
                     if let Some(indexes) = &mut indexes {
                         indexes.check_batch(bytes.start, &header, aborted_from);
                     }
@@ -223,6 +231,33 @@ impl<'a> Scan<'a> {
             }
         }
         Ok(valid_bytes)
+    }
+
+    /// Applies the next batch. If it is an abort marker, returns the first offset seen of its transaction.
+    fn track_transactions(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
+        // An offset gap may have contained markers, so the transactions are no longer known to be open.
+        if header.base_offset() != self.producers_end || self.producers.iter().len() >= MAX_OPEN_TRANSACTIONS {
+            self.producers = ProducerState::default();
+        }
+        self.producers_end = header.next_offset();
+        if !header.is_transactional() {
+            return None;
+        }
+        if !header.is_control() {
+            // A transaction whose records compaction has removed needs no index entry.
+            if header.record_count() > 0 {
+                self.producers.track_transactions(header, None);
+            }
+            return None;
+        }
+        let control = parse_control_record(header, bytes);
+        if matches!(control, Some(ControlRecord::Abort { .. })) {
+            let aborted = self.producers.track_transactions(header, control)?;
+            return Some(aborted.first_offset);
+        }
+        // Like a commit, a marker that compaction has emptied ends its transaction without an index entry.
+        self.producers.track_transactions(header, Some(ControlRecord::Commit { coordinator_epoch: 0 }));
+        None
     }
 
     fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::partition::{Maxima, OpenTransactions};
+use super::partition::{Maxima, open_producers};
 use crate::clock::ClockReading;
 use crate::error::Result;
 use crate::log::coordinator::shard_loader::LoadedShard;
@@ -18,7 +18,7 @@ use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIde
 use crate::log::transaction::state_machine::{
     Event as TransactionEvent, STATE_TOPIC, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
 };
-use crate::partition::PartitionSource;
+use crate::partition::{PartitionSource, ProducerState};
 use crate::record::{Batches, TransactionResult};
 use crate::types::{Offset, ProducerId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -37,7 +37,7 @@ pub(super) struct Coordinators {
 struct OffsetsPartition {
     name: TopicPartition,
     loaded: LoadedShard<GroupCoordinatorShard>,
-    open_transactions: OpenTransactions,
+    open_transactions: Vec<ProducerIdentity>,
 }
 
 impl Coordinators {
@@ -100,7 +100,7 @@ impl Coordinators {
         }
         for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.groups) {
             let LoadedShard { mut shard, end_offset, .. } = loaded;
-            for producer in open_transactions.iter() {
+            for producer in open_transactions {
                 shard.end_transaction(end_offset, producer, self.result(producer, &name));
             }
             let summaries = shard.decide(now, GroupCommand::List).reply?.into_groups()?;
@@ -131,24 +131,24 @@ impl Coordinators {
 fn replay<M: CoordinatorShard + Default>(
     topic: &TopicImage,
     source: &PartitionSource,
-) -> Result<(LoadedShard<M>, OpenTransactions)> {
+) -> Result<(LoadedShard<M>, Vec<ProducerIdentity>)> {
     let directory = source.directory();
     source.with_files(|files| {
         files.check_no_loss()?;
         let mut loaded = LoadedShard::<M>::new(Offset::ZERO);
-        let mut open = OpenTransactions::default();
+        let mut producers = ProducerState::default();
         files.scan(files.log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), topic.config.partition.max_decompressed_bytes)?;
             for batch in &batches {
                 loaded.replay_batch(&directory, &batch)?;
                 loaded.end_offset = batch.header().next_offset();
-                open.push(batch.header(), batch.control());
+                producers.track_transactions(batch.header(), batch.control());
             }
             match loaded.load_errors.pop() {
                 Some(error) => Err(error),
                 None => Ok(true),
             }
         })?;
-        Ok((loaded, open))
+        Ok((loaded, open_producers(&producers)))
     })
 }

@@ -333,7 +333,7 @@ impl<'a> Export<'a> {
                 coordinator_epoch: epoch.0,
                 timestamp: self.now,
             };
-            let markers: Vec<_> = partition.open_transactions.iter().map(to_marker).collect();
+            let markers: Vec<_> = partition.open_transactions.iter().copied().map(to_marker).collect();
             if markers.iter().any(|marker| marker.result == TransactionResult::Aborted) {
                 self.report.aborted_partitions.push(name.clone());
             }

@@ -9,12 +9,12 @@ use super::target::Target;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{PartitionFiles, PartitionSource};
+use crate::partition::{PartitionFiles, PartitionSource, ProducerState};
 use crate::record::{
     BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
 };
 use crate::storage::checkpoint::write_atomically;
-use crate::types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
 
 const COPY_CHUNK_BYTES: usize = 1 << 20;
@@ -39,52 +39,33 @@ impl Maxima {
     }
 }
 
-/// The transactions that have records in a partition, but no marker.
+/// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as aborted,
+/// but Kafka would give them the result of the producer's next marker.
 #[derive(Debug, Default)]
-pub(super) struct OpenTransactions {
-    /// The epoch and the first offset of each producer's current transaction.
-    current: SortedMap<ProducerId, (ProducerEpoch, Offset)>,
-    /// The transactions whose marker was lost, as a later batch of the same producer shows. The log treats them as
-    /// aborted, but Kafka would give them the result of the producer's next marker.
-    abandoned: Vec<(ProducerId, Range<Offset>)>,
+struct AbandonedTransactions(Vec<(ProducerId, Range<Offset>)>);
+
+impl AbandonedTransactions {
+    /// Adds the transaction that a batch abandons, if any. `producers` must not include the batch yet.
+    fn detect(&mut self, producers: &ProducerState, header: &BatchHeader, control: Option<ControlRecord>) {
+        if let Some(id) = header.producer_id()
+            && let Some(first_offset) = producers.preview_lost_marker(header, control)
+        {
+            self.0.push((id, first_offset..header.base_offset()));
+        }
+    }
+
+    fn contains(&self, header: &BatchHeader) -> bool {
+        self.0.iter().any(|(id, offsets)| header.producer_id() == Some(*id) && offsets.contains(&header.base_offset()))
+    }
 }
 
-impl OpenTransactions {
-    /// Applies the next batch of the partition. `control` is its control record, if it has one.
-    pub(super) fn push(&mut self, header: &BatchHeader, control: Option<ControlRecord>) {
-        let Some(id) = header.producer_id() else { return };
-        let Some(epoch) = header.producer_epoch() else { return };
-        let is_marker = control.and_then(ControlRecord::transaction_result).is_some();
-        if header.is_control() && !is_marker {
-            return;
-        }
-        if let Some(&(open_epoch, first_offset)) = self.current.get(&id) {
-            // A transaction's own marker can have the epoch of its records plus one.
-            let max_own_epoch = if is_marker { i32::from(open_epoch.0) + 1 } else { i32::from(open_epoch.0) };
-            let is_later = i32::from(epoch.0) > max_own_epoch;
-            if is_later {
-                self.abandoned.push((id, first_offset..header.base_offset()));
-            }
-            if is_later || is_marker {
-                self.current.remove(&id);
-            }
-        }
-        if header.is_transactional() && !is_marker {
-            self.current.entry(id).or_insert((epoch, header.base_offset()));
-        }
+/// Returns the producers that have an open transaction.
+pub(super) fn open_producers(producers: &ProducerState) -> Vec<ProducerIdentity> {
+    let mut open = Vec::new();
+    for transaction in producers.open_transactions() {
+        open.push(ProducerIdentity { id: transaction.producer_id, epoch: transaction.epoch });
     }
-
-    /// Returns the producers whose transaction is open at the end of the partition.
-    pub(super) fn iter(&self) -> impl Iterator<Item = ProducerIdentity> {
-        self.current.iter().map(|(&id, &(epoch, _))| ProducerIdentity { id, epoch })
-    }
-
-    /// Returns whether a batch belongs to a transaction whose marker was lost.
-    fn is_abandoned(&self, header: &BatchHeader) -> bool {
-        self.abandoned
-            .iter()
-            .any(|(id, offsets)| header.producer_id() == Some(*id) && offsets.contains(&header.base_offset()))
-    }
+    open
 }
 
 /// The number of batches and bytes in a segment.
@@ -103,14 +84,17 @@ pub(super) struct ScannedPartition {
     pub(super) bytes: u64,
     /// An upper bound on the number of index entries of any one segment.
     pub(super) max_index_entries: u64,
-    pub(super) open_transactions: OpenTransactions,
+    /// The producers whose transaction is open at the end of the partition.
+    pub(super) open_transactions: Vec<ProducerIdentity>,
+    abandoned: AbandonedTransactions,
 }
 
 impl ScannedPartition {
     pub(super) fn scan(source: &PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
         source.with_files(|files| {
             files.check_no_loss()?;
-            let mut open_transactions = OpenTransactions::default();
+            let mut producers = ProducerState::default();
+            let mut abandoned = AbandonedTransactions::default();
             let mut segments = SortedMap::<Offset, SegmentSize>::new();
             maxima.include(None, files.latest_epoch());
             let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
@@ -122,7 +106,8 @@ impl ScannedPartition {
                     maxima.include(None, LeaderEpoch::from_i32(coordinator_epoch));
                 }
                 maxima.include(header.producer_id(), header.leader_epoch());
-                open_transactions.push(header, control);
+                abandoned.detect(&producers, header, control);
+                producers.track_transactions(header, control);
                 let size = segments.entry(batch.segment).or_default();
                 size.batches += 1;
                 size.bytes += header.size();
@@ -136,7 +121,8 @@ impl ScannedPartition {
                 log_end: log_end.unwrap_or(files.log_start),
                 bytes: segments.values().map(|size| size.bytes).sum(),
                 max_index_entries: index_entries.max().unwrap_or(0),
-                open_transactions,
+                open_transactions: open_producers(&producers),
+                abandoned,
             })
         })
     }
@@ -195,7 +181,7 @@ impl ScannedPartition {
             Ok::<_, Error>(())
         };
         files.scan_segment(index, self.log_start, None, &mut |batch, bytes| {
-            if self.open_transactions.is_abandoned(&batch.header) {
+            if self.abandoned.contains(&batch.header) {
                 omitted_bytes += batch.header.size();
             } else if batch.header.next_offset() > self.log_start {
                 buffer.extend_from_slice(bytes);
@@ -225,11 +211,12 @@ fn control_record(batch: &[u8]) -> Result<Option<ControlRecord>> {
 mod tests {
     use super::*;
     use crate::record::{BatchBuilder, Record};
-    use crate::types::Sequence;
+    use crate::types::{ProducerEpoch, Sequence};
 
     #[test]
     fn records_in_a_newer_epoch_abandon_the_open_transaction() {
-        let mut transactions = OpenTransactions::default();
+        let mut producers = ProducerState::default();
+        let mut abandoned = AbandonedTransactions::default();
         let headers = [(0, 1, 5), (1, 2, 5), (2, 1, 5), (3, 1, 6)].map(|(offset, id, epoch)| {
             let mut builder = BatchBuilder::new();
             builder.producer(ProducerId(id), ProducerEpoch(epoch), Sequence(0));
@@ -238,10 +225,11 @@ mod tests {
             let mut bytes = builder.encode().unwrap().to_vec();
             set_base_offset(&mut bytes, Offset(offset));
             let header = BatchHeader::parse(&bytes).unwrap();
-            transactions.push(&header, None);
+            abandoned.detect(&producers, &header, None);
+            producers.track_transactions(&header, None);
             header
         });
-        assert_eq!(headers.map(|header| transactions.is_abandoned(&header)), [true, false, true, false]);
-        assert_eq!(transactions.iter().map(|producer| producer.epoch.0).collect::<Vec<_>>(), [6, 5]);
+        assert_eq!(headers.map(|header| abandoned.contains(&header)), [true, false, true, false]);
+        assert_eq!(open_producers(&producers).iter().map(|producer| producer.epoch.0).collect::<Vec<_>>(), [6, 5]);
     }
 }

@@ -273,6 +273,36 @@ impl ProducerState {
         Some(AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset })
     }
 
+    /// Returns the first offset of the producer's open transaction, if applying `batch` would reveal that the marker of
+    /// that transaction was lost.
+    #[cfg(feature = "tools")]
+    pub(crate) fn preview_lost_marker(&self, batch: &BatchHeader, control: Option<ControlRecord>) -> Option<Offset> {
+        let producer = self.entries.get(&batch.producer_id()?)?;
+        let epoch = batch.producer_epoch()?;
+        let is_later = match control {
+            Some(ControlRecord::Abort { .. } | ControlRecord::Commit { .. }) => producer.is_later_transaction(epoch),
+            _ => !batch.is_control() && epoch > producer.epoch,
+        };
+        if is_later { producer.txn_first_offset } else { None }
+    }
+
+    /// Applies a batch like [`Self::apply`], but remembers its producer only while that has an open transaction. This
+    /// keeps the state small during a scan of a whole partition.
+    #[cfg(feature = "tools")]
+    pub(crate) fn track_transactions(
+        &mut self,
+        batch: &BatchHeader,
+        control: Option<ControlRecord>,
+    ) -> Option<AbortedTransaction> {
+        let id = batch.producer_id()?;
+        let aborted = self.apply(batch, control, Timestamp::default());
+        self.update_last_stable(batch.next_offset());
+        if self.open_transaction_epoch(id).is_none() {
+            self.entries.remove(&id);
+        }
+        aborted
+    }
+
     /// Applies a data batch. If the batch has a newer epoch than the producer's open transaction, that transaction's
     /// marker was lost, and the transaction is treated as aborted.
     fn apply_data(
