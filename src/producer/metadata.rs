@@ -23,7 +23,7 @@ use crate::partition::BatchLimits;
 use crate::record::builder::Record;
 use crate::types::Compression;
 use crate::util::collections::SortedMap;
-use crate::util::mutants::{self, REORDERED_BATCHES};
+use crate::util::mutants;
 use crate::util::random::Random;
 use crate::util::sync::RwLock;
 
@@ -154,10 +154,9 @@ impl ProducerMetadata {
 
 impl TopicRoute {
     /// Creates a route, reusing the queues and sticky partition of the same topic's `previous` route.
-    fn new(accumulator: &RecordAccumulator, topic: Arc<Topic>, version: u64, previous: Option<&Self>) -> Self {
+    fn new(accumulator: &RecordAccumulator, topic: Arc<Topic>, version: u64, mut previous: Option<&Self>) -> Self {
         let context = &accumulator.context;
-        let forgets_previous = mutants::is_enabled(REORDERED_BATCHES) && context.txn_manager.is_none();
-        let previous = if forgets_previous { None } else { previous };
+        mutants::inject!(REORDERED_BATCHES if context.txn_manager.is_none(), previous = None);
 
         let config = topic.config.partition_config();
         let limits = match previous {

@@ -88,7 +88,14 @@ pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-repor
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
 
 /// A fail point: runs `$bug` if the mutant is enabled. The surrounding code is correct as if this line were absent.
+///
+/// With `MUTANT if condition`, the bug also requires the condition, which is evaluated only if the mutant is enabled.
 macro_rules! inject {
+    ($mutant:ident if $condition:expr, $bug:expr) => {
+        if $crate::util::mutants::is_enabled($crate::util::mutants::$mutant) && $condition {
+            $bug;
+        }
+    };
     ($mutant:ident, $bug:expr) => {
         if $crate::util::mutants::is_enabled($crate::util::mutants::$mutant) {
             $bug;

@@ -121,15 +121,19 @@ impl Replication for IsrReplication {
     }
 
     fn fetch_position(&mut self, log: &LogView<'_>) -> FetchPosition {
-        if mutants::is_enabled(mutants::CLUSTER_TRUNCATE_TO_HIGH_WATERMARK)
-            && let Role::Follower { has_fetched } = &mut self.role
-            && !*has_fetched
-        {
-            *has_fetched = true;
-            return FetchPosition { offset: log.high_watermark, ..log.fetch_position() };
-        }
+        mutants::inject!(CLUSTER_TRUNCATE_TO_HIGH_WATERMARK, return first_fetch_at_high_watermark(&mut self.role, log));
         log.fetch_position()
     }
+}
+
+/// The wrong fetch position of [`mutants::CLUSTER_TRUNCATE_TO_HIGH_WATERMARK`].
+fn first_fetch_at_high_watermark(role: &mut Role, log: &LogView<'_>) -> FetchPosition {
+    let mut position = log.fetch_position();
+    if matches!(role, Role::Follower { has_fetched: false }) {
+        *role = Role::Follower { has_fetched: true };
+        position.offset = log.high_watermark;
+    }
+    position
 }
 
 /// The state of a leader within one leader epoch.

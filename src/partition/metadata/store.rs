@@ -17,6 +17,7 @@ use crate::partition::write::flush_state::FlushState;
 use crate::record::header::BatchHeader;
 use crate::storage::checkpoint::lacked_space;
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::mutants;
 
 /// Keeps a [`LogMetadata`] consistent with its files. Guarded by the writer lock.
 pub(crate) struct MetadataStore {
@@ -119,7 +120,12 @@ impl MetadataStore {
     }
 
     /// Like [`Self::begin_epoch`], but also accepts the current epoch. Returns the epoch's start offset.
-    pub(crate) fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
+    pub(crate) fn begin_leadership(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
+        mutants::inject!(CLUSTER_SKIPPED_EPOCH_ENTRY, return Ok(self.published.log_end()));
+        self.begin_or_resume_epoch(epoch)
+    }
+
+    fn begin_or_resume_epoch(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
         if epoch < self.current.epoch {
             return Err(Error::Request(RequestError::InvalidLeaderEpoch {
                 reason: "cannot lead in an epoch that is older than the current one",

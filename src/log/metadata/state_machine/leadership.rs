@@ -88,11 +88,8 @@ fn check_isr_change(
     partition: &PartitionImage,
     request: &IsrChange,
 ) -> Result<(), IsrRejection> {
-    if mutants::is_enabled(mutants::CLUSTER_STALE_ISR_CHANGE)
-        && find_ineligible_member(image, partition, request).is_none()
-    {
-        return Ok(());
-    }
+    let is_eligible = || find_ineligible_member(image, partition, request).is_none();
+    mutants::inject!(CLUSTER_STALE_ISR_CHANGE if is_eligible(), return Ok(()));
 
     let state = &partition.state;
     let current = state.leader_epoch;
