@@ -41,6 +41,8 @@ use crate::util::sync::{self, Mutex};
 impl Partition {
     /// Exports the current contents of the partition and returns the export's log end offset.
     ///
+    /// Requires the `tools` feature.
+    ///
     /// `directory` is created if missing. It must be on the same file system, because sealed segments are hard-linked.
     ///
     /// Do not give the copy to a Kafka broker, which would reuse its producer ids. Use

@@ -19,6 +19,7 @@
 
 mod compaction;
 mod corruption;
+#[cfg(feature = "tools")]
 mod export;
 mod handles;
 mod health;

@@ -183,6 +183,7 @@ impl<'a> FileScan<'a> {
     }
 
     /// Returns whether the place of the next batch's header holds only zeros.
+    #[cfg(feature = "tools")]
     pub(crate) fn is_at_zeros(&mut self) -> io::Result<bool> {
         let header = self.cursor.read_bytes(self.remaining.start, HEADER_BYTES as u64)?;
         Ok(header.iter().all(|byte| *byte == 0))
@@ -303,6 +304,7 @@ impl<'a> FileScan<'a> {
     }
 
     /// Makes the next call read the file again, in case another process has changed it.
+    #[cfg(feature = "tools")]
     pub(crate) fn discard_buffer(&mut self) {
         self.cursor = BatchCursor::new(self.cursor.file(), self.remaining.end, self.cursor.chunk_bytes);
     }

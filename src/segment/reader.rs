@@ -498,6 +498,7 @@ impl SegmentReader {
 
     /// Copies the transaction index entries whose marker is before `end` to a new file and syncs it. Creates no file if
     /// there are none.
+    #[cfg(feature = "tools")]
     pub(crate) fn copy_txn_index(&self, end: Offset, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
         let index = self.txn_index()?.truncated(end);
         if index.is_empty() {

@@ -1,6 +1,7 @@
 //! [`PartitionHandle`], the operations that are safe on a partition that a log manages.
 
 use std::ops::RangeBounds;
+#[cfg(feature = "tools")]
 use std::path::Path;
 use std::sync::Arc;
 
@@ -257,6 +258,7 @@ impl PartitionHandle {
     /// # Errors
     ///
     /// See [`Partition::export`] for the details and errors.
+    #[cfg(feature = "tools")]
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         self.partition.export(directory)
     }

@@ -85,6 +85,7 @@ impl Findings {
 
     /// Describes one of the losses, or returns `None` if there is none. A truncated tail and a range that was never
     /// synced do not count, because any power loss can leave them.
+    #[cfg(feature = "tools")]
     pub(crate) fn describe_loss(&self) -> Option<String> {
         if let Some(lost) = &self.lost_offsets {
             return Some(format!("offsets {}..{} were lost from its end", lost.start, lost.end));

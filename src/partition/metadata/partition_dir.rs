@@ -95,6 +95,7 @@ pub(crate) const USER_METADATA_FILE: &str = "user-metadata.taffrail";
 pub(crate) const SYNC_FAILED_FILE: &str = "sync-failed.taffrail";
 /// Exists in an export directory until all other files are durable.
 pub(crate) const EXPORT_MARKER_FILE: &str = "export-unfinished.taffrail";
+#[cfg(feature = "tools")]
 const EXPORT_VERSION: u16 = 1;
 pub(crate) const FLAGS_VERSION: u16 = 1;
 /// Larger than the current format needs, so that a newer file is reported as unsupported rather than corrupt.
@@ -141,6 +142,7 @@ impl PartitionFlags {
         Ok(file.map(|file| file.flags))
     }
 
+    #[cfg(feature = "tools")]
     pub(crate) fn to_file(self) -> Vec<u8> {
         framed::frame(FLAGS_VERSION, &self.to_bytes())
     }
@@ -211,6 +213,7 @@ impl FlagsFile {
 }
 
 /// Reads the findings in a partition directory. A missing file counts as empty, unless the flags require it.
+#[cfg(feature = "tools")]
 pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
     let was_required = requires_findings_file(storage, directory)?;
     if let Some(findings) = Findings::read_file(storage, directory)? {
@@ -608,11 +611,13 @@ impl PartitionDir {
     }
 
     /// Prevents the directory from being opened until [`Self::end_export`].
+    #[cfg(feature = "tools")]
     pub(crate) fn begin_export(&self) -> Result<()> {
         checkpoint::write_framed(&*self.storage, &self.join(EXPORT_MARKER_FILE), EXPORT_VERSION, &[])
     }
 
     /// Marks the export as complete. All its files must be durable.
+    #[cfg(feature = "tools")]
     pub(crate) fn end_export(&self) -> Result<()> {
         self.remove(EXPORT_MARKER_FILE)?;
         self.sync_directory()
@@ -807,6 +812,7 @@ impl PartitionDir {
     }
 
     /// Reads the topic id for an export, where it is optional. A corrupt or unsupported file counts as missing.
+    #[cfg(feature = "tools")]
     pub(crate) fn read_topic_id_if_valid(&self) -> Result<Option<[u8; 16]>> {
         match self.read_topic_id() {
             Err(error @ (Error::CorruptFile { .. } | Error::Data(DataError::UnsupportedVersion { .. }))) => {

@@ -52,6 +52,7 @@ impl PartitionRetention {
     }
 
     /// Pins the whole log. The caller must hold the removal lock and the writer lock.
+    #[cfg(feature = "tools")]
     pub(crate) fn pin_log_start(&self) -> RetentionPin {
         self.pins.add(self.published.view().log_start)
     }
