@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::field::Field;
 use crate::record::varint;
 
 /// Byte strings of at least this size become separate chunks instead of being copied. Shorter ones are cheaper to copy.
@@ -29,7 +28,7 @@ pub(crate) enum LengthType {
 pub(crate) struct Encoder {
     version: i16,
     is_flexible: bool,
-    /// Whether the message is the key or value of a record. See [`Self::encode_stored`].
+    /// Whether the message is the key or value of a record. See [`Self::for_record`].
     is_stored: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
@@ -56,16 +55,17 @@ impl Encoder {
         }
     }
 
-    /// Returns `prefix` followed by `message`, as the key or value of a record.
-    ///
-    /// A string that is too long for its length prefix is truncated, so that the record stays readable.
-    pub(crate) fn encode_stored(prefix: &[u8], message: &dyn Field, version: i16, is_flexible: bool) -> Vec<u8> {
+    /// Creates an encoder for the key or value of a record. It copies all byte strings, and truncates a string that is
+    /// too long for its length prefix, so that the record stays readable.
+    pub(crate) fn for_record(version: i16, is_flexible: bool) -> Self {
         let buffer = Vec::with_capacity(64);
-        let mut encoder =
-            Self { version, is_flexible, is_stored: true, buffer, shared: Vec::new(), error_details: Vec::new() };
-        encoder.put(prefix);
-        message.write(&mut encoder);
-        encoder.buffer
+        Self { version, is_flexible, is_stored: true, buffer, shared: Vec::new(), error_details: Vec::new() }
+    }
+
+    /// Returns the output of an encoder from [`Self::for_record`].
+    pub(crate) fn finish_record(self) -> Vec<u8> {
+        debug_assert!(self.is_stored);
+        self.buffer
     }
 
     pub(super) fn version(&self) -> i16 {

@@ -158,6 +158,11 @@ scalars! {
         match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None };
 }
 
+/// Rounds a timeout down, as records store it. Encoding alone would round it up.
+pub(crate) fn round_down_to_millis(timeout: Duration) -> Duration {
+    Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
+}
+
 impl Initial for String {
     const INITIAL: Self = Self::new();
 }

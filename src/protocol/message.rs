@@ -93,7 +93,10 @@ impl Format {
     /// Encodes the key or value of a coordinator's record: an `int16` version, followed by the message.
     pub(crate) fn encode_record(&self, message: &dyn Field, version: i16) -> Vec<u8> {
         debug_assert!(self.versions.contains(&version));
-        Encoder::encode_stored(&version.to_be_bytes(), message, version, self.is_flexible(version))
+        let mut encoder = Encoder::for_record(version, self.is_flexible(version));
+        version.write(&mut encoder);
+        message.write(&mut encoder);
+        encoder.finish_record()
     }
 
     /// Decodes the output of [`Self::encode_record`] into `message`, which must have its default value. Returns the

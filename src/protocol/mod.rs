@@ -44,7 +44,7 @@ pub(crate) use encoder::{Encoded, Encoder};
 #[cfg(feature = "wire")]
 pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
-pub(crate) use field::{Field, Initial, Nullable};
+pub(crate) use field::{Field, Initial, Nullable, round_down_to_millis};
 pub(crate) use message::{Format, Message, Request, decode_prefix, request, split_version};
 pub(crate) use messages::*;
 pub(crate) use schema::structs;

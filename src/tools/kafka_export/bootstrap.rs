@@ -75,6 +75,10 @@ pub(super) fn is_first_record(value: &[u8]) -> bool {
 }
 
 fn encode(record_type: i8, record: &dyn Field) -> Vec<u8> {
-    let header = [FRAME_VERSION.cast_unsigned(), record_type.cast_unsigned(), 0];
-    Encoder::encode_stored(&header, record, /* version */ 0, /* is_flexible */ true)
+    let mut encoder = Encoder::for_record(/* version */ 0, /* is_flexible */ true);
+    for field in [FRAME_VERSION, record_type, 0] {
+        field.write(&mut encoder);
+    }
+    record.write(&mut encoder);
+    encoder.finish_record()
 }

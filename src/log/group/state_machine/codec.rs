@@ -29,7 +29,7 @@ use super::protocol::{Assignor, Epoch, MemberDetails, ReconciliationPhase, Subsc
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
-use crate::protocol::{Format, split_version, structs};
+use crate::protocol::{Format, round_down_to_millis, split_version, structs};
 use crate::types::{LeaderEpoch, Timestamp, TopicId, TopicPartition};
 
 type DecodeResult<T> = Result<T, String>;
@@ -364,9 +364,4 @@ fn decode_partitions(topics: &[AssignedTopic]) -> PartitionSet {
         }
     }
     partitions
-}
-
-/// Records store their timeouts rounded down, whereas the encoder would round them up.
-pub(super) fn round_down_to_millis(timeout: Duration) -> Duration {
-    Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
 }

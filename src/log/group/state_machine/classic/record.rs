@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::log::group::state_machine::codec::round_down_to_millis;
 use crate::log::group::state_machine::{Epoch, PartitionSet, TopicsSnapshot};
-use crate::protocol::{Format, decode_prefix, structs};
+use crate::protocol::{Format, decode_prefix, round_down_to_millis, structs};
 use crate::types::Timestamp;
 use crate::util::collections::SortedSet;
 
