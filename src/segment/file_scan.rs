@@ -12,7 +12,9 @@ use super::index::offset_index::IndexEntry;
 use super::scan::{BatchCursor, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
-use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES};
+#[cfg(feature = "tools")]
+use crate::record::header::HEADER_BYTES;
+use crate::record::header::{BatchHeader, CRC_DATA_START};
 use crate::storage::StorageFile;
 use crate::types::Offset;
 

@@ -12,7 +12,7 @@ use super::file_scan::FileScan;
 use super::files::{FileKind, SegmentFiles};
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::BatchValidator;
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
 use crate::storage::{Storage, StorageFile};

@@ -1,5 +1,6 @@
 //! The read side of a segment, which combines its `.log` file and its indexes.
 
+#[cfg(feature = "tools")]
 use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -183,8 +183,8 @@ fn complete_interrupted_swap(
         && last_base < swap_base
     {
         let last_segment = open_segment(last_base, last_len)?;
-        let contiguous = !dir.stored_flags()?.has_gaps;
-        batch_split::remove_original(last_segment, swap_base, contiguous)?;
+        let has_had_gaps = dir.stored_flags()?.has_gaps || dir.read_checkpoints()?.cleaned_offset.is_some();
+        batch_split::remove_original(last_segment, swap_base, /* contiguous */ !has_had_gaps)?;
     }
     swaps.remove_replaced_files(dir, entries)?;
     dir.sync_directory()?;

@@ -91,7 +91,7 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bo
         Ok(None) => false,
         Ok(Some(header)) => header.base_offset() == base || reader.valid_end_offset(base)? == base,
         // An interrupted truncation can leave part of the batch. Corruption that starts earlier is left in place.
-        Err(Error::Corrupt { position, .. } | Error::LegacyFormat { position, .. }) => {
+        Err(Error::Corrupt { position, .. } | Error::Data(DataError::LegacyFormat { position, .. })) => {
             let follows_valid_batch = reader.valid_end_offset(base)? == base;
             let follows_gap = !contiguous && starts_with_offset(&segment, position, base)?;
             follows_valid_batch || follows_gap

@@ -229,7 +229,7 @@ impl Writer {
 
     /// Implements [`Partition::become_leader`](crate::Partition::become_leader).
     pub(crate) fn become_leader(&mut self, epoch: LeaderEpoch) -> Result<Offset> {
-        let role = self.role.as_ref().ok_or(Error::Internal("only a replicated partition has a role"))?;
+        let role = self.role.as_ref().ok_or(Error::Internal { reason: "only a replicated partition has a role" })?;
         let start = self.metadata.begin_leadership(epoch)?;
         if role.leadership().is_none() {
             // Drop any verification guards that were set on this follower, because replicated transaction markers do
