@@ -146,7 +146,7 @@ mod log;
 #[cfg(feature = "log")]
 pub mod producer;
 #[cfg(feature = "log")]
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, unused_imports, reason = "used by `cluster`"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, unused_imports, unused_macros, reason = "used by `cluster`"))]
 mod protocol;
 #[cfg(feature = "testkit")]
 pub mod testkit;

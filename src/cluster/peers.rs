@@ -1,26 +1,36 @@
 //! Connects the components of a node to the router.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use super::clients::group_route::ClusterRoute;
+use super::clients::partitions::ClusterPartitionClient;
 use super::clients::produce::ProduceClient;
 use super::clients::reads::ReadClient;
+use super::clients::retention_holds::ClusterHoldingGroups;
+use super::clients::send_window::SendContext;
 use super::rpc::handlers;
 use super::rpc::handlers::produce::ProduceHandler;
 use super::rpc::router::Router;
 use super::transaction::routing::ClusterTransactions;
-use crate::log::fetch::partition_client::RemoteReads;
+use crate::cluster::rpc::appender::LeaderAppender;
+use crate::config::ClusterConfig;
+use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::fetch::read_service::ReadService;
-use crate::log::group::client::RemoteGroups;
+use crate::log::group::client::{CoordinatorRoute, GroupClient};
 use crate::log::group::coordinator::GroupCoordinator;
 use crate::log::manager::local_topics::LocalTopics;
+use crate::log::manager::retention::HoldingGroups;
+use crate::log::manager::retention_loss::LossHistory;
 use crate::log::metadata::cache::MetadataCache;
+use crate::log::metadata::controller_client::{ControllerClient, Membership};
+use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::peers::Peers;
-use crate::log::produce::{BatchSender, LeaderAppender};
+use crate::log::produce::{BatchSender, SenderOptions};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::{NetworkPoller, Scheduler};
+use crate::log::transaction::client::TransactionClient;
 use crate::log::transaction::coordinator::TransactionMode;
-use crate::types::Acks;
+use crate::partition::DecompressionSlots;
 
 /// Registers the handlers of each component, and creates its client.
 pub(super) struct ClusterPeers {
@@ -29,23 +39,53 @@ pub(super) struct ClusterPeers {
     pub(super) router: Arc<Router>,
     pub(super) metadata: Arc<MetadataCache>,
     pub(super) topics: Arc<LocalTopics>,
-    pub(super) request_timeout: Duration,
+    pub(super) member: Arc<dyn Membership>,
+    pub(super) config: ClusterConfig,
+    pub(super) decompression_slots: Arc<DecompressionSlots>,
+}
+
+impl ClusterPeers {
+    fn appender(&self, transactions: &Arc<TransactionClient>) -> LeaderAppender {
+        let executor = Arc::clone(self.scheduler.executor());
+        LeaderAppender::new(executor, Arc::clone(transactions), Arc::clone(&self.decompression_slots))
+    }
 }
 
 impl Peers for ClusterPeers {
-    fn connect_reads(&self, reads: &Arc<ReadService>) -> Box<dyn RemoteReads> {
+    fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient> {
         handlers::fetch::register(&self.router, reads);
-        Box::new(ReadClient {
+        let executor = self.scheduler.executor();
+        let client = ReadClient {
+            local: Arc::clone(reads),
             env: Arc::clone(&self.env),
-            executor: Arc::clone(self.scheduler.executor()),
+            executor: Arc::clone(executor),
             router: Arc::clone(&self.router),
+            topics: Arc::clone(&self.topics),
+        };
+        Arc::new(ClusterPartitionClient {
+            config: self.config.clone(),
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(executor),
+            reads: Arc::new(client),
             topics: Arc::clone(&self.topics),
         })
     }
 
-    fn connect_groups(&self, groups: &Arc<GroupCoordinator>) -> Arc<dyn RemoteGroups> {
+    fn connect_groups(
+        &self,
+        groups: &Arc<GroupCoordinator>,
+        controller: &Arc<ControllerClient>,
+    ) -> Box<dyn CoordinatorRoute> {
         handlers::groups::register(&self.router, groups);
-        Arc::clone(&self.router) as _
+        Box::new(ClusterRoute {
+            env: Arc::clone(&self.env),
+            scheduler: Arc::clone(&self.scheduler),
+            router: Arc::clone(&self.router),
+            topics: Arc::clone(&self.topics),
+            controller: Arc::clone(controller),
+            coordinator: Arc::clone(groups),
+            leaves: Arc::default(),
+        })
     }
 
     fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode> {
@@ -59,26 +99,62 @@ impl Peers for ClusterPeers {
         ))
     }
 
-    fn serve_appends(&self, appender: LeaderAppender) {
+    fn serve_appends(&self, transactions: &Arc<TransactionClient>) {
         let handler = ProduceHandler {
             node: self.env.node_id(),
             executor: Arc::clone(self.scheduler.executor()),
             topics: Arc::clone(&self.topics),
-            appender,
+            appender: self.appender(transactions),
         };
         handler.register(&self.router);
     }
 
     fn batch_sender(
         &self,
-        appender: LeaderAppender,
-        acks: Acks,
-        transactional_id: Option<&str>,
-    ) -> Box<dyn BatchSender> {
+        transactions: &Arc<TransactionClient>,
+        producer_ids: &Arc<ProducerIdManager>,
+        options: SenderOptions,
+    ) -> Arc<dyn BatchSender> {
         let executor = Arc::clone(self.scheduler.executor());
         let router = Arc::clone(&self.router);
-        let transactional_id = transactional_id.map(Arc::from);
-        Box::new(ProduceClient::new(executor, router, appender, self.request_timeout, acks, transactional_id))
+        let timeout = self.config.request_timeout;
+        let transactional_id = options.transaction.as_ref().map(|transaction| transaction.transactional_id().into());
+        let appender = self.appender(transactions);
+        let client = ProduceClient::new(executor, router, appender, timeout, options.acks, transactional_id);
+        Arc::new(SendContext {
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(self.scheduler.executor()),
+            topics: Arc::clone(&self.topics),
+            producer_ids: Arc::clone(producer_ids),
+            client,
+            options,
+        })
+    }
+
+    fn holding_groups(&self, groups: Arc<GroupClient>, losses: Arc<LossHistory>) -> Box<dyn HoldingGroups> {
+        let executor = Arc::clone(self.scheduler.executor());
+        Box::new(ClusterHoldingGroups::new(Arc::clone(&self.topics), groups, executor, losses))
+    }
+
+    fn prefetch_producer_ids(&self, ids: Arc<ProducerIdManager>) {
+        let env = Arc::clone(&self.env);
+        let executor = Arc::clone(self.scheduler.executor());
+        let member = Arc::clone(&self.member);
+        let retry_backoff = self.config.retry_backoff;
+        let prefetch = async move {
+            while env.check_open().is_ok() {
+                ids.until_block_is_low().await;
+                if let Ok(block) = member.allocate_producer_ids(env.api_deadline()).await {
+                    ids.replace_block(block);
+                }
+                executor.sleep(retry_backoff).await;
+            }
+        };
+        self.scheduler.executor().spawn(prefetch).detach();
+    }
+
+    fn drain(&self) {
+        self.scheduler.drain(self.config.shutdown_timeout);
     }
 
     fn poller(&self) -> Weak<dyn NetworkPoller> {

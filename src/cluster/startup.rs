@@ -51,7 +51,9 @@ pub(crate) fn open_member(
         router,
         metadata: Arc::clone(&base.metadata),
         topics: Arc::clone(base.log_manager.topics()),
-        request_timeout: config.request_timeout,
+        member: Arc::clone(&member) as _,
+        decompression_slots: Arc::default(),
+        config: config.clone(),
     };
     Node::start(options, base, ControllerMode::Cluster(member), Some(Box::new(peers)))
 }

@@ -30,7 +30,7 @@ use super::subscription_state::SubscriptionState;
 use super::txn_offset_tracker::TxnOffsetTracker;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, GroupError, MembershipProblem, Result};
-use crate::log::group::client::PendingReply;
+use crate::log::group::client::{PendingReply, RouteProperties};
 use crate::log::group::state_machine::{MemberIdentity, OffsetAndMetadata, TransactionOffsets};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -95,7 +95,7 @@ impl CommitManager {
     fn can_send(&self, fetcher: &Fetcher, commit: &InFlightCommit) -> bool {
         let pending_requests = self.pending.iter().flat_map(|pending| &pending.commit.requests);
         let mut earlier_requests = pending_requests.chain(&commit.requests);
-        if is_standalone(fetcher) {
+        if route_properties(fetcher).keeps_order {
             earlier_requests.all(|request| request.response.is_some())
         } else {
             // In a cluster, concurrent requests can be reordered.
@@ -189,7 +189,7 @@ impl CommitManager {
     fn take_mergeable_commit(&mut self, fetcher: &Fetcher) -> Option<AsyncCommit> {
         let last = self.pending.back()?;
         let is_queued = self.pending.len() > 1 && last.commit.is_unsent();
-        if is_queued && !is_standalone(fetcher) { self.pending.pop_back() } else { None }
+        if is_queued && !route_properties(fetcher).keeps_order { self.pending.pop_back() } else { None }
     }
 
     /// Commits if auto-commit is enabled and its interval has elapsed.
@@ -198,7 +198,7 @@ impl CommitManager {
         let now = fetcher.now();
         if now >= self.next_auto_commit {
             self.next_auto_commit = now.after(interval);
-            if is_standalone(fetcher) {
+            if !route_properties(fetcher).waits_for_peers {
                 return self.commit(fetcher, session);
             }
             self.begin_auto_commit(fetcher, session);
@@ -221,7 +221,7 @@ impl CommitManager {
         fetcher: &mut Fetcher,
         session: &GroupSession,
     ) -> Option<Result<()>> {
-        if is_standalone(fetcher) {
+        if !route_properties(fetcher).waits_for_peers {
             self.wait_for_pending(fetcher, session);
             return Some(self.auto_commit_now(fetcher, session));
         }
@@ -571,8 +571,8 @@ impl CommitRequest {
     }
 }
 
-fn is_standalone(fetcher: &Fetcher) -> bool {
-    fetcher.node().groups().is_standalone()
+fn route_properties(fetcher: &Fetcher) -> RouteProperties {
+    fetcher.node().groups().route_properties()
 }
 
 /// Returns the topic id for each of `offsets`. Fails if a partition is not in this node's metadata.

@@ -1,6 +1,6 @@
 //! Fetches from the assigned partitions in round-robin order.
 //!
-//! A local replica is read directly. Results from other nodes are taken from the buffers that `prefetcher` fills.
+//! A local replica is read directly. Results from other nodes are taken from the buffers that a `Prefetcher` fills.
 //!
 //! Invariants:
 //!
@@ -18,12 +18,12 @@ use std::sync::Arc;
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
-use super::prefetcher::Prefetcher;
 use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
 use crate::error::{ClusterError, Error, ProtocolError, RequestError, Result};
+use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::Target;
@@ -32,7 +32,7 @@ use crate::log::replica::Replica;
 use crate::partition::{FetchData, FetchSplitter, ReadOptions};
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sync::{self, Signal};
+use crate::util::sync::{self, Signal, signal_waker};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FetchOptions {
@@ -79,7 +79,7 @@ pub(super) struct Fetcher {
     options: FetchOptions,
     waker: PollWaker,
     /// `None` in a standalone log.
-    prefetcher: Option<Prefetcher>,
+    prefetcher: Option<Box<dyn Prefetcher>>,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
     skip_limits: SortedMap<(TopicId, u32), Offset>,
@@ -103,7 +103,11 @@ impl Fetcher {
         options.max_bytes = options.max_bytes.min(options.max_partition_bytes);
         let assignment = SubscriptionState::new(node.local_topics().version());
         let waker = PollWaker::new();
-        let prefetcher = Prefetcher::new(&node, waker.signal(), options.isolation, options.max_bytes);
+        let prefetcher = node.partitions().prefetcher(PrefetchOptions {
+            waker: signal_waker(waker.signal()),
+            isolation: options.isolation,
+            max_partition_bytes: options.max_bytes,
+        });
         Self {
             node,
             assignment,
@@ -407,6 +411,14 @@ impl Fetcher {
         }
     }
 
+    /// Returns when an idle poll must fetch again even without a signal. Never later than `deadline`.
+    pub(super) fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime {
+        match &self.prefetcher {
+            Some(prefetcher) => prefetcher.next_check(deadline),
+            None => deadline,
+        }
+    }
+
     pub(super) fn clear_skip_limits(&mut self) {
         self.skip_limits.clear();
     }
@@ -637,7 +649,7 @@ impl Fetcher {
         let Target::Local(replica) = route.target() else { return Ok(None) };
         match read_local(replica, state.fetch_position, self.options) {
             Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) => Ok(None),
-            Err(error) if !replica.is_standalone() => {
+            Err(error) if replica.can_lose_leadership() => {
                 // Ignore the error if the replica is no longer the leader, because new metadata will redirect the
                 // fetch.
                 if replica.check_leader(Some(route.state.leader_epoch)).is_ok() {

@@ -312,7 +312,7 @@ impl Pollable for Consumer {
         if let Some(interval) = session.max_poll_interval() {
             wake_at = wake_at.min(now.after(interval / 2));
         }
-        if commits.has_pending() && fetcher.node().groups().is_standalone() {
+        if commits.has_pending() && !fetcher.node().groups().route_properties().signals_replies {
             wake_at = wake_at.min(now.after(ASYNC_COMMIT_CHECK_INTERVAL));
         }
         if let Some(due) = commits.next_auto_commit()

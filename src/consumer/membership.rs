@@ -147,7 +147,7 @@ impl MembershipManager {
     /// Waits until a heartbeat response changes the member's identity from `stale`, or until `deadline`.
     pub(crate) fn wait_for_new_epoch(&self, stale: Option<&MemberIdentity>, deadline: MonotonicTime) {
         self.wait_for_responses();
-        if self.node.groups().is_standalone() || stale.is_none() {
+        if !self.node.groups().route_properties().waits_for_peers || stale.is_none() {
             return;
         }
         let _listener = self.node.scheduler().listen(&self.signal);
@@ -175,7 +175,7 @@ impl MembershipManager {
     /// In a cluster, cancels the heartbeats numbered below `sequence`. Their responses would be ignored anyway. If they
     /// stayed in flight, a retried join could also arrive after a leave request.
     fn abandon_heartbeats_before(&self, sequence: u64) {
-        if !self.node.groups().is_standalone() {
+        if !self.node.groups().route_properties().keeps_order {
             self.update_in_flight(|in_flight| in_flight.retain(|heartbeat| heartbeat.sequence >= sequence));
         }
     }
@@ -210,7 +210,7 @@ impl MembershipManager {
 
     /// Reports the member's current deadline to the scheduler.
     fn schedule(&self, now: MonotonicTime) {
-        let needs_poll = self.node.groups().is_standalone() && !self.in_flight.lock().is_empty();
+        let needs_poll = !self.node.groups().route_properties().signals_replies && !self.in_flight.lock().is_empty();
         let mut deadline = self.member.lock().deadline();
         if needs_poll {
             let next_response_check = now.after(COMPLETION_POLL_INTERVAL);
@@ -310,7 +310,7 @@ impl OffsetsOwner for Ownership {
             }
             let node = &membership.node;
             let now = membership.now();
-            if node.groups().is_standalone() || now >= deadline || node.check_open().is_err() {
+            if !node.groups().route_properties().waits_for_peers || now >= deadline || node.check_open().is_err() {
                 return None;
             }
             // Sleep on a new signal, because waiting on the membership's signal could consume a wake-up meant for the

@@ -42,7 +42,7 @@ mod membership;
 mod poll_waiter;
 mod position;
 mod position_initializer;
-mod prefetcher;
+mod prefetch;
 mod reader;
 mod ready_set;
 mod rebalance;

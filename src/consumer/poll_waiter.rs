@@ -104,14 +104,7 @@ impl PollWaiter {
             self.listeners = Some(Listeners::register(fetcher));
             return;
         }
-        let mut wake_at = deadline;
-        // With `fetch_from_followers`, a partition may be read from a follower on this node. That follower raises no
-        // signal if it stops replicating, so wake up every `max_fetch_wait` to check it.
-        if let Some(cluster) = fetcher.node().env().cluster()
-            && cluster.fetch_from_followers
-        {
-            wake_at = wake_at.min(fetcher.now().after(cluster.max_fetch_wait));
-        }
+        let wake_at = fetcher.next_check(deadline);
         fetcher.node().scheduler().wait(fetcher.signal(), wake_at);
     }
 }

@@ -161,7 +161,7 @@ impl PositionInitializer {
         blocking: bool,
     ) -> Result<Option<SortedMap<TopicPartition, OffsetCommit>>> {
         let groups = fetcher.node().groups();
-        let blocking = blocking || groups.is_standalone();
+        let blocking = blocking || !groups.route_properties().waits_for_peers;
         while !partitions.is_empty() {
             let previous_lookup = self.lookup.take();
             let result = if blocking {

@@ -379,10 +379,6 @@ impl SubscriptionState {
         &mut self.states[index]
     }
 
-    pub(super) fn states_mut(&mut self) -> &mut [TopicPartitionState] {
-        &mut self.states
-    }
-
     /// Like `set_position`, but also clears `has_returned_records`.
     pub(super) fn seek(&mut self, index: usize, position: FetchPosition) {
         self.set_position(index, position);

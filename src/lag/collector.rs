@@ -15,7 +15,7 @@ use crate::log::group::state_machine::OffsetAndMetadata;
 use crate::log::manager::local_topics::{Topic, Topics};
 use crate::log::manager::retention::HeldGroupOffsets;
 use crate::log::node::Node;
-use crate::log::runtime::executor::join_all;
+use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 
@@ -141,10 +141,11 @@ pub(super) async fn fetch_offsets(
     groups: &SortedSet<String>,
 ) -> Vec<(String, crate::log::group::state_machine::CommittedOffsets)> {
     let deadline = node.partitions().deadline(RetryPolicy::BestEffort);
-    let fetches = groups
-        .iter()
-        .map(|group| node.groups().fetch_offsets_async(group, None, /* require_stable */ false, deadline))
-        .collect();
+    let mut fetches: Vec<BoxFuture<'_, _>> = Vec::new();
+    for group in groups {
+        let fetch = node.groups().fetch_offsets_async(group, None, /* require_stable */ false, deadline);
+        fetches.push(Box::pin(fetch));
+    }
     let results = join_all(fetches).await;
     let mut available = Vec::new();
     for (group, result) in groups.iter().zip(results) {

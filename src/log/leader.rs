@@ -33,8 +33,8 @@ impl Leader {
         }
     }
 
-    fn is_standalone(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.is_standalone())
+    fn is_permanent(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| !replica.can_lose_leadership())
     }
 }
 
@@ -99,7 +99,7 @@ impl<'a> LeaderCall<'a> {
                     let give_up = async { Err(self.give_up_on(&leader).await) };
                     let result = race(attempt(leader.clone()), give_up).await;
                     // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
-                    if leader.is_standalone() {
+                    if leader.is_permanent() {
                         return result;
                     }
                     match result {
@@ -144,6 +144,6 @@ impl<'a> LeaderCall<'a> {
     }
 
     async fn wait_for(&self, condition: impl Fn(Option<Leader>) -> bool) {
-        self.topics.changed().until(|| condition(self.leader().ok()).then_some(())).await;
+        self.topics.changed().until_true(|| condition(self.leader().ok())).await;
     }
 }

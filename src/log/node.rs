@@ -17,14 +17,14 @@
 //! | [`LogManager`] | the log directory, checkpoints, the journal, the flush queue, the log cleaner and metrics |
 //! | `ReplicaManager` | in a cluster, the roles of the local replicas, fetch sessions and ISR changes |
 //! | [`ControllerClient`] | the controller and applying its metadata: `StandaloneController` or `ClusterMember` |
-//! | [`ReadService`] | fetches, offset lookups and statistics for the partitions that this node leads |
+//! | [`ReadService`] | offset lookups and statistics for the partitions that this node leads |
 //! | [`PartitionClient`] | the same requests for any partition, routed to its leader |
 //! | [`ProducerIdManager`] | the current block of producer ids |
 //! | [`GroupCoordinator`] | consumer groups and their offsets, on a `CoordinatorRuntime` |
 //! | [`GroupClient`] | requests to group coordinators on any node, and the heartbeats of local members |
 //! | [`TransactionCoordinator`] | transactions and their markers, on a `CoordinatorRuntime` |
 //! | [`TransactionClient`] | requests to transaction coordinators on any node |
-//! | [`LeaderAppender`] | appends for producers in a cluster, and the verification of their transactions |
+//! | `LeaderAppender` | appends for producers in a cluster, and the verification of their transactions |
 //! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
 //! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
 //! | [`Admin`] | requests to create, change and delete topics |
@@ -48,7 +48,7 @@
 //!    a transaction context.
 //! 6. One group context (a shard of the group coordinator).
 //! 7. In a cluster, the role of one replica.
-//! 8. A decompression slot of the [`LeaderAppender`] or the pass lock of the `SpaceReclaimer`, and then a partition's
+//! 8. A decompression slot of the `LeaderAppender` or the pass lock of the `SpaceReclaimer`, and then a partition's
 //!    locks.
 //! 9. The resize lock of the `DiskReserve`.
 //!
@@ -70,15 +70,16 @@ use std::{fmt, mem};
 use super::admin::topic_changes::Admin;
 use super::fetch::read_service::ReadService;
 use super::group::coordinator::GroupCoordinator;
+use super::group::local_route::LocalRoute;
 use super::manager::local_topics::{LocalTopics, Topic};
 use super::manager::log_manager::LogManager;
 use super::manager::maintenance::Maintenance;
-use super::manager::retention::RetentionManager;
+use super::manager::retention::{LocalHoldingGroups, RetentionManager};
 use super::metadata::cache::MetadataCache;
 use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
 use super::peers::Peers;
-use super::produce::{BatchSender, LeaderAppender};
+use super::produce::{BatchSender, SenderOptions};
 use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
@@ -87,12 +88,12 @@ use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
-use crate::types::{Acks, TopicPartition};
+use crate::types::TopicPartition;
 use crate::util::sync::{Mutex, MutexGuard, ProcessLocal};
 use crate::util::trace;
 
 use super::coordinator::runtime::CoordinatorRuntime;
-use super::fetch::partition_client::PartitionClient;
+use super::fetch::partition_client::{LocalPartitionClient, PartitionClient};
 use super::group::client::GroupClient;
 use super::transaction::client::TransactionClient;
 use super::transaction::coordinator::TransactionCoordinator;
@@ -107,12 +108,11 @@ pub(crate) struct Node {
     log_manager: Arc<LogManager>,
     #[cfg(feature = "wire")]
     reads: Arc<ReadService>,
-    partitions: Arc<PartitionClient>,
+    partitions: Arc<dyn PartitionClient>,
     controller: Arc<ControllerClient>,
     producer_ids: Arc<ProducerIdManager>,
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
-    appender: LeaderAppender,
     maintenance: Arc<Maintenance>,
     /// Held for the duration of [`Node::close`]. Also tells whether this process opened the node.
     close_lock: ProcessLocal<Mutex<()>>,
@@ -170,8 +170,10 @@ impl Node {
         let topics = log_manager.topics();
         let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
         let reads = Arc::new(ReadService::new(&env, scheduler.executor(), topics, &controller));
-        let remote_reads = peers.as_ref().map(|peers| peers.connect_reads(&reads));
-        let partitions = Arc::new(PartitionClient::new(&env, scheduler.executor(), remote_reads, &reads));
+        let partitions = match &peers {
+            Some(peers) => peers.connect_reads(&reads),
+            None => Arc::new(LocalPartitionClient(Arc::clone(&reads))),
+        };
         let producer_ids = Arc::new(ProducerIdManager::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
@@ -203,26 +205,19 @@ impl Node {
             transaction_mode,
         );
         let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
-        let remote_groups = peers.as_ref().map(|peers| peers.connect_groups(&groups));
-        let groups = GroupClient::new(
-            Arc::clone(&env),
-            Arc::clone(&scheduler),
-            Arc::clone(topics),
-            remote_groups,
-            Arc::clone(&controller),
-            groups,
-        );
-        let appender = LeaderAppender::new(Arc::clone(scheduler.executor()), Arc::clone(&transactions));
+        let route = match &peers {
+            Some(peers) => peers.connect_groups(&groups, &controller),
+            None => Box::new(LocalRoute { coordinator: Arc::clone(&groups) }),
+        };
+        let groups = GroupClient::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(topics), route, groups);
         if let Some(peers) = &peers {
-            peers.serve_appends(appender.clone());
+            peers.serve_appends(&transactions);
         }
-        let retention = RetentionManager::new(
-            Arc::clone(&env),
-            Arc::clone(topics),
-            Arc::clone(&groups),
-            Arc::clone(scheduler.executor()),
-            Arc::clone(reads.losses()),
-        );
+        let holding_groups = match &peers {
+            Some(peers) => peers.holding_groups(Arc::clone(&groups), Arc::clone(reads.losses())),
+            None => Box::new(LocalHoldingGroups::new(Arc::clone(&groups))),
+        };
+        let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), holding_groups);
         let maintenance =
             Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
         Self {
@@ -238,7 +233,6 @@ impl Node {
             producer_ids,
             groups,
             transactions,
-            appender,
             maintenance,
             close_lock: ProcessLocal::new(Mutex::new(())),
             closing_thread: Mutex::new(None),
@@ -250,10 +244,9 @@ impl Node {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup()?;
             self.producer_ids.skip_known();
-        } else {
-            let executor = self.scheduler.executor();
-            let prefetch = Arc::clone(&self.producer_ids).prefetch(Arc::clone(executor));
-            executor.spawn(prefetch).detach();
+        }
+        if let Some(peers) = self.peers() {
+            peers.prefetch_producer_ids(Arc::clone(&self.producer_ids));
         }
         self.log_manager.reserve().refill()?;
         self.groups.local_coordinator().start();
@@ -292,7 +285,9 @@ impl Node {
     pub(crate) fn close_with(&self, reason: CloseReason) -> Result<()> {
         self.env.check_not_forked()?;
         let Some(_close_guard) = self.lock_for_close() else { return Ok(()) };
-        self.scheduler.drain();
+        if let Some(peers) = self.peers() {
+            peers.drain();
+        }
         if let Some(member) = self.controller.cluster() {
             member.leave();
         }
@@ -384,7 +379,7 @@ impl Node {
         Ok(topic)
     }
 
-    pub(crate) const fn partitions(&self) -> &Arc<PartitionClient> {
+    pub(crate) const fn partitions(&self) -> &Arc<dyn PartitionClient> {
         &self.partitions
     }
 
@@ -410,8 +405,9 @@ impl Node {
     }
 
     /// Creates the sender through which a producer reaches the leaders, or returns `None` in a standalone log.
-    pub(crate) fn batch_sender(&self, acks: Acks, transactional_id: Option<&str>) -> Option<Box<dyn BatchSender>> {
-        Some(self.peers()?.batch_sender(self.appender.clone(), acks, transactional_id))
+    pub(crate) fn batch_sender(&self, options: SenderOptions) -> Option<Arc<dyn BatchSender>> {
+        let peers = self.peers()?;
+        Some(peers.batch_sender(&self.transactions, &self.producer_ids, options))
     }
 
     pub(crate) fn producer_ids(&self) -> &Arc<ProducerIdManager> {
@@ -424,11 +420,6 @@ impl Node {
 
     pub(crate) const fn txn_client(&self) -> &Arc<TransactionClient> {
         &self.transactions
-    }
-
-    #[cfg(feature = "wire")]
-    pub(crate) const fn appender(&self) -> &LeaderAppender {
-        &self.appender
     }
 
     /// Returns the offsets topic, which is created if necessary, and the index of the partition that stores `group`.
@@ -469,7 +460,6 @@ impl Drop for Node {
             mem::forget(Arc::clone(&self.partitions));
             mem::forget(Arc::clone(&self.groups));
             mem::forget(Arc::clone(&self.transactions));
-            mem::forget(self.appender.clone());
         } else if self.check_open().is_ok() || self.env.failure().is_some() {
             // A destructor cannot return the error, and `close_with` logs it.
             let _ = self.close_with(CloseReason::LogDropped);

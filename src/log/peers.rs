@@ -3,36 +3,53 @@
 use std::any::Any;
 use std::sync::{Arc, Weak};
 
-use crate::log::fetch::partition_client::RemoteReads;
+use crate::log::fetch::partition_client::PartitionClient;
 use crate::log::fetch::read_service::ReadService;
-use crate::log::group::client::RemoteGroups;
+use crate::log::group::client::{CoordinatorRoute, GroupClient};
 use crate::log::group::coordinator::GroupCoordinator;
-use crate::log::produce::{BatchSender, LeaderAppender};
+use crate::log::manager::retention::HoldingGroups;
+use crate::log::manager::retention_loss::LossHistory;
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::producer_ids::ProducerIdManager;
+use crate::log::produce::{BatchSender, SenderOptions};
 use crate::log::runtime::scheduler::NetworkPoller;
+use crate::log::transaction::client::TransactionClient;
 use crate::log::transaction::coordinator::TransactionMode;
-use crate::types::Acks;
 
 /// Connects each component, as the node creates it, to its counterparts on other nodes. A standalone log has no peers.
 pub(crate) trait Peers: Any + Send + Sync {
-    /// Serves `reads` to the other nodes, and returns the client of theirs.
-    fn connect_reads(&self, reads: &Arc<ReadService>) -> Box<dyn RemoteReads>;
+    /// Serves `reads` to the other nodes, and returns a client that reaches all leaders.
+    fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient>;
 
-    /// Serves `groups` to the other nodes, and returns the client of their coordinators.
-    fn connect_groups(&self, groups: &Arc<GroupCoordinator>) -> Arc<dyn RemoteGroups>;
+    /// Serves `groups` to the other nodes, and returns the route to all coordinators.
+    fn connect_groups(
+        &self,
+        groups: &Arc<GroupCoordinator>,
+        controller: &Arc<ControllerClient>,
+    ) -> Box<dyn CoordinatorRoute>;
 
     /// Returns the route of transaction requests and markers to the other nodes.
     fn connect_transactions(&self, groups: &Arc<GroupCoordinator>) -> Box<dyn TransactionMode>;
 
-    /// Passes the batches of producers on other nodes to `appender`.
-    fn serve_appends(&self, appender: LeaderAppender);
+    /// Appends the batches of producers on other nodes, and verifies their transactions with `transactions`.
+    fn serve_appends(&self, transactions: &Arc<TransactionClient>);
 
-    /// Creates a producer's sender, which uses `appender` for the partitions that this node leads.
+    /// Creates a producer's sender.
     fn batch_sender(
         &self,
-        appender: LeaderAppender,
-        acks: Acks,
-        transactional_id: Option<&str>,
-    ) -> Box<dyn BatchSender>;
+        transactions: &Arc<TransactionClient>,
+        producer_ids: &Arc<ProducerIdManager>,
+        options: SenderOptions,
+    ) -> Arc<dyn BatchSender>;
+
+    /// Creates retention's access to the groups that have holds. Their losses are recorded in `losses`.
+    fn holding_groups(&self, groups: Arc<GroupClient>, losses: Arc<LossHistory>) -> Box<dyn HoldingGroups>;
+
+    /// Starts to replace each block of ids before it runs out, so that producers can open while the controller is down.
+    fn prefetch_producer_ids(&self, ids: Arc<ProducerIdManager>);
+
+    /// Lets the clients and coordinators finish the work that needs other nodes, within the shutdown timeout.
+    fn drain(&self);
 
     /// Returns the receiver of frames, which the scheduler runs.
     fn poller(&self) -> Weak<dyn NetworkPoller>;

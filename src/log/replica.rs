@@ -48,6 +48,12 @@ impl Replica {
         self.role.is_none()
     }
 
+    /// Returns `true` if another replica can become the leader, possibly before this one learns of it.
+    #[inline]
+    pub(crate) const fn can_lose_leadership(&self) -> bool {
+        self.role.is_some()
+    }
+
     /// Fails unless this replica is the leader, in the `expected` epoch if one is given.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<()> {

@@ -102,6 +102,8 @@ pub(crate) use self::{
     replica::history::CatchUpPoint,
 };
 
+#[cfg(feature = "cluster")]
+pub(crate) use self::write::decompression_slots::DecompressionSlots;
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
@@ -115,7 +117,6 @@ pub(crate) use self::{
     read::raw_fetch::RawFetch,
     retention::rules::GroupProgress,
     write::batch_limits::BatchLimits,
-    write::decompression_slots::DecompressionSlots,
     write::flush_state::FlushListener,
     write::quota::{QuotaShare, QuotaUsage},
 };

@@ -180,7 +180,7 @@ impl RecordAccumulator {
             // A failure is reported through the batch's deliveries and the next `flush`.
             let _ = queue.flush_batch(None);
             if let Some(sender) = queue.cluster_sender() {
-                completions.push(sender.completion());
+                completions.push(Arc::clone(sender).completion());
             }
         }
         async move {

@@ -88,7 +88,7 @@ impl AsyncProducer {
     /// The record is accepted by the poll that returns `Ok`. If the future is dropped earlier, the record is not sent.
     pub async fn send(&self, topic: &str, record: Record<'_>) -> Result<DeliveryFuture> {
         let context = &self.producer.context;
-        let mut has_latest_metadata = !self.producer.is_in_cluster();
+        let mut has_latest_metadata = !context.node.controller().can_metadata_lag();
         let mut memory_deadline = None;
         let mut reservation = None;
         loop {
@@ -154,7 +154,7 @@ impl AsyncProducer {
         let context = &self.producer.context;
         let producer = self.producer.clone();
         let already_reported = context.reported_failure_count();
-        let result = if producer.is_in_cluster() {
+        let result = if context.sends_in_background() {
             let completion = self.thread.call(move |()| Ok(producer.accumulator.send_all())).await?;
             context.node.scheduler().run_for_client(completion).await
         } else {

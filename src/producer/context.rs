@@ -1,6 +1,5 @@
 //! State shared by a producer's partition queues: configuration, identity, buffer pool and failures.
 
-use std::future::ready;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -10,11 +9,11 @@ use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
 use crate::log::node::Node;
-use crate::log::produce::{Attempt, BatchSender, Destination};
+use crate::log::produce::{BatchSender, ProducerTransaction, SenderOptions};
 use crate::log::runtime::client_thread::ClientThread;
 use crate::log::runtime::executor::Task;
 use crate::log::runtime::scheduled_task::ScheduledTask;
-use crate::record::builder::BatchBuilder;
+use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, ProducerId};
 use crate::util::sync::Mutex;
 
@@ -27,7 +26,7 @@ pub(super) struct ProducerContext {
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     /// `None` in a standalone log.
-    batch_sender: Option<Box<dyn BatchSender>>,
+    pub(super) batch_sender: Option<Arc<dyn BatchSender>>,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
     /// In a standalone log, set by the first wait with a timeout that needs the disk.
@@ -63,9 +62,10 @@ impl ProducerContext {
         producer_id: Option<ProducerId>,
         txn_manager: Option<Arc<TransactionManager>>,
     ) -> Arc<Self> {
-        let transactional_id = txn_manager.as_ref().map(|manager| manager.id.as_str());
+        let transaction = txn_manager.clone().map(|manager| manager as _);
+        let options = SenderOptions { acks: config.acks, producer_id, transaction };
         Arc::new(Self {
-            batch_sender: node.batch_sender(config.acks, transactional_id),
+            batch_sender: node.batch_sender(options),
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
@@ -112,12 +112,10 @@ impl ProducerContext {
         }
     }
 
-    /// Makes one attempt to send a batch to a leader in a cluster.
-    pub(super) fn send_to_leader(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
-        match &self.batch_sender {
-            Some(sender) => sender.send(to, batch),
-            None => Box::pin(ready(Err(Error::Internal { reason: "a standalone log appends its batches directly" }))),
-        }
+    /// Returns `true` if a flushed batch is only queued, and a background task completes it. Otherwise, the thread that
+    /// flushes a batch also appends it.
+    pub(super) const fn sends_in_background(&self) -> bool {
+        self.batch_sender.is_some()
     }
 
     #[cold]
@@ -169,5 +167,15 @@ impl ProducerContext {
             return Err(last.clone().during_flush());
         }
         Ok(())
+    }
+}
+
+impl ProducerTransaction for TransactionManager {
+    fn transactional_id(&self) -> &str {
+        &self.id
+    }
+
+    fn prepare_send(&self) -> Result<ProducerIdentity> {
+        self.prepare_implicit_add()
     }
 }

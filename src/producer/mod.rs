@@ -23,7 +23,7 @@
 // `send` looks up the topic (`metadata`), chooses a partition (`partitioner`), and encodes the record into that
 // partition's open batch (`partition_queue`). A new batch gets its memory from the `buffer_pool` and its deadline from
 // the `linger_queue`. A closed batch goes to the `standalone_sender`, which numbers it (`sequencer`) and appends it, or
-// to the `cluster_sender`, which keeps it until it is acknowledged (`send_window`). The `accumulator` flushes batches
+// to the cluster's `PartitionSender`, which keeps it until it is acknowledged. The `accumulator` flushes batches
 // across partitions.
 //
 // Invariants:
@@ -39,14 +39,12 @@ mod async_producer;
 mod async_transaction;
 mod buffer_pool;
 mod builder;
-mod cluster_sender;
 mod context;
 mod delivery;
 mod linger_queue;
 mod metadata;
 mod partition_queue;
 mod partitioner;
-mod send_window;
 mod sequencer;
 mod settings;
 mod standalone_sender;
@@ -208,7 +206,9 @@ impl Producer {
         let record = record.borrow();
         let policy = self.context.config.buffer_full_policy;
         match self.send_with_policy(topic, record, policy, None) {
-            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. }) if self.is_in_cluster() => {
+            Err(Error::UnknownTopic { .. } | Error::UnknownPartition { .. })
+                if self.context.node.controller().can_metadata_lag() =>
+            {
                 self.context.node.sync_metadata();
                 self.send_with_policy(topic, record, policy, None)
             }
@@ -305,7 +305,7 @@ impl Producer {
     /// learn its result.
     pub fn flush(&self) -> Result<()> {
         let already_reported = self.context.reported_failure_count();
-        let result = if self.is_in_cluster() {
+        let result = if self.context.sends_in_background() {
             let scheduler = self.context.node.scheduler();
             let completion = scheduler.executor().call_then_poll_tasks(|| self.accumulator.send_all());
             scheduler.block_on(completion)
@@ -331,7 +331,7 @@ impl Producer {
         let scheduler = self.context.node.scheduler();
         let executor = scheduler.executor();
         let deadline = executor.now().after(timeout);
-        let result = if self.is_in_cluster() {
+        let result = if self.context.sends_in_background() {
             let completion = executor.call_then_poll_tasks(|| self.accumulator.send_all());
             scheduler.block_on(executor.timeout_at(deadline, completion)).transpose()?
         } else if self.is_idle() {
@@ -377,10 +377,6 @@ impl Producer {
     /// Returns the same errors as [`Self::flush`]. This handle is dropped regardless.
     pub fn close(self) -> Result<()> {
         self.flush()
-    }
-
-    fn is_in_cluster(&self) -> bool {
-        self.context.node.env().cluster().is_some()
     }
 
     fn send_with_policy(
@@ -487,7 +483,7 @@ impl Drop for CloseGuard {
         self.0.context.run_blocking(move || {
             accumulator.close();
             let node = Arc::clone(&accumulator.context.node);
-            if node.env().cluster().is_some() {
+            if accumulator.context.sends_in_background() {
                 // Keep the accumulator registered, so that closing the log drains or fails the remaining batches.
                 let completion = accumulator.send_all();
                 let keep_alive = async move {

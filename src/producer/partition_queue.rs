@@ -28,14 +28,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::buffer_pool::Buffer;
-use super::cluster_sender::ClusterSender;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
 use super::standalone_sender::{SendState, StandaloneSender};
 use super::transaction_manager::TxnPartition;
 use crate::error::{DataError, Error, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
-use crate::log::produce::{Acknowledgement, StandaloneLeader};
+use crate::log::produce::{Acknowledgement, ClosedBatch, PartitionSender, StandaloneLeader};
 use crate::log::runtime::executor::Task;
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::{AppendInfo, AppendTicket, BatchLimits};
@@ -66,7 +65,7 @@ struct UnsentBatches {
 enum Sender {
     Standalone(StandaloneSender),
     Cluster {
-        sender: Arc<ClusterSender>,
+        sender: Arc<dyn PartitionSender>,
         /// The send lock. It holds the task of a *deferred flush*, if any, which flushes an expired open batch once no
         /// earlier batch is waiting to be sent.
         send_lock: Mutex<Option<Task<()>>>,
@@ -111,17 +110,15 @@ impl PartitionQueue {
         index: u32,
         topic_limits: &BatchLimits,
     ) -> Arc<Self> {
-        let standalone_leader = topic.route(index).ok().and_then(StandaloneLeader::of);
-        let limits = match &standalone_leader {
-            Some(leader) => leader.limits(),
-            None => topic_limits.clone(),
-        };
-        let sender = if let Some(leader) = standalone_leader {
-            Sender::Standalone(StandaloneSender::new(context, topic, index, leader))
-        } else {
+        let (sender, limits) = if let Some(batch_sender) = &context.batch_sender {
             let partition = TopicPartition::from((&*topic.name, index));
-            let sender = ClusterSender::new(context, topic.id, partition);
-            Sender::Cluster { sender, send_lock: Mutex::new(None) }
+            let sender = Arc::clone(batch_sender).for_partition(topic.id, partition);
+            (Sender::Cluster { sender, send_lock: Mutex::new(None) }, topic_limits.clone())
+        } else {
+            let leader = topic.route(index).ok().and_then(StandaloneLeader::of);
+            let leader = leader.expect("a standalone log stores every partition of its topics");
+            let limits = leader.limits();
+            (Sender::Standalone(StandaloneSender::new(context, topic, index, leader)), limits)
         };
         Arc::new(Self {
             context: Arc::clone(context),
@@ -344,11 +341,11 @@ impl PartitionQueue {
     }
 
     /// Spawns a task that flushes a batch once no earlier batch is waiting to be sent.
-    fn spawn_deferred_flush(self: &Arc<Self>, sender: &Arc<ClusterSender>, batch_id: BatchId) -> Task<()> {
+    fn spawn_deferred_flush(self: &Arc<Self>, sender: &Arc<dyn PartitionSender>, batch_id: BatchId) -> Task<()> {
         let queue = Arc::clone(self);
         let sender = Arc::clone(sender);
         self.context.node.scheduler().executor().spawn(async move {
-            sender.until(|| !sender.has_backlog()).await;
+            sender.progressed().until_true(|| !sender.has_backlog()).await;
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush_batch(Some(batch_id));
         })
@@ -390,7 +387,7 @@ impl PartitionQueue {
 
     fn send_batches(
         &self,
-        sender: &Arc<ClusterSender>,
+        sender: &Arc<dyn PartitionSender>,
         deferred_flush: &mut Option<Task<()>>,
         last: Option<BatchId>,
     ) -> Result<()> {
@@ -425,7 +422,7 @@ impl PartitionQueue {
     }
 
     /// Compresses a batch and passes it to `sender`.
-    fn send_batch(&self, sender: &Arc<ClusterSender>, batch: ProducerBatch) -> Result<()> {
+    fn send_batch(&self, sender: &Arc<dyn PartitionSender>, batch: ProducerBatch) -> Result<()> {
         let ProducerBatch { mut buffer, completion, compression, filled_by_one_record } = batch;
         self.linger_queue.mark_in_flight(completion.id);
         if compression != Compression::None {
@@ -444,7 +441,7 @@ impl PartitionQueue {
         let linger_expiry = completion.id.opened_at().after(config.linger);
         let ready_at = linger_expiry.min(node.clock().monotonic());
         let deadline = ready_at.after(config.delivery_timeout);
-        sender.send(buffer, deadline, Box::new(move |result| completion.complete_in_cluster(result)));
+        Arc::clone(sender).send(Box::new(QueuedBatch { buffer, completion }), deadline);
         Ok(())
     }
 
@@ -477,7 +474,7 @@ impl PartitionQueue {
         }
     }
 
-    pub(super) const fn cluster_sender(&self) -> Option<&Arc<ClusterSender>> {
+    pub(super) const fn cluster_sender(&self) -> Option<&Arc<dyn PartitionSender>> {
         match &self.sender {
             Sender::Standalone(_) => None,
             Sender::Cluster { sender, .. } => Some(sender),
@@ -675,7 +672,7 @@ impl BatchCompletion {
             if let Some(sender) = self.queue.cluster_sender() {
                 let scheduler = self.queue.context.node.scheduler();
                 scheduler.executor().call_then_poll_tasks(|| self.flush());
-                scheduler.block_on(sender.until(|| self.result.get().is_some()))?;
+                scheduler.block_on(sender.progressed().until_true(|| self.result.get().is_some()))?;
             } else {
                 self.flush();
             }
@@ -693,7 +690,7 @@ impl BatchCompletion {
             let executor = scheduler.executor();
             let deadline = executor.now().after(timeout);
             executor.call_then_poll_tasks(|| self.flush());
-            let completion = sender.until(|| self.result.get().is_some());
+            let completion = sender.progressed().until_true(|| self.result.get().is_some());
             if let Err(error) = scheduler.block_on(executor.timeout_at(deadline, completion)) {
                 return Some(Err(error));
             }
@@ -704,6 +701,23 @@ impl BatchCompletion {
     fn flush(&self) {
         // A failure is stored in `self.result`.
         let _ = self.queue.flush_batch(Some(self.id));
+    }
+}
+
+/// A batch that was passed to a [`PartitionSender`].
+struct QueuedBatch {
+    buffer: Buffer,
+    completion: Arc<BatchCompletion>,
+}
+
+impl ClosedBatch for QueuedBatch {
+    fn builder(&mut self) -> &mut BatchBuilder {
+        &mut self.buffer.builder
+    }
+
+    fn complete(self: Box<Self>, result: Result<Acknowledgement>) {
+        drop(self.buffer);
+        self.completion.complete_in_cluster(result);
     }
 }
 

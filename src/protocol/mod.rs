@@ -22,6 +22,7 @@
 //!
 //! A number that is too large for its field is encoded as the field's maximum.
 
+#[cfg(feature = "cluster")]
 mod apis;
 mod decoder;
 mod encoder;
@@ -29,15 +30,17 @@ mod error_details;
 mod errors;
 mod field;
 mod message;
+#[cfg(feature = "cluster")]
 mod messages;
 #[cfg(feature = "internals")]
 pub(crate) mod sampler;
 pub(crate) mod schema;
-#[cfg(test)]
+#[cfg(all(test, feature = "cluster"))]
 mod tests;
 
-#[cfg(feature = "internals")]
+#[cfg(all(feature = "cluster", feature = "internals"))]
 pub(crate) use apis::MESSAGE_TYPES;
+#[cfg(feature = "cluster")]
 pub(crate) use apis::is_bulk;
 pub(crate) use decoder::{DecodeError, Decoder};
 pub(crate) use encoder::{Encoded, Encoder};
@@ -46,6 +49,7 @@ pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
 pub(crate) use field::{Field, Initial, Nullable, round_down_to_millis};
 pub(crate) use message::{Format, Message, Request, decode_prefix, request, split_version};
+#[cfg(feature = "cluster")]
 pub(crate) use messages::*;
 pub(crate) use schema::structs;
 

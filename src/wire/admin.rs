@@ -8,7 +8,7 @@ use super::security::{Operation, Resource};
 use crate::config::TopicConfig;
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
-use crate::log::runtime::executor::join_all;
+use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
 use crate::util::collections::SortedSet;
 
@@ -17,10 +17,16 @@ const MAX_CONCURRENT_ENTRIES: usize = 32;
 
 /// Handles the entries of a request, and returns the results in order. The entries start in order too, but wait for
 /// other nodes at the same time, so that their commands share replication rounds and syncs.
-pub(super) async fn concurrently<'a, T, F: Future>(entries: &'a [T], handle: impl Fn(&'a T) -> F) -> Vec<F::Output> {
+pub(super) async fn concurrently<'a, T, F: Future + Send>(
+    entries: &'a [T],
+    handle: impl Fn(&'a T) -> F,
+) -> Vec<F::Output> {
     let mut results = Vec::with_capacity(entries.len());
     for chunk in entries.chunks(MAX_CONCURRENT_ENTRIES) {
-        let futures = chunk.iter().map(&handle).collect();
+        let mut futures: Vec<BoxFuture<'_, _>> = Vec::new();
+        for entry in chunk {
+            futures.push(Box::pin(handle(entry)));
+        }
         results.extend(join_all(futures).await);
     }
     results

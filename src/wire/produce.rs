@@ -14,10 +14,10 @@ use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::appender::{AppendOptions, Attempt};
 use crate::error::{DataError, Error, GroupError, ProtocolError, RequestError, Result, TransactionError};
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
-use crate::log::produce::{AppendOptions, Attempt};
 use crate::log::replica::Replica;
 use crate::protocol::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,

@@ -9,11 +9,11 @@ use super::context::{ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::security::{Authenticator, Authorizer};
 use crate::cluster::membership::ClusterMember;
+use crate::cluster::rpc::appender::LeaderAppender;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
 use crate::log::node::Node;
-use crate::log::produce::LeaderAppender;
 
 /// Serves a [`Log`] to Kafka clients, like a broker without its sockets. Clones share their limits.
 ///
@@ -181,7 +181,11 @@ impl ServerBuilder {
             return invalid("idle_timeout", "must not be zero");
         }
         config.topic_defaults.validate()?;
-        let appender = node.appender().with_own_decompression_slots();
+        // Use separate slots. A node validates the batches of its peers on its executor, which must not block behind
+        // Kafka clients.
+        let decompression_slots = Arc::default();
+        let executor = Arc::clone(node.scheduler().executor());
+        let appender = LeaderAppender::new(executor, Arc::clone(node.txn_client()), decompression_slots);
         Ok(Server { node, appender, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
     }
 }

@@ -1,13 +1,11 @@
 //! Makes one attempt at a request to a group coordinator on another node.
 
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::group::client::RemoteGroups;
 use crate::log::group::coordinator::GroupRequest;
-use crate::log::group::messages::{self as messages, only_group};
 use crate::log::group::state_machine::{Command, GroupSummary, Reply, check_offsets};
-use crate::log::runtime::executor::BoxFuture;
 use crate::protocol::{
     ConsumerGroupDescribeRequest, DeleteGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetDeleteRequest,
     OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetFetchRequest, OffsetFetchRequestGroup,
@@ -15,22 +13,7 @@ use crate::protocol::{
 };
 use crate::types::{NodeId, TopicPartition};
 
-impl RemoteGroups for Router {
-    fn call_group(&self, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(call(self, to, request, deadline))
-    }
-
-    fn list_groups(
-        &self,
-        to: NodeId,
-        partition: u32,
-        deadline: MonotonicTime,
-    ) -> BoxFuture<'_, Result<Vec<GroupSummary>>> {
-        Box::pin(list(self, to, partition, deadline))
-    }
-}
-
-async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+pub(super) async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
     // Validate before sending, because an offset that is out of range would be encoded as a negative one.
     check_offsets(request.group(), request.new_offsets())?;
     let GroupRequest { command, topic_ids, transactional_id, coordinator_epoch, .. } = request;
@@ -110,7 +93,12 @@ async fn call(router: &Router, to: NodeId, request: GroupRequest, deadline: Mono
 }
 
 /// Lists the groups in one partition of the offsets topic.
-async fn list(router: &Router, to: NodeId, partition: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
+pub(super) async fn list(
+    router: &Router,
+    to: NodeId,
+    partition: u32,
+    deadline: MonotonicTime,
+) -> Result<Vec<GroupSummary>> {
     let response = router.call(to, &ListGroupsRequest { partition, ..ListGroupsRequest::default() }, deadline).await?;
     let mut summaries = Vec::with_capacity(response.groups.len());
     for group in response.groups {

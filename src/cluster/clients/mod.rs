@@ -1,5 +1,11 @@
 //! Sends the requests of this node's producers, consumers and group members to other nodes.
 
-pub(crate) mod groups;
+pub(crate) mod group_route;
+mod groups;
+pub(crate) mod partitions;
+mod prefetcher;
 pub(crate) mod produce;
 pub(crate) mod reads;
+pub(crate) mod retention_holds;
+pub(crate) mod send_window;
+mod sender;

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
-use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, BatchSender, Destination, LeaderAppender};
+use crate::log::leader::Leader;
+use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::{Executor, Task};
 use crate::protocol::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData, encode_acks};
 use crate::record::builder::BatchBuilder;
@@ -31,6 +33,19 @@ pub(crate) struct ProduceClient {
     transactional_id: Option<Arc<str>>,
     /// The latest request to each node, to which batches can be added until it is sent.
     latest: Mutex<SortedMap<RequestKey, Weak<PendingRequest>>>,
+}
+
+/// Where and how to send a batch.
+#[derive(Clone, Copy)]
+pub(super) struct Destination<'a> {
+    pub(super) topic_id: TopicId,
+    pub(super) partition: u32,
+    pub(super) leader: &'a Leader,
+    /// Whether the batch before this one has not been acknowledged.
+    pub(super) is_pipelined: bool,
+    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
+    /// delaying the others.
+    pub(super) is_retry: bool,
 }
 
 /// Batches can share a request only if they have the same key.
@@ -102,10 +117,10 @@ impl ProduceClient {
         });
         Arc::new(PendingRequest { exchange, _task: task })
     }
-}
 
-impl BatchSender for ProduceClient {
-    fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
+    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
+    /// The returned `Attempt` is a future for the leader's acknowledgement.
+    pub(super) fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt {
         let attempt = match &to.leader.replica {
             Some(replica) => {
                 let options = AppendOptions {

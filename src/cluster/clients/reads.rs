@@ -4,12 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cluster::rpc::fetch_service::{FetchLimits, has_progress_or_error};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
-use crate::log::fetch::partition_client::RemoteReads;
-use crate::log::fetch::read_service::{
-    FetchLimits, FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, has_progress_or_error,
-};
+use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::environment::Environment;
@@ -25,16 +23,23 @@ use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 /// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sends the queries of this node's `PartitionClient` to other nodes.
+/// Sends queries to a given node.
 pub(crate) struct ReadClient {
     pub(crate) env: Arc<Environment>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) router: Arc<Router>,
     pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) local: Arc<ReadService>,
 }
 
-impl RemoteReads for ReadClient {
-    fn fetch<'a>(
+impl ReadClient {
+    /// Fetches from `node`, retrying until it responds. A fetch from a follower is not retried after an error, so that
+    /// the caller can use the leader instead. Unless `limits.max_wait` is zero, also repeats the fetch until a
+    /// partition makes progress or fails.
+    ///
+    /// Returns fewer results than queries if the size limit is reached. The future does not follow leader changes, so
+    /// the caller must drop it when the leaders change.
+    pub(super) fn fetch<'a>(
         &'a self,
         node: NodeId,
         queries: &'a [PartitionQuery<FetchSpec>],
@@ -70,12 +75,16 @@ impl RemoteReads for ReadClient {
         })
     }
 
-    fn list_offsets<'a>(
+    /// Makes one attempt to look up offsets on `node`.
+    pub(super) fn list_offsets<'a>(
         &'a self,
         node: NodeId,
         queries: &'a [PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> BoxFuture<'a, Vec<Result<Offset>>> {
+        if node == self.env.node_id() {
+            return Box::pin(self.local.list_offsets(queries, isolation));
+        }
         Box::pin(async move {
             let request = list_offsets_request(&self.topics, queries, isolation);
             let response = self.router.call(node, &request, self.env.request_deadline()).await;
@@ -84,11 +93,15 @@ impl RemoteReads for ReadClient {
         })
     }
 
-    fn stats<'a>(
+    /// Makes one attempt to request statistics from `node`.
+    pub(super) fn stats<'a>(
         &'a self,
         node: NodeId,
         queries: &'a [PartitionQuery<Option<LocateSpec>>],
     ) -> BoxFuture<'a, Vec<Result<LeaderStats>>> {
+        if node == self.env.node_id() {
+            return Box::pin(self.local.stats(queries));
+        }
         Box::pin(async move {
             let response = self.router.call(node, &stats_request(queries), self.env.request_deadline()).await;
             let results = response.and_then(|response| stats_results(queries.len(), response));

@@ -135,9 +135,9 @@ impl DiskMonitor {
     async fn watch_errors(self: Arc<Self>, executor: Arc<Executor>) {
         let mut backoff = RejoinBackoff::default();
         loop {
-            let error_seen = self.activity.error_seen.until(|| self.activity.has_error().then_some(()));
+            let error_seen = self.activity.error_seen.until_true(|| self.activity.has_error());
             // The quorum's host also calls `check_errors`.
-            let found_broken = self.changed.until(|| self.is_broken().then_some(()));
+            let found_broken = self.changed.until_true(|| self.is_broken());
             race(error_seen, found_broken).await;
             let monitor = Arc::clone(&self);
             executor.run_scan(move || monitor.check_errors()).await;

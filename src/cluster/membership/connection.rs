@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::locator::ControllerLocator;
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::router::Router;
+use crate::cluster::rpc::router::{Call, RawCall, RawRequest, Router};
 use crate::config::ClusterConfig;
 use crate::error::{ClusterError, Error, ErrorKind, ProtocolError, Result};
 use crate::log::runtime::executor::{Executor, race};
@@ -52,56 +52,67 @@ impl ControllerConnection {
         self.executor.now().after(self.config.request_timeout)
     }
 
-    pub(super) async fn call_node<R: Request>(
-        &self,
-        to: NodeId,
-        request: &R,
-        timeout: Duration,
-    ) -> Result<R::Response> {
-        self.router.call(to, request, self.executor.now().after(timeout)).await
+    pub(super) fn call_node<R: Request>(&self, to: NodeId, request: &R, timeout: Duration) -> Call<'_, R::Response> {
+        self.router.call(to, request, self.executor.now().after(timeout))
     }
 
     /// Sends the request without retrying.
-    pub(super) async fn call_once<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
-        self.call_controller(self.locator.controller(), request, deadline).await
+    pub(super) fn call_once<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Call<'_, R::Response> {
+        Call::new(&self.router, self.call_once_raw(RawRequest::new(request), deadline))
+    }
+
+    fn call_once_raw(&self, request: RawRequest, deadline: MonotonicTime) -> RawCall<'_> {
+        Box::pin(async move { self.call_controller_raw(self.locator.controller(), request, deadline).await })
     }
 
     /// Sends the request to `node`, and fails with `ProtocolError::NotController` as soon as another node is known to
     /// be the controller.
-    pub(super) async fn call_controller<R: Request>(
+    pub(super) fn call_controller<R: Request>(
         &self,
         node: NodeId,
         request: &R,
         deadline: MonotonicTime,
-    ) -> Result<R::Response> {
-        let replaced = async {
-            self.locator.until_replaced(node).await;
-            Err(Error::Protocol(ProtocolError::NotController { node }))
-        };
-        let deadline = deadline.min(self.request_deadline());
-        let result = race(self.router.call(node, request, deadline), replaced).await;
-        if matches!(result, Err(Error::Protocol(ProtocolError::NotController { .. }))) {
-            self.locator.mark_unavailable(node);
-        }
-        result
+    ) -> Call<'_, R::Response> {
+        Call::new(&self.router, self.call_controller_raw(node, RawRequest::new(request), deadline))
+    }
+
+    fn call_controller_raw(&self, node: NodeId, request: RawRequest, deadline: MonotonicTime) -> RawCall<'_> {
+        Box::pin(async move {
+            let replaced = async {
+                self.locator.until_replaced(node).await;
+                Err(Error::Protocol(ProtocolError::NotController { node }))
+            };
+            let deadline = deadline.min(self.request_deadline());
+            let result = race(self.router.call_raw(node, request, deadline), replaced).await;
+            if matches!(result, Err(Error::Protocol(ProtocolError::NotController { .. }))) {
+                self.locator.mark_unavailable(node);
+            }
+            result
+        })
     }
 
     /// Sends the request, and retries until `deadline` while the controller is unavailable. The request may be executed
     /// more than once.
-    pub(super) async fn call<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Result<R::Response> {
-        let mut backoff = self.router.backoff();
-        loop {
-            let node = self.locator.controller();
-            let error = match self.call_controller(node, request, deadline).await {
-                Err(error) if is_unavailable(&error) => error,
-                result => return result,
-            };
-            let retry_at = self.executor.now().after(backoff.next_delay());
-            if retry_at >= deadline {
-                return Err(self.explain_timeout(error));
+    pub(super) fn call<R: Request>(&self, request: &R, deadline: MonotonicTime) -> Call<'_, R::Response> {
+        Call::new(&self.router, self.call_raw(RawRequest::new(request), deadline))
+    }
+
+    fn call_raw(&self, request: RawRequest, deadline: MonotonicTime) -> RawCall<'_> {
+        Box::pin(async move {
+            let mut backoff = self.router.backoff();
+            loop {
+                let node = self.locator.controller();
+                let error = match self.call_controller_raw(node, request.clone(), deadline).await {
+                    Err(error) if is_unavailable(&error) => error,
+                    result => return result,
+                };
+                let retry_at = self.executor.now().after(backoff.next_delay());
+                if retry_at >= deadline {
+                    return Err(self.explain_timeout(error));
+                }
+                self.executor.timeout_at(retry_at, self.locator.until_replaced(node)).await;
             }
-            self.executor.timeout_at(retry_at, self.locator.until_replaced(node)).await;
-        }
+        })
     }
 
     /// Replaces `error` with `ClusterError::QuorumUnavailable` if the cluster has several voters but no active

@@ -16,7 +16,7 @@ use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage};
-use crate::log::runtime::executor::{join_all, race};
+use crate::log::runtime::executor::{BoxFuture, join_all, race};
 use crate::protocol::{
     AcknowledgeLossRequest, ElectByLogsRequest, OfflinePartition, ReplicaLogInfo, ReplicaLogInfoRequest,
     ReplicaLogInfoResponse, ReportLossRequest,
@@ -108,14 +108,18 @@ impl Elections {
             // Failed requests are repeated in the next round.
             let deadline = self.connection.request_deadline();
             for chunk in reports.chunks(MAX_CONCURRENT_REPORTS) {
-                join_all(chunk.iter().map(|report| self.connection.call(report, deadline)).collect()).await;
+                let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
+                for report in chunk {
+                    calls.push(Box::pin(self.connection.call(report, deadline)));
+                }
+                join_all(calls).await;
             }
             if self.connection.locator().controller() == self.node_id {
                 self.run_elections(&image, &offline).await;
             }
 
             // A node that becomes active changes the metadata, but not the topics.
-            let topics_changed = self.topics.changed().until(|| (self.topics.version() != version).then_some(()));
+            let topics_changed = self.topics.changed().until_true(|| self.topics.version() != version);
             let nodes_changed = self.publisher.changed().until(|| {
                 let has_changed = !offline.is_empty() && self.publisher.image().version() != image.version();
                 has_changed.then_some(())
@@ -152,8 +156,11 @@ impl Elections {
                 request.partitions.push(OfflinePartition { topic_id, partition: index });
             }
         }
-        let queries = requests.iter().map(|(&(node, node_epoch), request)| self.query(node, node_epoch, request));
-        let logs_by_node = join_all(queries.collect()).await;
+        let mut queries: Vec<BoxFuture<'_, _>> = Vec::new();
+        for (&(node, node_epoch), request) in &requests {
+            queries.push(Box::pin(self.query(node, node_epoch, request)));
+        }
+        let logs_by_node = join_all(queries).await;
         let mut logs = Vec::new();
         for mut node_logs in logs_by_node {
             logs.append(&mut node_logs);

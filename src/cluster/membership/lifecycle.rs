@@ -159,7 +159,7 @@ impl Lifecycle {
             }
             was_reachable = result.is_ok();
             // The controller must learn at once that the disk has failed or recovered.
-            let disk_changed = self.disk.changed().until(|| (self.wants_fence() != wanted_fence).then_some(()));
+            let disk_changed = self.disk.changed().until_true(|| self.wants_fence() != wanted_fence);
             if matches!(result, Ok(true)) {
                 // The node is fenced. Send the next heartbeat as soon as it has applied more metadata, so that the
                 // controller can unfence it sooner.

@@ -13,7 +13,7 @@ use crate::config::ClusterConfig;
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, join_all, race};
+use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
 use crate::protocol::{FindControllerRequest, QuorumReplica, QuorumState};
 use crate::types::{LeaderEpoch, NodeId};
 use crate::util::collections::SortedSet;
@@ -119,7 +119,7 @@ impl ControllerLocator {
 
     /// Waits until `condition` holds. It is checked when the controller, its availability or the members change.
     pub(super) async fn until(&self, condition: &(dyn Fn(&QuorumState) -> bool + Sync)) {
-        self.changed.until(|| condition(&self.state.lock().quorum).then_some(())).await;
+        self.changed.until_true(|| condition(&self.state.lock().quorum)).await;
     }
 
     /// Waits until a node other than `controller` is known to be the controller.
@@ -140,7 +140,7 @@ impl ControllerLocator {
             let has_controller = state.quorum.is_active || state.quorum.voters.len() == 1;
             has_controller && includes_voters(&state.quorum, &state.confirmed_voters)
         };
-        self.changed.until(|| is_safe().then_some(())).await;
+        self.changed.until_true(is_safe).await;
     }
 
     /// Returns `true` if `quorum` has a different metadata log and lacks some of the voters that this node knows. This
@@ -317,12 +317,12 @@ impl ControllerLocator {
                     executor.sleep(interval).await;
                 }
             };
-            let mut requests = Vec::new();
+            let mut requests: Vec<BoxFuture<'_, _>> = Vec::new();
             for &voter in &voters {
-                requests.push(ask_repeatedly(voter, timeout / 5));
+                requests.push(Box::pin(ask_repeatedly(voter, timeout / 5)));
             }
             for node in self.other_nodes(&voters, round) {
-                requests.push(ask_repeatedly(node, timeout));
+                requests.push(Box::pin(ask_repeatedly(node, timeout)));
             }
             // The requests never finish, so this always waits until the deadline.
             let _: Option<Vec<()>> = executor.timeout_at(deadline, join_all(requests)).await;

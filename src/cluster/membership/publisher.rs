@@ -102,7 +102,7 @@ impl MetadataPublisher {
         let applied = async {
             let version = self.changed.until(matching_version).await;
             // The image is published before the partition routes are updated, so also wait for that update.
-            self.changed.until(|| (self.applied_version.load(Ordering::Acquire) >= version).then_some(())).await;
+            self.changed.until_true(|| self.applied_version.load(Ordering::Acquire) >= version).await;
         };
         self.connection.executor().timeout_at(deadline, applied).await.ok_or(Error::TimedOut)
     }
@@ -177,7 +177,7 @@ impl MetadataPublisher {
 
     /// Waits until the feed has an image with at least this version.
     async fn committed(&self, version: u64) {
-        self.feed.changed().until(|| (self.feed.image().version() >= version).then_some(())).await;
+        self.feed.changed().until_true(|| self.feed.image().version() >= version).await;
     }
 
     /// Returns the node epoch if `image` has the registration of this process.

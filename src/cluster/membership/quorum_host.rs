@@ -19,7 +19,7 @@ use crate::log::metadata::quorum_controller::{Input, Outbound, QuorumController,
 use crate::log::metadata::state_machine::{Command, Reply};
 use crate::log::runtime::completion::Completion;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{join_all, race, yield_now};
+use crate::log::runtime::executor::{BoxFuture, join_all, race, yield_now};
 use crate::protocol::{
     FindControllerRequest, FindControllerResponse, QuorumMessageRequest, QuorumReplica, QuorumState,
 };
@@ -148,11 +148,14 @@ impl QuorumHost {
             }
         };
         let has_majority = || confirmation_count.load(Ordering::Relaxed) > voters.len() / 2;
-        let requests = join_all(voters.iter().map(ask).collect());
+        let mut requests: Vec<BoxFuture<'_, _>> = Vec::new();
+        for voter in &voters {
+            requests.push(Box::pin(ask(voter)));
+        }
         let all_responded = async {
-            requests.await;
+            join_all(requests).await;
         };
-        let majority_confirmed = confirmation_received.until(|| has_majority().then_some(()));
+        let majority_confirmed = confirmation_received.until_true(has_majority);
         let leadership_ended = async {
             // Both a new epoch and an error mean that the leadership in `epoch` has ended.
             let _ = self.leadership_until(|quorum| quorum.epoch != epoch).await;
@@ -229,7 +232,7 @@ impl QuorumHost {
                 }
                 executor.sleep(RECOVERY_BACKOFF).await;
             } else {
-                let has_input = self.input_queued.until(|| (!self.inputs.lock().is_empty()).then_some(()));
+                let has_input = self.input_queued.until_true(|| !self.inputs.lock().is_empty());
                 executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
             }
             let host = Arc::clone(&self);

@@ -115,7 +115,7 @@ impl ControllerService {
             self.observer_fetched.notify();
         }
         let available_start = || start.filter(|start| *start < self.feed.end());
-        let has_entries = self.feed.changed().until(|| available_start().is_some().then_some(()));
+        let has_entries = self.feed.changed().until_true(|| available_start().is_some());
         let deadline = executor.now().after(max_wait);
         executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
 
@@ -153,7 +153,7 @@ impl ControllerService {
         let image = self.image();
         let is_current = |id| id == self.node_id || self.observers.lock().get(&id).is_some_and(|start| *start >= end);
         let all_current = || image.nodes().all(|node| !node.is_active() || is_current(node.registration.id));
-        let fetched = self.observer_fetched.until(|| all_current().then_some(()));
+        let fetched = self.observer_fetched.until_true(all_current);
         self.connection.executor().timeout_at(deadline, fetched).await;
     }
 

@@ -10,7 +10,7 @@ use crate::error::{ClusterError, Error, Result};
 use crate::log::metadata::quorum::{ReplicaKey, VoterChange};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::join_all;
+use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::protocol::{ChangeVotersRequest, ChangeVotersResponse, JoinQuorumRequest, QuorumReplica, QuorumState};
 use crate::types::NodeId;
 use crate::util::trace;
@@ -112,7 +112,10 @@ async fn check_remaining_voters(
     }
     let request = JoinQuorumRequest::default();
     let timeout = connection.config().election_timeout;
-    let calls = remaining.iter().map(|voter| connection.call_node(voter.node_id, &request, timeout)).collect();
+    let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
+    for voter in &remaining {
+        calls.push(Box::pin(connection.call_node(voter.node_id, &request, timeout)));
+    }
     let responses = join_all(calls).await;
     let mut silent = Vec::new();
     for (voter, response) in remaining.iter().zip(responses) {

@@ -167,7 +167,7 @@ impl FetchSessions {
             if !responses.is_empty() {
                 deadline = deadline.min(now.after(OFFSET_UPDATE_DELAY));
             }
-            let interrupted = session.interrupted.until(|| is_interrupted().then_some(()));
+            let interrupted = session.interrupted.until_true(is_interrupted);
             let resume_at = session.progress.lock().resume_at;
             let wake_at = match resume_at {
                 Some(resume_at) => resume_at.min(deadline),

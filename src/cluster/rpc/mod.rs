@@ -1,4 +1,8 @@
 //! Requests between nodes.
 
+pub(crate) mod appender;
+pub(crate) mod fetch_service;
+pub(crate) mod group_messages;
 pub(crate) mod handlers;
 pub(crate) mod router;
+mod stats_messages;

@@ -14,25 +14,21 @@ use std::sync::{Arc, Weak};
 use super::coordinator::{GroupCoordinator, GroupRequest, LocalMembers};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, GroupError, Result};
-use crate::log::coordinator::runtime::shard_index;
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::group::state_machine::{
     Command, CommittedOffsets, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
     MemberIdentity, MemberReport, OffsetAndMetadata, Reply,
 };
-use crate::log::leader::Leader;
 use crate::log::manager::local_topics::{LocalTopics, Topic};
-use crate::log::metadata::controller_client::ControllerClient;
-use crate::log::runtime::completion::Completion;
-use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Task, join_all};
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
-use crate::types::{NodeId, Offset, TopicId, TopicPartition};
+use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sort::{sort_by, sort_by_key};
-use crate::util::sync::{self, Mutex, Notify, Signal};
+use crate::util::sync::{self, Signal};
 
 /// Offsets to commit, and the expected topic id of each.
 type NewOffsets<'a> = (Vec<(TopicPartition, OffsetAndMetadata)>, &'a [TopicId]);
@@ -43,13 +39,9 @@ pub(crate) struct GroupClient {
     env: Arc<Environment>,
     scheduler: Arc<Scheduler>,
     topics: Arc<LocalTopics>,
-    /// `None` in a standalone log.
-    remote: Option<Arc<dyn RemoteGroups>>,
-    controller: Arc<ControllerClient>,
+    route: Box<dyn CoordinatorRoute>,
+    route_properties: RouteProperties,
     coordinator: Arc<GroupCoordinator>,
-    /// The group of each leave request that is in flight in the background.
-    leaving: Mutex<Vec<String>>,
-    leave_finished: Notify,
 }
 
 impl GroupClient {
@@ -57,8 +49,7 @@ impl GroupClient {
         env: Arc<Environment>,
         scheduler: Arc<Scheduler>,
         topics: Arc<LocalTopics>,
-        remote: Option<Arc<dyn RemoteGroups>>,
-        controller: Arc<ControllerClient>,
+        route: Box<dyn CoordinatorRoute>,
         coordinator: Arc<GroupCoordinator>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
@@ -66,11 +57,9 @@ impl GroupClient {
             env,
             scheduler,
             topics,
-            remote,
-            controller,
+            route_properties: route.properties(),
+            route,
             coordinator,
-            leaving: Mutex::default(),
-            leave_finished: Notify::default(),
         })
     }
 
@@ -83,8 +72,9 @@ impl GroupClient {
         self.coordinator.members()
     }
 
-    pub(crate) fn is_standalone(&self) -> bool {
-        self.remote.is_none()
+    /// Returns how requests to a coordinator behave.
+    pub(crate) const fn route_properties(&self) -> RouteProperties {
+        self.route_properties
     }
 
     /// Creates `__consumer_offsets` unless it exists.
@@ -98,7 +88,7 @@ impl GroupClient {
     #[cfg(all(test, not(loom)))]
     pub(crate) fn offsets_partition_for(&self, group: &str) -> Result<(TopicId, TopicPartition)> {
         let topic = self.coordinator.runtime().ensure_state_topic()?;
-        let index = shard_index(group, topic.routes.len());
+        let index = crate::log::coordinator::runtime::shard_index(group, topic.routes.len());
         Ok((topic.id, TopicPartition::from((&*topic.name, index))))
     }
 }
@@ -109,58 +99,29 @@ impl GroupClient {
     /// a seed or restart with the same one.
     pub(crate) fn prepare_join(&self, group: &str) -> Result<u64> {
         self.env.check_open()?;
-        if self.is_standalone() {
-            self.ensure_offsets_topic()?;
-        }
+        self.route.prepare_write(self)?;
         // Members that were dropped earlier must leave before this one joins.
         self.send_pending_leaves();
         let seed = self.env.next_seed();
-        if self.is_standalone() {
-            // Mix in the log end offset of the group's partition of the offsets topic. Every join appends records to
-            // that partition, so earlier members used a different value.
-            let end_offset = self.coordinator.log_end_offset(group).unwrap_or(Offset::ZERO);
-            return Ok(mix_seed(seed, end_offset.0));
-        }
-        let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
-        Ok(mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned()))
+        Ok(self.route.member_seed(group, seed))
     }
 
     /// Sends a heartbeat that joins a group or renews a session.
     pub(crate) fn begin_heartbeat(&self, heartbeat: HeartbeatRequest) -> Result<PendingReply<HeartbeatResponse>> {
-        let on_reply = |client: &Self| client.members().notify_response();
+        let on_reply: OnReply = Box::new(|client| client.members().notify_response());
         self.begin(heartbeat.into(), self.env.api_deadline(), Reply::into_heartbeat, on_reply)
     }
 
     /// Sends a leave request, and waits until it is committed.
     pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
-        self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), |_| {})?.wait()
+        self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), Box::new(|_| {}))?.wait()
     }
 
     /// Sends a leave request and ignores the result. If it fails, the member's session expires.
     pub(crate) fn leave_in_background(&self, leave: HeartbeatRequest) {
-        let group = leave.group.clone();
-        if !self.is_standalone() {
-            self.leaving.lock().push(group.clone());
+        if let Some(client) = self.this.upgrade() {
+            self.route.leave_in_background(&client, leave);
         }
-        let on_reply = move |client: &Self| client.on_leave_finished(&group);
-        let pending = self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply);
-        if let Ok(PendingReply { task: Some(task), .. }) = pending {
-            task.detach();
-        }
-    }
-
-    fn on_leave_finished(&self, group: &str) {
-        let mut leaving = self.leaving.lock();
-        if let Some(index) = leaving.iter().position(|other| other == group) {
-            leaving.swap_remove(index);
-        }
-        drop(leaving);
-        self.leave_finished.notify();
-    }
-
-    /// Returns `true` if a background leave request for `group` is in flight.
-    fn is_leaving(&self, group: &str) -> bool {
-        self.leaving.lock().iter().any(|other| other == group)
     }
 
     /// Sends the leave requests of the members that were dropped.
@@ -192,11 +153,14 @@ impl GroupClient {
         deadline: MonotonicTime,
         signal: &sync::Arc<Signal>,
     ) -> Result<PendingReply<()>> {
-        if self.is_standalone() {
-            self.ensure_offsets_topic()?;
-        }
+        self.route.prepare_write(self)?;
         let signal = sync::Arc::clone(signal);
-        self.begin(commit_request(group, member, offsets, None), deadline, |_| Ok(()), move |_| signal.raise())
+        self.begin(
+            commit_request(group, member, offsets, None),
+            deadline,
+            |_| Ok(()),
+            Box::new(move |_| signal.raise()),
+        )
     }
 
     /// Adds offsets to a producer's transaction.
@@ -254,7 +218,7 @@ impl GroupClient {
         let fetch =
             Command::FetchOffsets { group: group.to_owned(), partitions: Some(partitions), require_stable: true };
         let signal = sync::Arc::clone(signal);
-        self.begin(fetch.into(), self.env.api_deadline(), Reply::into_offsets, move |_| signal.raise())
+        self.begin(fetch.into(), self.env.api_deadline(), Reply::into_offsets, Box::new(move |_| signal.raise()))
     }
 
     /// Returns all committed offsets of a group, with their leader epochs and metadata.
@@ -288,7 +252,8 @@ impl GroupClient {
         let Some(topic) = self.coordinator.runtime().existing_state_topic(deadline).await? else {
             return Ok(Vec::new());
         };
-        let shards = (0..topic.partition_count()).map(|index| self.list_shard(&topic, index, deadline)).collect();
+        let shards =
+            (0..topic.partition_count()).map(|index| self.route.list_groups(&topic, index, deadline)).collect();
         let mut groups = Vec::new();
         for shard_groups in join_all(shards).await {
             groups.extend(shard_groups?);
@@ -297,24 +262,13 @@ impl GroupClient {
         Ok(groups)
     }
 
-    async fn list_shard(&self, topic: &Topic, index: u32, deadline: MonotonicTime) -> Result<Vec<GroupSummary>> {
-        let coordinator = &self.coordinator;
-        let attempt = |leader: Leader| async move {
-            match leader.replica {
-                Some(_) => coordinator.list(index).await,
-                None => self.remote()?.list_groups(leader.node, index, deadline).await,
-            }
-        };
-        coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await
-    }
-
     pub(crate) fn list(&self) -> Result<Vec<GroupSummary>> {
         self.scheduler.block_on(self.list_async(self.env.api_deadline()))?
     }
 
     /// Returns the number of groups that this node coordinates, without waiting for other nodes.
     pub(crate) fn local_group_count(&self) -> Result<usize> {
-        if self.is_standalone() { Ok(self.list()?.len()) } else { Ok(self.coordinator.loaded_group_count()) }
+        self.route.local_group_count(self)
     }
 
     /// Overwrites the offsets of a group that has no members.
@@ -325,11 +279,11 @@ impl GroupClient {
     }
 
     pub(crate) fn delete_offsets(&self, group: &str, partitions: Vec<TopicPartition>) -> Result<()> {
-        self.delete(group, Command::DeleteOffsets { group: group.to_owned(), partitions })
+        self.route.delete(self, group, Command::DeleteOffsets { group: group.to_owned(), partitions })
     }
 
     pub(crate) fn delete_group(&self, group: &str) -> Result<()> {
-        self.delete(group, Command::DeleteGroup { group: group.to_owned() })
+        self.route.delete(self, group, Command::DeleteGroup { group: group.to_owned() })
     }
 
     /// Leaves the group on behalf of every member with the given instance id. Each request names a member id, so a
@@ -358,62 +312,30 @@ impl GroupClient {
         }
         Ok(())
     }
-
-    fn delete(&self, group: &str, command: Command) -> Result<()> {
-        if self.is_standalone() {
-            self.call(command.into())?;
-            return Ok(());
-        }
-        // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
-        // still report a group that never existed, check for the group first.
-        let deadline = self.env.api_deadline();
-        self.scheduler.block_on(self.describe_async(group, deadline))??;
-        match self.scheduler.block_on(self.send(command.into(), deadline))? {
-            Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
 }
 
 /// Routing.
 impl GroupClient {
-    fn remote(&self) -> Result<&dyn RemoteGroups> {
-        self.remote.as_deref().ok_or(Error::Internal { reason: "a standalone log has no remote coordinator" })
-    }
-
-    fn call(&self, request: GroupRequest) -> Result<Reply> {
+    pub(super) fn call(&self, request: GroupRequest) -> Result<Reply> {
         self.scheduler.block_on(self.send(request, self.env.api_deadline()))?
     }
 
-    /// Starts a request, whose reply is later passed through `convert`. In a cluster, calls `on_reply` once the reply
-    /// is available. A standalone log accepts the request even during shutdown, but its offsets topic must already
-    /// exist.
+    /// Starts a request, whose reply is later passed through `convert`. See [`CoordinatorRoute::begin`].
     fn begin<T>(
         &self,
         request: GroupRequest,
         deadline: MonotonicTime,
         convert: fn(Reply) -> Result<T>,
-        on_reply: impl FnOnce(&Self) + Send + 'static,
+        on_reply: OnReply,
     ) -> Result<PendingReply<T>> {
         let client = self.this.upgrade().ok_or(Error::Internal { reason: "the group client was dropped" })?;
         let group = request.group().to_owned();
-        if self.is_standalone() {
-            let responder = self.coordinator.submit(request)?;
-            return Ok(PendingReply { client, group, responder, convert, task: None });
-        }
-        let responder = Responder::new(Completion::new());
-        let task_client = Arc::clone(&client);
-        let task_responder = Arc::clone(&responder);
-        let task = self.scheduler.executor().spawn(async move {
-            let reply = task_client.send(request, deadline).await;
-            task_responder.complete(reply);
-            on_reply(&task_client);
-        });
-        Ok(PendingReply { client, group, responder, convert, task: Some(task) })
+        let StartedRequest { responder, task } = self.route.begin(&client, request, deadline, on_reply)?;
+        Ok(PendingReply { client, group, responder, convert, task })
     }
 
     /// Sends a request to the group's coordinator. Only requests that can create a group create the offsets topic.
-    fn send(&self, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
+    pub(crate) fn send(&self, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async move {
             let runtime = self.coordinator.runtime();
             let topic = match request.command {
@@ -425,39 +347,9 @@ impl GroupClient {
             match topic {
                 None if matches!(request.command, Command::FetchOffsets { .. }) => Ok(Reply::Offsets(Vec::new())),
                 None => Err(Error::UnknownGroup { group: request.group().to_owned() }),
-                Some(_) if self.is_standalone() => self.coordinator.handle(request).await,
-                Some(topic) => self.send_with_retries(&topic, &request, deadline).await,
+                Some(topic) => self.route.send(&topic, request, deadline).await,
             }
         })
-    }
-
-    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
-        // A join waits until this node's background leave requests for the same group have finished.
-        if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
-            let has_left = || if self.is_leaving(request.group()) { None } else { Some(()) };
-            self.leave_finished.until(has_left).await;
-        }
-        let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
-        if check_topics().is_err() {
-            // Update this node's metadata before rejecting a topic id, because the offsets may come from a consumer on
-            // a node with newer metadata.
-            self.controller.sync_metadata(deadline).await?;
-        }
-        let attempt = |leader: Leader| async move {
-            // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
-            // same error from the coordinator is retried, because its metadata may be stale.
-            if let Err(error) = check_topics() {
-                return Ok(Err(error));
-            }
-            let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
-            let reply = match leader.replica {
-                Some(_) => self.coordinator.handle(request).await?,
-                None => self.remote()?.call_group(leader.node, request, deadline).await?,
-            };
-            Ok(Ok(reply))
-        };
-        let index = shard_index(request.group(), topic.routes.len());
-        self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await?
     }
 }
 
@@ -489,7 +381,7 @@ impl ScheduledTask for GroupClient {
 
     fn drain(&self) -> BoxFuture<'_, ()> {
         self.leave_all();
-        Box::pin(self.leave_finished.until(|| self.leaving.lock().is_empty().then_some(())))
+        self.route.leaves_finished()
     }
 
     /// Closes all local members. In a standalone log, their leave records become durable when the partitions close.
@@ -508,6 +400,77 @@ impl fmt::Debug for GroupClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GroupClient").finish_non_exhaustive()
     }
+}
+
+/// Delivers requests to the coordinators of their groups.
+pub(crate) trait CoordinatorRoute: Send + Sync {
+    /// Returns how requests on this route behave.
+    fn properties(&self) -> RouteProperties;
+
+    /// Prepares to [begin](Self::begin) a request that can create a group.
+    fn prepare_write(&self, client: &GroupClient) -> Result<()>;
+
+    /// Derives a seed that no earlier member of `group` had, even if it started from the same `seed`.
+    fn member_seed(&self, group: &str, seed: u64) -> u64;
+
+    /// Starts a request. `on_reply` is called only if the route [signals replies](RouteProperties::signals_replies).
+    fn begin(
+        &self,
+        client: &Arc<GroupClient>,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+        on_reply: OnReply,
+    ) -> Result<StartedRequest>;
+
+    /// Sends a request and waits for its reply. `topic` is the offsets topic.
+    fn send<'a>(
+        &'a self,
+        topic: &'a Topic,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Lists the groups in one partition of the offsets topic.
+    fn list_groups<'a>(
+        &'a self,
+        topic: &'a Topic,
+        index: u32,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>>;
+
+    /// Returns the number of groups that this node coordinates, without waiting for other nodes.
+    fn local_group_count(&self, client: &GroupClient) -> Result<usize>;
+
+    /// Blocks on a command that can remove `group`. Fails if the group does not exist.
+    fn delete(&self, client: &GroupClient, group: &str, command: Command) -> Result<()>;
+
+    /// Sends a leave request, which no later join from this node overtakes.
+    fn leave_in_background(&self, client: &Arc<GroupClient>, leave: HeartbeatRequest);
+
+    /// Waits until the background leave requests no longer need other nodes.
+    fn leaves_finished(&self) -> BoxFuture<'_, ()>;
+}
+
+/// How the requests on a [`CoordinatorRoute`] behave.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RouteProperties {
+    /// Whether concurrent requests reach the coordinator once each, in the order in which they were started.
+    pub(crate) keeps_order: bool,
+    /// Whether a reply can depend on other nodes, so that a poll must not block on it. Otherwise, a thread can finish
+    /// any request by itself with `PendingReply::drive`.
+    pub(crate) waits_for_peers: bool,
+    /// Whether a reply wakes the caller. Otherwise, a caller that does not block must check for it periodically.
+    pub(crate) signals_replies: bool,
+}
+
+/// Called once the reply to a request is available.
+pub(crate) type OnReply = Box<dyn FnOnce(&GroupClient) + Send>;
+
+/// The result of [`CoordinatorRoute::begin`].
+pub(crate) struct StartedRequest {
+    pub(crate) responder: Responder<Reply>,
+    /// The task that sends and retries the request, or `None` if the local coordinator already has it.
+    pub(crate) task: Option<Task<()>>,
 }
 
 /// A request that is in flight. In a cluster, dropping it stops the retries.
@@ -551,20 +514,6 @@ fn commit_request(
 ) -> GroupRequest {
     let commit = Command::CommitOffsets { group: group.to_owned(), member, offsets, producer };
     GroupRequest { topic_ids: topic_ids.to_vec(), ..commit.into() }
-}
-
-/// Reaches the group coordinators on the other nodes of a cluster. Each call makes one attempt.
-pub(crate) trait RemoteGroups: Send + Sync {
-    /// Sends a request for one group.
-    fn call_group(&self, to: NodeId, request: GroupRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>>;
-
-    /// Lists the groups in one partition of the offsets topic.
-    fn list_groups(
-        &self,
-        to: NodeId,
-        partition: u32,
-        deadline: MonotonicTime,
-    ) -> BoxFuture<'_, Result<Vec<GroupSummary>>>;
 }
 
 #[cfg(all(test, not(loom)))]

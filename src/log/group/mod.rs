@@ -2,5 +2,5 @@
 
 pub(crate) mod client;
 pub(crate) mod coordinator;
-pub(crate) mod messages;
+pub(crate) mod local_route;
 pub(crate) mod state_machine;

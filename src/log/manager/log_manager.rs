@@ -608,7 +608,7 @@ impl LogManager {
             topic_id: request.metadata.id,
             flush_listener: Some(Arc::clone(&flusher) as _),
             fail_on_corruption: false,
-            replicated: self.env.cluster().is_some(),
+            replicated: self.env.has_failover(),
         };
         // The coordinators decide for themselves which corrupt records they can skip.
         let policy = if is_internal(&name.topic) { CorruptionPolicy::Tolerate } else { self.corruption_policy };

@@ -152,7 +152,7 @@ impl Worker for Maintenance {
     /// Poisons the partitions of a standalone log, which wakes the threads that wait for them. In a cluster, the
     /// replicas resign instead.
     fn fail(&self, error: &Error) {
-        if self.env.cluster().is_none() {
+        if !self.env.has_failover() {
             self.log_manager.fail_partitions(error);
         }
         self.report_error_count();

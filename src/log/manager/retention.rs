@@ -3,40 +3,25 @@
 //! A *hold* keeps records until certain groups have read them, up to a size limit. This module supplies each partition
 //! with the groups' committed offsets, and reports unread records that were deleted because a hold exceeded its size
 //! limit.
-//!
-//! In a cluster, leaders enforce the holds. Each maintenance pass ends by requesting the offsets for the next pass, so
-//! no pass waits for a coordinator. If a group's offsets have not arrived, its hold covers all records.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
-use super::retention_loss::{LossHistory, PassLosses, RetentionLoss, RetentionLossQueue};
+use super::retention_loss::{RetentionLoss, RetentionLossQueue};
 use super::space_reclaimer::SpaceReclaimer;
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::QuotaPolicy;
-use crate::error::{Error, Result};
+use crate::error::Error;
 use crate::log::group::client::GroupClient;
 use crate::log::group::state_machine::{CommittedOffsets, OffsetCommit};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::{Executor, Task};
 use crate::partition::{DeletedSegment, DeletionReason, GroupProgress, Partition};
-use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::types::{Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sort::sort_by_key;
 use crate::util::sync::Mutex;
 use crate::util::trace;
-
-/// The time for which a group's offsets remain usable after they were requested. Older offsets count as unknown,
-/// because the group's offsets may have been reset to an earlier position in the meantime.
-const MAX_OFFSET_AGE: Duration = Duration::from_secs(5);
-
-/// A request for a group's offsets.
-struct OffsetFetch {
-    task: Task<Result<CommittedOffsets>>,
-    expires_at: MonotonicTime,
-}
 
 /// A segment that may be deleted to enforce the disk quota, together with all older segments of its partition.
 struct QuotaCandidate<'t> {
@@ -51,37 +36,19 @@ struct QuotaCandidate<'t> {
 pub(crate) struct RetentionManager {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
-    groups: Arc<GroupClient>,
-    executor: Arc<Executor>,
-    offset_fetches: Mutex<SortedMap<String, OffsetFetch>>,
-    loss_history: Arc<LossHistory>,
-    loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
+    groups: Box<dyn HoldingGroups>,
 }
 
 impl RetentionManager {
-    pub(crate) fn new(
-        env: Arc<Environment>,
-        topics: Arc<LocalTopics>,
-        groups: Arc<GroupClient>,
-        executor: Arc<Executor>,
-        loss_history: Arc<LossHistory>,
-    ) -> Self {
-        Self {
-            env,
-            topics,
-            groups,
-            executor,
-            offset_fetches: Mutex::default(),
-            loss_history,
-            loss_subscribers: Mutex::new(Vec::new()),
-        }
+    pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Box<dyn HoldingGroups>) -> Self {
+        Self { env, topics, groups }
     }
 
     /// Returns a queue that receives a [`RetentionLoss`] whenever a standalone log deletes records despite a hold.
     /// Dropping the queue ends the subscription.
     pub(crate) fn subscribe_to_losses(&self) -> Arc<RetentionLossQueue> {
         let queue = Arc::new(RetentionLossQueue::default());
-        self.loss_subscribers.lock().push(Arc::downgrade(&queue));
+        self.groups.subscribe(Arc::downgrade(&queue));
         queue
     }
 
@@ -90,7 +57,7 @@ impl RetentionManager {
     pub(crate) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer) {
         let topics = self.topics.snapshot();
         let held_groups = held_groups(&topics);
-        let group_offsets = self.take_offsets(&held_groups, now.monotonic);
+        let group_offsets = self.groups.take_offsets(&held_groups, now.monotonic);
         for topic in topics.values() {
             for partition in topic.local_partitions() {
                 self.maintain_partition(topic, partition, &group_offsets, now);
@@ -104,10 +71,7 @@ impl RetentionManager {
             // If deleting could not bring the log within its disk quota, make appends fail instead.
             usage.set_rejects_excess(!is_freed);
         }
-        if self.env.cluster().is_some() {
-            self.request_offsets(&held_groups);
-            self.loss_history.retain_topics(|id| self.topics.get_by_id(id).is_ok());
-        }
+        self.groups.finish_pass(&held_groups);
     }
 
     fn maintain_partition(
@@ -204,56 +168,7 @@ impl RetentionManager {
         candidates
     }
 
-    /// Returns the offsets that are available without waiting for another node.
-    fn take_offsets(&self, groups: &SortedSet<&String>, now: MonotonicTime) -> HeldGroupOffsets {
-        if self.env.cluster().is_some() { self.take_arrived_offsets(now) } else { self.fetch_local_offsets(groups) }
-    }
-
-    /// Fetches the offsets from the coordinator of a standalone log.
-    fn fetch_local_offsets(&self, groups: &SortedSet<&String>) -> HeldGroupOffsets {
-        let mut fetched = Vec::new();
-        for &group in groups {
-            if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
-                fetched.push((group.clone(), offsets));
-            }
-        }
-        fetched.into_iter().collect()
-    }
-
-    /// Removes the requests that have expired or finished, and returns the offsets of those that succeeded in time.
-    fn take_arrived_offsets(&self, now: MonotonicTime) -> HeldGroupOffsets {
-        let mut arrived = Vec::new();
-        let mut fetches = self.offset_fetches.lock();
-        fetches.retain(|_, fetch| now < fetch.expires_at);
-        fetches.retain(|group, fetch| {
-            let Some(result) = fetch.task.try_take() else { return true };
-            if let Ok(offsets) = result {
-                arrived.push((group.clone(), offsets));
-            }
-            false
-        });
-        arrived.into_iter().collect()
-    }
-
-    /// Requests the offsets of each group that has no request in progress.
-    fn request_offsets(&self, groups: &SortedSet<&String>) {
-        let deadline = self.executor.now().after(MAX_OFFSET_AGE);
-        for &group in groups {
-            let mut fetches = self.offset_fetches.lock();
-            if fetches.contains_key(group) {
-                continue;
-            }
-            let client = Arc::clone(&self.groups);
-            let name = group.clone();
-            let task = self.executor.spawn(async move {
-                client.fetch_offsets_async(&name, None, /* require_stable */ false, deadline).await
-            });
-            fetches.insert(group.clone(), OffsetFetch { task, expires_at: deadline });
-        }
-    }
-
-    /// Reports any unread records in the deleted segments: to the subscribers in a standalone log, and to the loss
-    /// history in a cluster.
+    /// Reports any unread records in the deleted segments.
     fn report_losses(
         &self,
         group_offsets: &HeldGroupOffsets,
@@ -267,26 +182,64 @@ impl RetentionManager {
                 losses.extend(group_offsets.losses(topic, partition, segment));
             }
         }
-        if losses.is_empty() {
-            return;
+        if !losses.is_empty() {
+            self.groups.report_losses(topic.id, partition.name().partition, &losses);
         }
-        if self.env.cluster().is_some() {
-            let merged = RetentionLossQueue::default();
-            for (key, loss) in &losses {
-                merged.merge(key, loss);
+    }
+}
+
+/// Retention's access to the groups that have holds.
+pub(crate) trait HoldingGroups: Send + Sync {
+    /// Returns the offsets that are available without waiting for another node.
+    fn take_offsets(&self, groups: &SortedSet<&String>, now: MonotonicTime) -> HeldGroupOffsets;
+
+    /// Prepares for the next maintenance pass.
+    fn finish_pass(&self, groups: &SortedSet<&String>);
+
+    /// Reports the unread records that a pass has deleted from one partition, keyed by partition and group id.
+    fn report_losses(&self, topic_id: TopicId, partition: u32, losses: &[((TopicPartition, String), RetentionLoss)]);
+
+    /// Adds later losses to `queue`, unless they are reported in the partitions' statistics instead.
+    fn subscribe(&self, queue: Weak<RetentionLossQueue>);
+}
+
+/// The groups of a standalone log.
+pub(crate) struct LocalHoldingGroups {
+    groups: Arc<GroupClient>,
+    loss_subscribers: Mutex<Vec<Weak<RetentionLossQueue>>>,
+}
+
+impl LocalHoldingGroups {
+    pub(crate) fn new(groups: Arc<GroupClient>) -> Self {
+        Self { groups, loss_subscribers: Mutex::default() }
+    }
+}
+
+impl HoldingGroups for LocalHoldingGroups {
+    fn take_offsets(&self, groups: &SortedSet<&String>, _now: MonotonicTime) -> HeldGroupOffsets {
+        let mut fetched = Vec::new();
+        for &group in groups {
+            if let Ok(offsets) = self.groups.fetch_offsets(group, None, /* require_stable */ false) {
+                fetched.push((group.clone(), offsets));
             }
-            let by_group = merged.take().into_iter().map(|((_, group), loss)| (group, loss)).collect();
-            let pass = PassLosses { time: self.executor.now(), by_group };
-            self.loss_history.push((topic.id, partition.name().partition), pass);
-            return;
         }
+        fetched.into_iter().collect()
+    }
+
+    fn finish_pass(&self, _groups: &SortedSet<&String>) {}
+
+    fn report_losses(&self, _topic_id: TopicId, _partition: u32, losses: &[((TopicPartition, String), RetentionLoss)]) {
         let mut subscribers = self.loss_subscribers.lock();
         subscribers.retain(|subscriber| subscriber.strong_count() > 0);
         for subscriber in subscribers.iter().filter_map(Weak::upgrade) {
-            for (key, loss) in &losses {
+            for (key, loss) in losses {
                 subscriber.merge(key, loss);
             }
         }
+    }
+
+    fn subscribe(&self, queue: Weak<RetentionLossQueue>) {
+        self.loss_subscribers.lock().push(queue);
     }
 }
 

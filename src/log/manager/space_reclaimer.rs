@@ -271,7 +271,7 @@ impl DiskFullHandler for SpaceReclaimer {
     fn free_space(&self, bytes: u64, error: &Error) -> bool {
         self.has_failed_append.store(true, Ordering::Relaxed);
         // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
-        if self.env.cluster().is_some() {
+        if self.env.appends_on_executor() {
             return false;
         }
         let is_over_quota = matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded);

@@ -46,6 +46,16 @@ impl ControllerClient {
         }
     }
 
+    /// Returns `true` if this node's metadata can be older than the controller's, until [`Self::sync_metadata`].
+    pub(crate) const fn can_metadata_lag(&self) -> bool {
+        self.cluster().is_some()
+    }
+
+    /// Returns `true` if partitions that were copied into the log directory become part of the log.
+    pub(crate) const fn imports_partitions(&self) -> bool {
+        matches!(self.mode, ControllerMode::Standalone(_))
+    }
+
     /// Creates an internal topic unless it exists, and waits until this node knows it.
     pub(crate) async fn ensure_internal_topic(
         &self,

@@ -15,7 +15,6 @@ use crate::error::{Error, Result, TransactionError};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::{Command, PRODUCER_ID_BLOCK_SIZE, Reply};
 use crate::log::runtime::environment::Environment;
-use crate::log::runtime::executor::Executor;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::types::ProducerId;
 use crate::util::sync::{Mutex, Notify};
@@ -31,7 +30,7 @@ pub(crate) struct ProducerIdManager {
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
     available: Mutex<AvailableIds>,
-    /// Wakes `prefetch` to check whether the block is running low.
+    /// Wakes `until_block_is_low`.
     id_taken: Notify,
 }
 
@@ -110,19 +109,14 @@ impl ProducerIdManager {
         id
     }
 
-    /// In a cluster, replaces the block when half of it is used, so that producers can open while the controller is
-    /// down.
-    pub(crate) async fn prefetch(self: Arc<Self>, executor: Arc<Executor>) {
-        let Some(member) = self.controller.cluster() else { return };
-        let Some(cluster) = self.env.cluster() else { return };
-        while self.env.check_open().is_ok() {
-            self.id_taken.until(|| if self.is_block_low() { Some(()) } else { None }).await;
-            let deadline = executor.now().after(cluster.api_timeout);
-            if let Ok(block) = member.allocate_producer_ids(deadline).await {
-                self.available.lock().block = block;
-            }
-            executor.sleep(cluster.retry_backoff).await;
-        }
+    /// Waits until half of the current block is used.
+    pub(crate) async fn until_block_is_low(&self) {
+        self.id_taken.until_true(|| self.is_block_low()).await;
+    }
+
+    /// Discards the rest of the current block, and continues with `block`.
+    pub(crate) fn replace_block(&self, block: Range<i64>) {
+        self.available.lock().block = block;
     }
 
     /// Returns `true` if less than half of the current block is left.
@@ -137,7 +131,7 @@ impl ProducerIdManager {
     pub(crate) fn allocate_unused(&self) -> Result<ProducerId> {
         loop {
             let id = self.allocate()?;
-            if self.env.cluster().is_some() {
+            if !self.controller.imports_partitions() {
                 return Ok(id);
             }
             let topics = self.topics.snapshot();

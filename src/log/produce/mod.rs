@@ -1,12 +1,12 @@
 //! Delivers producers' batches to the leaders of their partitions.
 //!
-//! In a cluster, a producer's [`BatchSender`] passes each batch to the [`LeaderAppender`] of the leading node, either
+//! In a cluster, a producer's [`BatchSender`] passes each batch to the `LeaderAppender` of the leading node, either
 //! directly or in a request. In a standalone log, the producer calls a [`StandaloneLeader`].
 
-mod appender;
 mod sender;
 mod standalone;
 
-pub(crate) use appender::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
-pub(crate) use sender::{BatchSender, Destination};
+pub(crate) use sender::{
+    Acknowledgement, BatchSender, ClosedBatch, PartitionSender, ProducerTransaction, SenderOptions,
+};
 pub(crate) use standalone::StandaloneLeader;

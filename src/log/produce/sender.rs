@@ -1,26 +1,72 @@
 //! The interface through which a producer reaches the leaders of a cluster.
 
-use super::appender::Attempt;
-use crate::log::leader::Leader;
-use crate::record::builder::BatchBuilder;
-use crate::types::TopicId;
+use std::sync::Arc;
 
-/// Sends one producer's batches to their leaders, without retries.
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::state_machine::ProducerIdentity;
+use crate::record::builder::BatchBuilder;
+use crate::types::{Acks, Offset, ProducerId, Timestamp, TopicId, TopicPartition};
+use crate::util::sync::Notify;
+
+/// Sends one producer's batches to their leaders in the background.
 pub(crate) trait BatchSender: Send + Sync {
-    /// Appends a batch to a local leader, or queues a copy for a remote one. Never waits for another node.
-    /// The returned `Attempt` is a future for the leader's acknowledgement.
-    fn send(&self, to: Destination<'_>, batch: &mut BatchBuilder) -> Attempt;
+    /// Creates the sender for one partition.
+    fn for_partition(self: Arc<Self>, topic_id: TopicId, partition: TopicPartition) -> Arc<dyn PartitionSender>;
 }
 
-/// Where and how to send a batch.
-#[derive(Clone, Copy)]
-pub(crate) struct Destination<'a> {
-    pub(crate) topic_id: TopicId,
-    pub(crate) partition: u32,
-    pub(crate) leader: &'a Leader,
-    /// Whether the batch before this one has not been acknowledged.
-    pub(crate) is_pipelined: bool,
-    /// Whether the batch was sent before. Retries go in separate requests, so that a stalled partition does not keep
-    /// delaying the others.
-    pub(crate) is_retry: bool,
+/// Sends one producer's batches for one partition, and completes them in order.
+pub(crate) trait PartitionSender: Send + Sync {
+    /// Sends a batch after all earlier ones, and retries until `deadline`. Never waits for another node.
+    fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime);
+
+    /// Stops sending, and fails the batches that are not acknowledged.
+    fn fail_all(&self, error: &Error);
+
+    /// Returns `true` if all batches are complete.
+    fn is_idle(&self) -> bool;
+
+    /// Returns `true` if the newest batch is waiting to be sent or resent.
+    fn has_backlog(&self) -> bool;
+
+    /// Returns a future that waits until the batches sent before this call are complete.
+    fn completion(self: Arc<Self>) -> BoxFuture<'static, ()>;
+
+    /// Fires when a batch completes, or when the backlog is cleared.
+    fn progressed(&self) -> &Notify;
+}
+
+/// A batch that takes no more records.
+pub(crate) trait ClosedBatch: Send {
+    fn builder(&mut self) -> &mut BatchBuilder;
+
+    /// Frees the batch's memory, and reports its final result.
+    fn complete(self: Box<Self>, result: Result<Acknowledgement>);
+}
+
+/// The position of an acknowledged batch. For a duplicate, this is the position of the original batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Acknowledgement {
+    pub(crate) base_offset: Offset,
+    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
+    pub(crate) append_time: Option<Timestamp>,
+}
+
+/// Describes the producer of a [`BatchSender`].
+pub(crate) struct SenderOptions {
+    pub(crate) acks: Acks,
+    /// Set if the producer is idempotent but not transactional.
+    pub(crate) producer_id: Option<ProducerId>,
+    /// Set if the producer is transactional.
+    pub(crate) transaction: Option<Arc<dyn ProducerTransaction>>,
+}
+
+/// The current transaction of a producer.
+pub(crate) trait ProducerTransaction: Send + Sync {
+    fn transactional_id(&self) -> &str;
+
+    /// Records that a batch is about to be sent, and returns its producer id and epoch. Fails unless the transaction is
+    /// open.
+    fn prepare_send(&self) -> Result<ProducerIdentity>;
 }

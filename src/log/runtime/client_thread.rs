@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::thread::ThreadId;
 use std::time::Duration;
 
-use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
+use crossbeam_channel::{Sender, unbounded};
 
 use super::environment::Environment;
 use super::scheduler::Scheduler;
 use super::thread_wait::ThreadWait;
 use crate::error::{Error, Result};
-use crate::util::sync::ProcessLocal;
+use crate::util::sync::{self, ProcessLocal, Signal};
 
 #[cfg(feature = "async")]
 pub(crate) use futures::Reply;
@@ -75,14 +75,7 @@ impl<T: 'static> ClientThread<T> {
     /// Blocks until the jobs submitted so far have run. Returns immediately if that would deadlock, because the caller
     /// is one of the jobs, or one of them waits for the caller.
     pub(crate) fn wait_for_jobs(&self) {
-        if self.check_running().is_err() {
-            return;
-        }
-        let Some(_wait) = ThreadWait::begin(self.id) else { return };
-        let (sender, receiver) = bounded::<()>(0);
-        self.submit(move |_| drop(sender));
-        // Nothing is ever sent, so this returns an error as soon as the job has dropped the sender.
-        let _ = receiver.recv();
+        self.wait_for_jobs_timeout(Duration::MAX);
     }
 
     /// Like [`Self::wait_for_jobs`], but waits at most `timeout`. Returns `true` if the wait timed out.
@@ -91,9 +84,11 @@ impl<T: 'static> ClientThread<T> {
             return false;
         }
         let Some(_wait) = ThreadWait::begin(self.id) else { return false };
-        let (sender, receiver) = bounded::<()>(0);
-        self.submit(move |_| drop(sender));
-        receiver.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout)
+        let signal = sync::Arc::new(Signal::new());
+        let guard = RaiseOnDrop(sync::Arc::clone(&signal));
+        self.submit(move |_| drop(guard));
+        let was_raised = signal.wait(timeout);
+        !was_raised
     }
 }
 
@@ -117,6 +112,15 @@ impl<T> fmt::Debug for ClientThread<T> {
     }
 }
 
+/// Raises a signal when its job has run, or was discarded because the thread has exited.
+struct RaiseOnDrop(sync::Arc<Signal>);
+
+impl Drop for RaiseOnDrop {
+    fn drop(&mut self) {
+        self.0.raise();
+    }
+}
+
 /// Passes results to the application's futures. Their wakers are never called under a lock.
 #[cfg(feature = "async")]
 mod futures {
@@ -127,22 +131,22 @@ mod futures {
 
     use super::{ClientThread, Scheduler};
     use crate::error::{CloseReason, Result};
-    use crate::log::runtime::executor::TaskOutput;
+    use crate::log::runtime::completion::Completion;
     use crate::util::sync::ProcessLocal;
 
     /// A future for the result of a job. If the job panicked, polling resumes that panic. Dropping the future does not
     /// cancel the job.
-    pub(crate) struct Reply<R>(Arc<TaskOutput<std::thread::Result<Result<R>>>>);
+    pub(crate) struct Reply<R>(Arc<Completion<std::thread::Result<Result<R>>>>);
 
     impl<R> Reply<R> {
         /// Returns a reply, and a second handle on which to call [`Self::complete_with`].
         pub(crate) fn pair() -> (Self, Self) {
-            let output = TaskOutput::new();
+            let output = Arc::new(Completion::new());
             (Self(Arc::clone(&output)), Self(output))
         }
 
         pub(crate) fn complete_with(self, job: impl FnOnce() -> Result<R>) {
-            self.0.set(catch_unwind(AssertUnwindSafe(job)));
+            self.0.complete(catch_unwind(AssertUnwindSafe(job)));
         }
     }
 
@@ -201,18 +205,18 @@ mod futures {
         ) -> Result<R> {
             /// Delivers the result when the task ends, even if the executor drops it at shutdown.
             struct Guard<R> {
-                output: Arc<TaskOutput<Option<R>>>,
+                output: Arc<Completion<Option<R>>>,
                 result: Option<R>,
             }
 
             impl<R> Drop for Guard<R> {
                 fn drop(&mut self) {
-                    self.output.set(self.result.take());
+                    self.output.complete(self.result.take());
                 }
             }
 
             self.env().check_open()?;
-            let output = TaskOutput::new();
+            let output = Arc::new(Completion::new());
             let guard = Guard { output: Arc::clone(&output), result: None };
             let task = self.executor().spawn(async move {
                 let mut guard = guard;
@@ -220,7 +224,7 @@ mod futures {
                 drop(guard);
             });
             let _task = ProcessLocal::new(task);
-            let result = std::future::poll_fn(|context| output.poll(context)).await;
+            let result = output.wait_async().await;
             result.ok_or_else(|| self.env().client_closed_error(CloseReason::LogClosed))
         }
     }

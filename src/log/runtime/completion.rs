@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use crate::util::sync::{Mutex, Signal};
@@ -11,32 +11,17 @@ use crate::util::sync::{Mutex, Signal};
 #[derive(Debug)]
 pub(crate) struct Completion<T> {
     value: Mutex<Option<T>>,
-    signal: Signal,
-    waker: Mutex<Option<Waker>>,
-    completed: AtomicBool,
-    /// Set by `mark_awaited`.
-    awaited: AtomicBool,
+    waiter: Waiter,
 }
 
 impl<T> Completion<T> {
     pub(crate) fn new() -> Self {
-        Self {
-            value: Mutex::new(None),
-            signal: Signal::new(),
-            waker: Mutex::new(None),
-            completed: AtomicBool::new(false),
-            awaited: AtomicBool::new(false),
-        }
+        Self { value: Mutex::new(None), waiter: Waiter::new() }
     }
 
     pub(crate) fn complete(&self, value: T) {
         *self.value.lock() = Some(value);
-        self.completed.store(true, Ordering::Release);
-        self.signal.raise();
-        let waker = self.waker.lock().take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        self.waiter.complete();
     }
 
     /// Takes the value if it is available.
@@ -55,39 +40,77 @@ impl<T> Completion<T> {
     }
 
     /// Like [`Self::wait`], but does not block the thread.
-    pub(crate) async fn wait_async(&self) -> T {
-        poll_fn(|context| {
-            *self.waker.lock() = Some(context.waker().clone());
-            match self.try_take() {
-                Some(value) => Poll::Ready(value),
-                None => Poll::Pending,
-            }
-        })
-        .await
+    pub(crate) fn wait_async(&self) -> impl Future<Output = T> {
+        poll_fn(|context| self.poll(context))
+    }
+
+    /// Takes the value, or wakes the task of `context` once it is available.
+    pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<T> {
+        self.waiter.set_waker(context.waker());
+        match self.try_take() {
+            Some(value) => Poll::Ready(value),
+            None => Poll::Pending,
+        }
     }
 
     /// Records that a thread is about to wait, which enables [`Self::wake`].
     pub(crate) fn mark_awaited(&self) {
-        self.awaited.store(true, Ordering::Release);
+        self.waiter.awaited.store(true, Ordering::Release);
     }
 
     /// Wakes the waiting thread without a value, so that it can do other work. Returns `false`, and does nothing,
     /// unless [`Self::mark_awaited`] has been called.
     pub(crate) fn wake(&self) -> bool {
-        let is_awaited = self.awaited.load(Ordering::Acquire);
+        let is_awaited = self.waiter.awaited.load(Ordering::Acquire);
         if is_awaited {
-            self.signal.raise();
+            self.waiter.signal.raise();
         }
         is_awaited
     }
 
     /// Blocks until [`Self::complete`] or [`Self::wake`] is called. May return spuriously.
     pub(crate) fn park(&self) {
-        self.signal.wait(Duration::MAX);
+        self.waiter.signal.wait(Duration::MAX);
     }
 
     /// Returns `true` if the value has been set, even if it was already taken.
     pub(crate) fn is_complete(&self) -> bool {
-        self.completed.load(Ordering::Acquire)
+        self.waiter.completed.load(Ordering::Acquire)
+    }
+}
+
+/// The thread or task that waits for a [`Completion`]. A waker may belong to the application, so it is never cloned,
+/// woken or dropped under the lock.
+#[derive(Debug)]
+struct Waiter {
+    signal: Signal,
+    waker: Mutex<Option<Waker>>,
+    completed: AtomicBool,
+    /// Set by `mark_awaited`.
+    awaited: AtomicBool,
+}
+
+impl Waiter {
+    fn new() -> Self {
+        Self {
+            signal: Signal::new(),
+            waker: Mutex::new(None),
+            completed: AtomicBool::new(false),
+            awaited: AtomicBool::new(false),
+        }
+    }
+
+    fn set_waker(&self, waker: &Waker) {
+        let waker = waker.clone();
+        let _dropped_after_unlock = self.waker.lock().replace(waker);
+    }
+
+    fn complete(&self) {
+        self.completed.store(true, Ordering::Release);
+        self.signal.raise();
+        let waker = self.waker.lock().take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
     }
 }

@@ -66,6 +66,16 @@ impl Environment {
         self.cluster.as_ref()
     }
 
+    /// Returns `true` if other nodes can take over this node's partitions and coordinators, even without its knowledge.
+    pub(crate) const fn has_failover(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    /// Returns `true` if the executor's tasks append to partitions, so that a slow append delays its other tasks.
+    pub(crate) const fn appends_on_executor(&self) -> bool {
+        self.cluster.is_some()
+    }
+
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
     pub(crate) fn backoff(&self) -> Backoff {
         match self.cluster() {

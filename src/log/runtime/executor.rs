@@ -17,11 +17,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, SendError, Sender, unbounded};
 
+use super::completion::Completion;
 use super::next_deadline::NextDeadline;
 use crate::clock::{Clock, MonotonicTime};
 use crate::util::collections::SortedMap;
@@ -34,6 +35,8 @@ pub(crate) const MAX_SCANS: usize = 2;
 
 pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub(crate) type BlockingJob = Box<dyn FnOnce() + Send>;
+/// A borrowed future. Code that polls it is compiled once for each output type, not for each future.
+type PinnedFuture<'a, T> = Pin<&'a mut (dyn Future<Output = T> + Send)>;
 type PanicHandler = Box<dyn Fn(Box<dyn Any + Send>) + Send + Sync>;
 
 /// A set of tasks and their timers.
@@ -131,9 +134,9 @@ impl Executor {
         queue: &Arc<RunQueue>,
         future: BoxFuture<'static, T>,
     ) -> Task<T> {
-        let output = TaskOutput::new();
+        let output = Arc::new(Completion::new());
         let sender = Arc::clone(&output);
-        let id = self.insert(queue, Box::pin(async move { sender.set(future.await) }));
+        let id = self.insert(queue, Box::pin(async move { sender.complete(future.await) }));
         Task { executor: Arc::downgrade(self), id, output }
     }
 
@@ -150,48 +153,55 @@ impl Executor {
     }
 
     /// Runs `work` on the blocking pool, or on the current thread if there is no pool.
-    pub(crate) async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let pool = self.blocking_jobs.lock().clone();
-        let output = TaskOutput::new();
-        let sender = Arc::clone(&output);
-        let job: BlockingJob = Box::new(move || sender.set(work()));
-        match pool {
-            Some(pool) => {
-                if let Err(SendError(job)) = pool.send(job) {
-                    // The threads of the pool have exited.
-                    job();
-                }
+    pub(crate) fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> BlockingCall<'_, T> {
+        BlockingCall::new(self, Self::submit_job, Box::new(work))
+    }
+
+    fn submit_job(&self, job: BlockingJob) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let pool = self.blocking_jobs.lock().clone();
+            let Some(pool) = pool else { return job() };
+            if let Err(SendError(job)) = pool.send(job) {
+                // The threads of the pool have exited.
+                job();
             }
-            None => job(),
-        }
-        poll_fn(|context| output.poll(context)).await
+        })
     }
 
     /// Like [`Self::run_blocking`], for long reads that many tasks may start at once. At most [`MAX_SCANS`] of them are
     /// in the pool at a time, so that they cannot delay metadata updates or heartbeats. Any further scan waits here
     /// before it is queued, so cancelling its task leaves no job in the pool's queue.
-    pub(crate) async fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        if self.blocking_jobs.lock().is_none() {
-            return work();
-        }
-        let try_start = || {
-            let mut running = self.running_scans.lock();
-            if *running >= MAX_SCANS {
-                return None;
+    pub(crate) fn run_scan<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> BlockingCall<'_, T> {
+        BlockingCall::new(self, Self::submit_scan, Box::new(work))
+    }
+
+    fn submit_scan(&self, job: BlockingJob) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.blocking_jobs.lock().is_none() {
+                return job();
             }
-            *running += 1;
-            Some(())
-        };
-        self.scan_finished.until(try_start).await;
-        let running = Arc::clone(&self.running_scans);
-        let finished = self.scan_finished.clone();
-        let scan = move || {
-            let output = work();
-            *running.lock() -= 1;
-            finished.notify();
-            output
-        };
-        self.run_blocking(scan).await
+            self.scan_finished.until_true(|| self.try_start_scan()).await;
+            let running = Arc::clone(&self.running_scans);
+            let finished = self.scan_finished.clone();
+            let scan = move || {
+                job();
+                *running.lock() -= 1;
+                finished.notify();
+            };
+            self.submit_job(Box::new(scan)).await;
+        })
+    }
+
+    fn try_start_scan(&self) -> bool {
+        let mut running = self.running_scans.lock();
+        if *running >= MAX_SCANS {
+            return false;
+        }
+        *running += 1;
+        true
     }
 
     pub(crate) fn sleep(&self, duration: Duration) -> Sleep<'_> {
@@ -203,19 +213,12 @@ impl Executor {
     }
 
     /// Returns the output of `future`, or `None` if `deadline` passes first. The future is polled at least once.
-    pub(crate) async fn timeout_at<T>(&self, deadline: MonotonicTime, future: impl Future<Output = T>) -> Option<T> {
-        let mut future = pin!(future);
-        let mut timeout = self.sleep_until(deadline);
-        poll_fn(|context| {
-            if let Poll::Ready(output) = future.as_mut().poll(context) {
-                return Poll::Ready(Some(output));
-            }
-            match Pin::new(&mut timeout).poll(context) {
-                Poll::Ready(()) => Poll::Ready(None),
-                Poll::Pending => Poll::Pending,
-            }
-        })
-        .await
+    pub(crate) async fn timeout_at<T>(
+        &self,
+        deadline: MonotonicTime,
+        future: impl Future<Output = T> + Send,
+    ) -> Option<T> {
+        Timeout { future: pin!(future), sleep: self.sleep_until(deadline) }.await
     }
 
     /// Calls `wake_tasks`, then polls the ready tasks on this thread unless another thread is doing so. This saves
@@ -339,7 +342,7 @@ impl fmt::Debug for Executor {
 pub(crate) struct Task<T> {
     executor: Weak<Executor>,
     id: u64,
-    output: Arc<TaskOutput<T>>,
+    output: Arc<Completion<T>>,
 }
 
 impl<T> Task<T> {
@@ -350,7 +353,7 @@ impl<T> Task<T> {
 
     /// Takes the output if the task has finished.
     pub(crate) fn try_take(&self) -> Option<T> {
-        self.output.state.lock().value.take()
+        self.output.try_take()
     }
 }
 
@@ -376,37 +379,54 @@ impl<T> fmt::Debug for Task<T> {
     }
 }
 
-/// A task's output, and the waker of the future that waits for it.
-pub(crate) struct TaskOutput<T> {
-    state: Mutex<OutputState<T>>,
+/// A future that passes a job to the blocking pool when it is first polled, and resolves to the job's output.
+#[must_use]
+pub(crate) struct BlockingCall<'a, T> {
+    /// `None` once the job has been passed on.
+    submission: Option<BoxFuture<'a, ()>>,
+    output: Arc<Completion<T>>,
 }
 
-/// The state is replaced as a whole, so that the previous waker is woken or dropped outside the lock.
-struct OutputState<T> {
-    value: Option<T>,
-    waker: Option<Waker>,
+impl<'a, T: Send + 'static> BlockingCall<'a, T> {
+    fn new(
+        executor: &'a Executor,
+        submit: fn(&Executor, BlockingJob) -> BoxFuture<'_, ()>,
+        work: Box<dyn FnOnce() -> T + Send>,
+    ) -> Self {
+        let output = Arc::new(Completion::new());
+        let sender = Arc::clone(&output);
+        let job = Box::new(move || sender.complete(work()));
+        Self { submission: Some(submit(executor, job)), output }
+    }
 }
 
-impl<T> TaskOutput<T> {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(OutputState { value: None, waker: None }) })
-    }
+impl<T> Future for BlockingCall<'_, T> {
+    type Output = T;
 
-    pub(crate) fn set(&self, value: T) {
-        let finished = OutputState { value: Some(value), waker: None };
-        let previous = std::mem::replace(&mut *self.state.lock(), finished);
-        if let Some(waker) = previous.waker {
-            waker.wake();
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        if let Some(submission) = &mut self.submission {
+            ready!(submission.as_mut().poll(context));
+            self.submission = None;
         }
+        self.output.poll(context)
     }
+}
 
-    pub(crate) fn poll(&self, context: &Context<'_>) -> Poll<T> {
-        let waiting = OutputState { value: None, waker: Some(context.waker().clone()) };
-        let previous = std::mem::replace(&mut *self.state.lock(), waiting);
-        match previous.value {
-            Some(value) => Poll::Ready(value),
-            None => Poll::Pending,
+/// The body of [`Executor::timeout_at`].
+struct Timeout<'a, T> {
+    future: PinnedFuture<'a, T>,
+    sleep: Sleep<'a>,
+}
+
+impl<T> Future for Timeout<'_, T> {
+    type Output = Option<T>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        if let Poll::Ready(output) = self.future.as_mut().poll(context) {
+            return Poll::Ready(Some(output));
         }
+        ready!(Pin::new(&mut self.sleep).poll(context));
+        Poll::Ready(None)
     }
 }
 
@@ -463,29 +483,71 @@ pub(crate) async fn yield_now() {
 }
 
 /// Returns the output of the future that finishes first, preferring `first`, and drops the other.
-pub(crate) async fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
-    let mut first = pin!(first);
-    let mut second = pin!(second);
-    poll_fn(|context| match first.as_mut().poll(context) {
-        Poll::Ready(output) => Poll::Ready(output),
-        Poll::Pending => second.as_mut().poll(context),
-    })
-    .await
+pub(crate) async fn race<T>(first: impl Future<Output = T> + Send, second: impl Future<Output = T> + Send) -> T {
+    Race { first: pin!(first), second: pin!(second) }.await
+}
+
+struct Race<'a, T> {
+    first: PinnedFuture<'a, T>,
+    second: PinnedFuture<'a, T>,
+}
+
+impl<T> Future for Race<'_, T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        match self.first.as_mut().poll(context) {
+            Poll::Ready(output) => Poll::Ready(output),
+            Poll::Pending => self.second.as_mut().poll(context),
+        }
+    }
 }
 
 /// Runs the futures concurrently and returns their outputs in order.
-pub(crate) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
-    let mut slots: Vec<_> = futures.into_iter().map(|future| (Box::pin(future), None)).collect();
-    poll_fn(|context| {
-        for (future, output) in slots.iter_mut().filter(|(_, output)| output.is_none()) {
-            if let Poll::Ready(value) = future.as_mut().poll(context) {
-                *output = Some(value);
+pub(crate) fn join_all<T>(futures: Vec<BoxFuture<'_, T>>) -> JoinAll<'_, T> {
+    let mut outputs = Vec::with_capacity(futures.len());
+    for _ in 0..futures.len() {
+        outputs.push(None);
+    }
+    JoinAll { futures, outputs }
+}
+
+/// The future of [`join_all`].
+#[must_use]
+pub(crate) struct JoinAll<'a, T> {
+    futures: Vec<BoxFuture<'a, T>>,
+    /// The output of each future that has finished.
+    outputs: Vec<Option<T>>,
+}
+
+impl<T> Unpin for JoinAll<'_, T> {}
+
+impl<T> Future for JoinAll<'_, T> {
+    type Output = Vec<T>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Vec<T>> {
+        let this = self.get_mut();
+        let mut is_pending = false;
+        for index in 0..this.futures.len() {
+            if this.outputs[index].is_some() {
+                continue;
+            }
+            match this.futures[index].as_mut().poll(context) {
+                Poll::Ready(output) => this.outputs[index] = Some(output),
+                Poll::Pending => is_pending = true,
             }
         }
-        if slots.iter().all(|(_, output)| output.is_some()) { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-    slots.into_iter().filter_map(|(_, output)| output).collect()
+        if is_pending {
+            return Poll::Pending;
+        }
+        let mut outputs = Vec::with_capacity(this.outputs.len());
+        for output in &mut this.outputs {
+            if let Some(output) = output.take() {
+                outputs.push(output);
+            }
+        }
+        Poll::Ready(outputs)
+    }
 }
 
 /// The tasks that have been woken.

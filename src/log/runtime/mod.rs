@@ -1,4 +1,32 @@
 //! Threads, timers and futures.
+//!
+//! # Waiting
+//!
+//! | Type | Waiter | Waits for |
+//! |---|---|---|
+//! | `Signal` | one thread | a wake-up from any source. Blocked polls, `block_on` and timed threads sleep on one |
+//! | `Event` | threads, signals | a change of atomic state. It takes no lock without waiters, so appends use it |
+//! | `Notify` | futures | a change of any state |
+//! | `Completion` | one thread or future | one value: a reply, or the output of a task or job |
+//! | `GroupCommit` | threads | an fsync, which one of the waiters performs |
+//!
+//! All but `Completion` are in `util::sync`. Channels carry queued work to threads. `Spinner` and `ThreadWait` never
+//! block: the first polls briefly before a wait, and the second rejects a wait that would deadlock.
+//!
+//! # Background work
+//!
+//! The kinds differ in what they may block on. [`scheduler`] lists the threads.
+//!
+//! | Kind | May block on | Used for |
+//! |---|---|---|
+//! | control task | nothing | futures that must continue while the disk stalls: heartbeats and the quorum |
+//! | `Task` | an append | all other futures, such as requests to other nodes |
+//! | blocking job | the disk | the slow steps of a task. A *scan* is a job of which only a few run at once |
+//! | `ScheduledTask` | an append | deadlines: linger times, group heartbeats and the coordinators' timers |
+//! | slow `ScheduledTask` | callbacks | lag monitors, each on its own thread |
+//! | `Worker` | the disk | maintenance and compaction, each on its own thread |
+//! | `FlushQueue` entry | an fsync | syncs that no caller waits for |
+//! | `ClientThread` job | anything | one client's callbacks, and the blocking calls behind its futures |
 
 pub(crate) mod background_errors;
 pub(crate) mod backoff;

@@ -27,13 +27,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::thread::{JoinHandle, ThreadId};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-
 use super::client_tasks::ClientTasks;
+use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::scheduled_task::ScheduledTask;
@@ -131,8 +130,8 @@ struct Threads {
     handles: Vec<JoinHandle<()>>,
     /// Unlike the handles, the ids remain available while the threads are being joined.
     ids: Vec<ThreadId>,
-    /// Dropping this stops the worker threads.
-    stop_sender: Option<Sender<()>>,
+    /// Each signal stops one thread that runs at intervals.
+    stop_signals: Vec<Arc<Signal>>,
 }
 
 impl Scheduler {
@@ -150,7 +149,7 @@ impl Scheduler {
                 }
             }
         });
-        if env.cluster().is_some() && background_threads {
+        if env.appends_on_executor() && background_threads {
             executor.enable_control_queue();
         }
         Self {
@@ -227,14 +226,13 @@ impl Scheduler {
         &self.executor
     }
 
-    /// In a cluster, lets all tasks finish the work that needs other nodes. They do so concurrently, so that an
+    /// Gives all tasks `timeout` to finish the work that needs other nodes. They do so concurrently, so that an
     /// unreachable node does not use up the time of unrelated clients.
-    pub(crate) fn drain(self: &Arc<Self>) {
+    pub(crate) fn drain(self: &Arc<Self>, timeout: Duration) {
         if self.env.check_open().is_err() {
             return;
         }
-        let Some(cluster) = self.env.cluster() else { return };
-        let deadline = self.executor.now().after(cluster.shutdown_timeout);
+        let deadline = self.executor.now().after(timeout);
         let tasks: Vec<_> = self.client_tasks.all().into_iter().chain(self.coordinators()).collect();
         let drained = join_all(tasks.iter().map(|task| task.drain()).collect());
         // The shutdown continues even if the tasks time out or the node fails meanwhile.
@@ -374,16 +372,25 @@ impl Scheduler {
     }
 
     fn block_on_pinned<T>(self: &Arc<Self>, mut future: Pin<&mut (dyn Future<Output = T> + '_)>) -> Result<T> {
+        let mut output = None;
+        self.poll_until_ready(&mut |context| {
+            output = Some(ready!(future.as_mut().poll(context)));
+            Poll::Ready(())
+        })?;
+        Ok(output.expect("the future has finished"))
+    }
+
+    fn poll_until_ready(self: &Arc<Self>, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) -> Result<()> {
         // Local requests usually finish without waiting.
-        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return Ok(output);
+        if poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+            return Ok(());
         }
         let signal = sync::Arc::new(Signal::new());
         let waker = signal_waker(&signal);
         let _listener = self.listen(&signal);
         loop {
-            if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-                return Ok(output);
+            if poll(&mut Context::from_waker(&waker)).is_ready() {
+                return Ok(());
             }
             self.env.check_open()?;
             if self.background_threads && self.spin_until_raised(&signal) {
@@ -438,25 +445,41 @@ impl Scheduler {
     /// Applies `operation` to each item and returns the results in order. Runs in parallel only if background threads
     /// are enabled.
     pub(crate) fn parallel_map<T: Sync, R: Send>(&self, items: &[T], operation: impl Fn(&T) -> R + Sync) -> Vec<R> {
+        self.map_indexes(items.len(), &|index| operation(&items[index]))
+    }
+
+    fn map_indexes<R: Send>(&self, count: usize, operation: &(dyn Fn(usize) -> R + Sync)) -> Vec<R> {
+        let mut slots = Vec::with_capacity(count);
+        for _ in 0..count {
+            slots.push(Completion::new());
+        }
+        self.for_each_index(count, &|index| slots[index].complete(operation(index)));
+        let mut results = Vec::with_capacity(count);
+        for slot in &slots {
+            results.push(slot.wait());
+        }
+        results
+    }
+
+    fn for_each_index(&self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // The work mostly waits for syncs, so use more threads than cores, but no more than one for every 8 items.
-        let threads = (cores * 4).min(items.len().div_ceil(8));
+        let threads = (cores * 4).min(count.div_ceil(8));
         if threads <= 1 || !self.background_threads {
-            return items.iter().map(operation).collect();
+            (0..count).for_each(operation);
+            return;
         }
-        let operation = &operation;
-        let chunk_size = items.len().div_ceil(threads);
+        let chunk_size = count.div_ceil(threads);
         std::thread::scope(|scope| {
             let mut handles = Vec::new();
-            for chunk in items.chunks(chunk_size) {
-                handles.push(scope.spawn(move || chunk.iter().map(operation).collect::<Vec<R>>()));
+            for start in (0..count).step_by(chunk_size) {
+                let chunk = start..count.min(start + chunk_size);
+                handles.push(scope.spawn(move || chunk.for_each(operation)));
             }
-            let mut results = Vec::new();
             for handle in handles {
-                results.extend(handle.join().expect("partition worker thread panicked"));
+                handle.join().expect("partition worker thread panicked");
             }
-            results
-        })
+        });
     }
 
     fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
@@ -523,9 +546,9 @@ impl Scheduler {
 
     /// Runs the control tasks that other threads have left waiting, and receives frames while the network thread is
     /// stuck in a task.
-    fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Receiver<()>) {
+    fn standby_loop(&self, network: &dyn NetworkPoller, stop: &Signal) {
         let mut previous_dispatch = None;
-        while stop.recv_timeout(STANDBY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while !stop.wait(STANDBY_INTERVAL) {
             self.executor.run_control_tasks();
             if let Some(dispatch) = previous_dispatch {
                 // The network thread is stuck if it is still in the same dispatch as one interval ago.
@@ -559,17 +582,15 @@ impl Scheduler {
             })?;
         }
         self.spawn("taffrail-timer", Self::timer_loop)?;
-        let (stop_sender, stop_receiver) = bounded(0);
-        self.threads.lock().stop_sender = Some(stop_sender);
         if let Some(network) = self.network() {
-            let stop_receiver = stop_receiver.clone();
-            self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop_receiver))?;
+            let stop = self.new_stop_signal();
+            self.spawn("taffrail-standby", move |scheduler| scheduler.standby_loop(&*network, &stop))?;
         }
         for worker in tasks.workers.iter().filter_map(Weak::upgrade) {
-            let stop_receiver = stop_receiver.clone();
+            let stop = self.new_stop_signal();
             self.spawn(worker.thread_name(), move |scheduler| {
                 let clock = &**scheduler.env.clock();
-                while stop_receiver.recv_timeout(worker.sleep_duration(clock)) == Err(RecvTimeoutError::Timeout) {
+                while !stop.wait(worker.sleep_duration(clock)) {
                     worker.run(clock.now());
                 }
             })?;
@@ -577,7 +598,17 @@ impl Scheduler {
         Ok(())
     }
 
+    fn new_stop_signal(&self) -> Arc<Signal> {
+        let signal = Arc::new(Signal::new());
+        self.threads.lock().stop_signals.push(Arc::clone(&signal));
+        signal
+    }
+
     fn spawn(self: &Arc<Self>, name: &str, run: impl FnOnce(&Self) + Send + 'static) -> Result<()> {
+        self.spawn_boxed(name, Box::new(run))
+    }
+
+    fn spawn_boxed(self: &Arc<Self>, name: &str, run: Box<dyn FnOnce(&Self) + Send>) -> Result<()> {
         let scheduler = Arc::clone(self);
         // Lock first, so that the new thread is known as a background thread from its start.
         let threads = &mut *self.threads.lock();
@@ -606,7 +637,9 @@ impl Scheduler {
         let Some(tasks) = self.node_tasks.get() else { return };
         let handles = {
             let mut threads = self.threads.lock();
-            threads.stop_sender = None;
+            for signal in &threads.stop_signals {
+                signal.raise();
+            }
             std::mem::take(&mut threads.handles)
         };
         for _ in 0..FLUSH_THREADS {

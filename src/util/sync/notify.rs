@@ -1,8 +1,8 @@
 //! Wakes futures that wait for a condition.
 
-use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 
 use super::{Mutex, Signal};
 use crate::util::collections::SortedMap;
@@ -38,28 +38,92 @@ impl Notify {
         NotifyGuard { notify: self.clone(), key }
     }
 
-    /// Calls `check` now and after every notification, until it returns `Some`.
-    pub(crate) async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
-        if let Some(value) = check() {
-            return value;
-        }
-        let mut subscription: Option<Subscription> = None;
-        poll_fn(|context| {
-            let waker = context.waker();
-            let is_subscribed = subscription.as_ref().is_some_and(|current| current.waker.will_wake(waker));
-            if !is_subscribed {
-                subscription = Some(Subscription { waker: waker.clone(), _guard: self.subscribe(waker.clone()) });
-            }
-            match check() {
-                Some(value) => Poll::Ready(value),
-                None => Poll::Pending,
-            }
-        })
-        .await
+    /// Like [`Self::until`], for a condition without a value.
+    pub(crate) fn until_true<F: FnMut() -> bool>(&self, condition: F) -> UntilTrue<'_, F> {
+        UntilTrue { waiter: Waiter { notify: self, subscription: None }, condition }
+    }
+
+    /// Calls `check` when first polled and after every notification, until it returns `Some`.
+    pub(crate) fn until<T, F: FnMut() -> Option<T>>(&self, check: F) -> Until<'_, F> {
+        Until { waiter: Waiter { notify: self, subscription: None }, check }
     }
 }
 
-/// The waker that a pending [`Notify::until`] has subscribed.
+/// The future of [`Notify::until`]. An `async fn` would compile a state machine for every caller.
+#[must_use]
+pub(crate) struct Until<'a, F> {
+    waiter: Waiter<'a>,
+    check: F,
+}
+
+impl<F> Unpin for Until<'_, F> {}
+
+impl<T, F: FnMut() -> Option<T>> Future for Until<'_, F> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let this = self.get_mut();
+        this.waiter.poll(context.waker(), &mut this.check)
+    }
+}
+
+/// The future of [`Notify::until_true`].
+#[must_use]
+pub(crate) struct UntilTrue<'a, F> {
+    waiter: Waiter<'a>,
+    condition: F,
+}
+
+impl<F> Unpin for UntilTrue<'_, F> {}
+
+impl<F: FnMut() -> bool> Future for UntilTrue<'_, F> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let this = self.get_mut();
+        this.waiter.poll_condition(context.waker(), &mut this.condition)
+    }
+}
+
+/// Subscribes to a [`Notify`] for as long as a check fails.
+struct Waiter<'a> {
+    notify: &'a Notify,
+    subscription: Option<Subscription>,
+}
+
+impl Waiter<'_> {
+    fn poll<T>(&mut self, waker: &Waker, check: &mut dyn FnMut() -> Option<T>) -> Poll<T> {
+        // Most conditions hold at once, and need no subscription.
+        if self.subscription.is_none()
+            && let Some(value) = check()
+        {
+            return Poll::Ready(value);
+        }
+        self.subscribe(waker);
+        let Some(value) = check() else { return Poll::Pending };
+        self.unsubscribe();
+        Poll::Ready(value)
+    }
+
+    fn poll_condition(&mut self, waker: &Waker, condition: &mut dyn FnMut() -> bool) -> Poll<()> {
+        self.poll(waker, &mut || if condition() { Some(()) } else { None })
+    }
+
+    /// Subscribes `waker` in place of any other.
+    fn subscribe(&mut self, waker: &Waker) {
+        let is_subscribed = self.subscription.as_ref().is_some_and(|current| current.waker.will_wake(waker));
+        if !is_subscribed {
+            let guard = self.notify.subscribe(waker.clone());
+            self.subscription = Some(Subscription { waker: waker.clone(), _guard: guard });
+        }
+    }
+
+    fn unsubscribe(&mut self) {
+        self.subscription = None;
+    }
+}
+
+/// The waker that a [`Waiter`] has subscribed.
 struct Subscription {
     waker: Waker,
     _guard: NotifyGuard,

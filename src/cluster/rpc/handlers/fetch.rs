@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::cluster::rpc::fetch_service::{FetchLimits, FetchService, MAX_PARTITIONS_PER_REQUEST};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{
-    FetchLimits, FetchSpec, LocateSpec, MAX_PARTITIONS_PER_REQUEST, OffsetSpec, PartitionQuery, ReadService,
-};
+use crate::log::fetch::read_service::{FetchSpec, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
@@ -16,7 +15,7 @@ use crate::protocol::{
 use crate::types::{NodeId, Offset, Timestamp};
 
 pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
-    let service = Arc::clone(reads);
+    let service = Arc::new(FetchService::new(reads));
     router.register(move |context, request| fetch(Arc::clone(&service), context.from, request));
     let service = Arc::clone(reads);
     router.register(move |_, request| list_offsets(Arc::clone(&service), request));
@@ -24,7 +23,7 @@ pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
     router.register(move |_, request| partition_stats(Arc::clone(&service), request));
 }
 
-async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -> Result<FetchResponse> {
+async fn fetch(service: Arc<FetchService>, client: NodeId, request: FetchRequest) -> Result<FetchResponse> {
     check_partition_count(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
     if request.replica_state.is_some() || request.session_id != 0 {
         return Err(Error::invalid_request("a consumer's fetch cannot have a replica id or a fetch session"));
@@ -49,7 +48,7 @@ async fn fetch(reads: Arc<ReadService>, client: NodeId, request: FetchRequest) -
     let isolation = request.isolation_level;
     let max_bytes = request.max_bytes as usize;
     let limits = FetchLimits { isolation, max_bytes, max_wait: request.max_wait };
-    let mut results = reads.fetch(client, &queries, limits).await.into_iter();
+    let mut results = service.fetch(client, &queries, limits).await.into_iter();
     let mut responses = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let mut partitions = Vec::with_capacity(topic.partitions.len());
@@ -175,7 +174,10 @@ mod tests {
     fn call<R: Request>(request: &R) -> Result<R::Response> {
         let node = Node::new(Arc::new(ManualClock::default()));
         let router = new_router(&node);
-        register(&router, node.partitions().local());
+        let scheduler = node.scheduler();
+        let reads =
+            ReadService::new(scheduler.env(), scheduler.executor(), node.log_manager().topics(), node.controller());
+        register(&router, &Arc::new(reads));
         node.scheduler().block_on(router.call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
     }
 

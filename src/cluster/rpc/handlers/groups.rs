@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use crate::cluster::rpc::group_messages::{self as messages, only_group};
 use crate::cluster::rpc::router::Router;
 use crate::error::Result;
 use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
-use crate::log::group::messages::{self as messages, only_group};
 use crate::log::group::state_machine::{Command, Epoch, MemberIdentity};
 use crate::log::state_machine::ProducerIdentity;
 use crate::protocol::{

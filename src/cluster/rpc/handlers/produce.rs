@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use crate::clock::MonotonicTime;
 use crate::cluster::clients::produce::MAX_REQUEST_BATCHES;
+use crate::cluster::rpc::appender::{AppendOptions, Attempt, LeaderAppender};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::state_machine::is_internal;
-use crate::log::produce::{Acknowledgement, AppendOptions, Attempt, LeaderAppender};
+use crate::log::produce::Acknowledgement;
 use crate::log::runtime::executor::Executor;
 use crate::protocol::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,

@@ -22,7 +22,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, Digest};
 
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
-use crate::protocol::Encoded;
+use crate::protocol::{Encoded, Request};
 
 pub(super) const VERSION: u16 = 1;
 /// The limit on one node's outstanding calls to another, over all API keys.
@@ -118,10 +118,16 @@ pub(super) struct Window {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct RawRequest {
+pub(crate) struct RawRequest {
     pub(super) api_key: i16,
     pub(super) api_version: i16,
     pub(super) payload: Encoded,
+}
+
+impl RawRequest {
+    pub(crate) fn new<R: Request>(request: &R) -> Self {
+        Self { api_key: R::API_KEY, api_version: R::VERSION, payload: request.encode() }
+    }
 }
 
 /// An encoded response, or an encoded error.

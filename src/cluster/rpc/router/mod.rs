@@ -29,6 +29,7 @@ mod inbound;
 mod outbound;
 #[cfg(all(test, not(loom)))]
 mod tests;
+mod typed;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -37,10 +38,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use self::envelope::{
-    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawRequest, RawResponse, Reply, VERSION, payload_len,
+    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSION, payload_len,
 };
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
+use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
 use crate::cluster::transport::Transport;
 use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
@@ -50,10 +52,13 @@ use crate::log::runtime::backoff::Backoff;
 use crate::log::runtime::environment::{Environment, mix_seed};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::runtime::scheduler::NetworkPoller;
-use crate::protocol::{Encoded, Message, Request, decode_error, encode_error};
+use crate::protocol::{DecodeError, Encoded, Request, decode_error, encode_error};
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, Notify};
+
+pub(crate) use self::envelope::RawRequest;
+pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
 /// The interval at which expired responses are removed from the cache.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,7 +94,9 @@ pub(crate) struct RequestContext {
 }
 
 /// Decodes a request and starts to handle it. Fails if the request is malformed.
-type Handler = Arc<dyn Fn(RequestContext, Encoded) -> Result<BoxFuture<'static, Result<Encoded>>> + Send + Sync>;
+type HandlerFn = dyn Fn(RequestContext, &Encoded) -> std::result::Result<Handling, DecodeError> + Send + Sync;
+type Handler = Arc<HandlerFn>;
+type Handling = BoxFuture<'static, Result<Encoded>>;
 
 impl Router {
     pub(crate) fn new(env: Arc<Environment>, executor: Arc<Executor>, transport: Arc<dyn Transport>) -> Arc<Self> {
@@ -120,16 +127,20 @@ impl Router {
     where
         F: Future<Output = Result<R::Response>> + Send + 'static,
     {
-        let handler: Handler = Arc::new(move |context, payload| {
-            let request = R::decode(context.from, &payload.body, &payload.error_details)?;
-            let handling = handler(context, request);
-            Ok(Box::pin(async move {
-                let response = handling.await?;
-                Ok(response.encode())
-            }))
-        });
-        let previous = self.handlers.lock().insert((R::API_KEY, R::VERSION), handler);
-        debug_assert!(previous.is_none(), "API key {} has two handlers", R::API_KEY);
+        self.insert_handler(
+            R::API_KEY,
+            R::VERSION,
+            Box::new(move |context, payload| {
+                let request = R::decode(context.from, &payload.body, &payload.error_details)?;
+                let handling: BoxFuture<'static, _> = Box::pin(handler(context, request));
+                Ok(Box::pin(EncodeResponse(handling)))
+            }),
+        );
+    }
+
+    fn insert_handler(&self, api_key: i16, version: i16, handler: Box<HandlerFn>) {
+        let previous = self.handlers.lock().insert((api_key, version), Arc::from(handler));
+        debug_assert!(previous.is_none(), "API key {api_key} has two handlers");
     }
 
     /// Like [`Self::register`], for a handler that must keep running while other tasks wait for the disk. It runs as a
@@ -146,15 +157,8 @@ impl Router {
 
     /// Sends `request` to a node, which may be this one, and returns the response. Dropping the future abandons the
     /// call.
-    pub(crate) async fn call<R: Request>(
-        &self,
-        to: NodeId,
-        request: &R,
-        deadline: MonotonicTime,
-    ) -> Result<R::Response> {
-        let request = RawRequest { api_key: R::API_KEY, api_version: R::VERSION, payload: request.encode() };
-        let response = self.call_raw(to, request, deadline).await?;
-        R::Response::decode(to, &response.body, &response.error_details).map_err(|error| self.malformed(error.into()))
+    pub(crate) fn call<R: Request>(&self, to: NodeId, request: &R, deadline: MonotonicTime) -> Call<'_, R::Response> {
+        Call::new(self, self.call_raw(to, RawRequest::new(request), deadline))
     }
 
     /// Runs a [`LeaderCall`] with this node's backoff.
@@ -200,37 +204,41 @@ impl Router {
         self.transport.close();
     }
 
-    fn call_raw(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> BoxFuture<'_, Result<Encoded>> {
+    /// Like [`Self::call`], for an encoded request and response.
+    pub(crate) fn call_raw(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> RawCall<'_> {
         Box::pin(async move {
-            self.env.check_open()?;
-            check_size(&request.payload)?;
-            if to == self.env.node_id() {
-                let handler = self.handler(&request)?;
-                return self.run_handler(&handler, RequestContext { from: to, deadline }, request.payload).await;
-            }
-            match self.exchange(to, &request, deadline).await {
-                Outcome::Response(Ok(response)) => Ok(response),
-                Outcome::Response(Err(bytes)) => match decode_error(to, &bytes) {
-                    Ok(remote_error) => Err(remote_error),
-                    Err(error) => Err(self.malformed(error.into())),
-                },
-                Outcome::Unknown => {
-                    self.env.check_open()?;
-                    Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
-                }
-                Outcome::Rejected { version: VERSION, cluster_id } => {
-                    Err(Error::Data(DataError::InconsistentClusterId {
-                        path: self.env.directory().to_owned(),
-                        found: format!("cluster {}", self.cluster_id()),
-                        expected: format!("cluster {cluster_id} (from node {to})"),
-                    }))
-                }
-                Outcome::Rejected { version, .. } => Err(Error::Cluster(ClusterError::UnsupportedProtocol {
-                    node: to,
-                    feature: format!("protocol version {VERSION} (it uses version {version})"),
-                })),
-            }
+            let payload = self.response_payload(to, request, deadline).await?;
+            Ok(ReceivedResponse { from: to, payload })
         })
+    }
+
+    async fn response_payload(&self, to: NodeId, request: RawRequest, deadline: MonotonicTime) -> Result<Encoded> {
+        self.env.check_open()?;
+        check_size(&request.payload)?;
+        if to == self.env.node_id() {
+            let handler = self.handler(&request)?;
+            return self.run_handler(&handler, RequestContext { from: to, deadline }, request.payload).await;
+        }
+        match self.exchange(to, &request, deadline).await {
+            Outcome::Response(Ok(response)) => Ok(response),
+            Outcome::Response(Err(bytes)) => match decode_error(to, &bytes) {
+                Ok(remote_error) => Err(remote_error),
+                Err(error) => Err(self.malformed(error.into())),
+            },
+            Outcome::Unknown => {
+                self.env.check_open()?;
+                Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
+            }
+            Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::Data(DataError::InconsistentClusterId {
+                path: self.env.directory().to_owned(),
+                found: format!("cluster {}", self.cluster_id()),
+                expected: format!("cluster {cluster_id} (from node {to})"),
+            })),
+            Outcome::Rejected { version, .. } => Err(Error::Cluster(ClusterError::UnsupportedProtocol {
+                node: to,
+                feature: format!("protocol version {VERSION} (it uses version {version})"),
+            })),
+        }
     }
 
     /// Sends a request once the limit on outstanding calls allows it, then probes until there is an outcome.
@@ -361,7 +369,8 @@ impl Router {
     }
 
     async fn run_handler(&self, handler: &Handler, context: RequestContext, payload: Encoded) -> Result<Encoded> {
-        let handling = handler(context, payload).map_err(|error| self.malformed(error))?;
+        let handling = handler(context, &payload).map_err(|error| self.malformed(error.into()))?;
+        drop(payload);
         let Some(result) = self.executor.timeout_at(context.deadline, handling).await else {
             return Err(Error::Cluster(ClusterError::RequestTimedOut { node: self.env.node_id() }));
         };

@@ -1,17 +1,15 @@
-//! Serves clients' reads from the partitions that this node leads: fetches, offset lookups and statistics. As an
-//! in-sync follower, this node serves only the fetches that ask for a follower.
+//! Serves clients' reads from the partitions that this node leads: offset lookups and statistics.
 //!
 //! A leader does not learn at once that it has been replaced. The records that it returns are still committed, but its
 //! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
 //! leadership, from its followers' fetches or the controller's metadata.
 
-mod fetch;
 mod stats;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::fetch::ParkedFetches;
+use crate::config::ClusterConfig;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::manager::retention_loss::LossHistory;
@@ -19,14 +17,12 @@ use crate::log::metadata::controller_client::ControllerClient;
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
-use crate::partition::{Partition, RawFetch};
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, Timestamp, TopicId};
+use crate::partition::Partition;
+use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicId};
 use crate::util::mutants;
 
-pub(crate) use fetch::{FetchLimits, MAX_FETCH_BYTES, has_progress_or_error};
 pub(crate) use stats::{LeaderStats, LocateSpec};
 
-pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
 /// The extra time allowed for network delays while this node confirms its leadership.
 const CONFIRMATION_MARGIN: Duration = Duration::from_millis(750);
 
@@ -52,24 +48,13 @@ impl<T> PartitionQuery<T> {
         Ok(replica)
     }
 
-    /// Returns the local replica if it is an in-sync follower that can serve consumers in the expected epoch.
-    fn follower(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
-        let topic = topics.get_by_id(self.topic_id)?;
-        let replica = topic.replica(self.partition)?;
-        if !topic.route(self.partition)?.is_in_sync() {
-            return Err(Error::Cluster(ClusterError::NotLeader { partition: replica.partition().name().clone() }));
-        }
-        replica.check_readable_follower(self.leader_epoch)?;
-        Ok(Arc::clone(replica))
-    }
-
-    fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
+    pub(crate) fn replica(&self, topics: &LocalTopics) -> Result<Arc<Replica>> {
         topics.get_by_id(self.topic_id)?.replica(self.partition).cloned()
     }
 
     /// Calls `read` with the local leader. If `read` fails and the replica is no longer the leader, returns the
     /// leadership error instead.
-    fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
+    pub(crate) fn read<R>(&self, topics: &LocalTopics, read: impl FnOnce(&Replica) -> Result<R>) -> Result<R> {
         let leader = self.leader(topics)?;
         let result = read(&leader);
         if result.is_err() {
@@ -102,29 +87,32 @@ pub(crate) struct FetchSpec {
 
 /// Serves queries from local and remote clients. Results are in the order of the queries.
 pub(crate) struct ReadService {
-    env: Arc<Environment>,
     executor: Arc<Executor>,
     topics: Arc<LocalTopics>,
     controller: Arc<ControllerClient>,
-    parked: ParkedFetches,
+    /// The longest wait to confirm a leadership, or `None` if leaders never change.
+    confirmation_timeout: Option<Duration>,
     losses: Arc<LossHistory>,
 }
 
 impl ReadService {
     pub(crate) fn new(
-        env: &Arc<Environment>,
+        env: &Environment,
         executor: &Arc<Executor>,
         topics: &Arc<LocalTopics>,
         controller: &Arc<ControllerClient>,
     ) -> Self {
         Self {
-            env: Arc::clone(env),
             executor: Arc::clone(executor),
             topics: Arc::clone(topics),
             controller: Arc::clone(controller),
-            parked: ParkedFetches::default(),
+            confirmation_timeout: env.cluster().map(confirmation_timeout),
             losses: Arc::default(),
         }
+    }
+
+    pub(crate) const fn executor(&self) -> &Arc<Executor> {
+        &self.executor
     }
 
     pub(crate) const fn topics(&self) -> &Arc<LocalTopics> {
@@ -133,23 +121,6 @@ impl ReadService {
 
     pub(crate) const fn losses(&self) -> &Arc<LossHistory> {
         &self.losses
-    }
-
-    /// Reads the partitions, waiting up to `limits.max_wait` for one of them to make progress or fail. Returns fewer
-    /// results than queries if the size limit is reached.
-    pub(crate) async fn fetch(
-        &self,
-        client: NodeId,
-        queries: &[PartitionQuery<FetchSpec>],
-        limits: FetchLimits,
-    ) -> Vec<Result<RawFetch>> {
-        let deadline = self.executor.now().after(limits.max_wait);
-        let results = fetch::read(&self.topics, queries, limits);
-        if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) {
-            return results;
-        }
-        let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;
-        results.unwrap_or_else(|| fetch::read(&self.topics, queries, limits))
     }
 
     pub(crate) async fn list_offsets(
@@ -228,7 +199,7 @@ impl ReadService {
         results: &mut [Result<R>],
         select: impl Fn(&T, &R) -> bool,
     ) {
-        let Some(cluster) = self.env.cluster() else { return };
+        let Some(timeout) = self.confirmation_timeout else { return };
         let mut selected = Vec::new();
         let mut leaders = Vec::new();
         for (query, result) in queries.iter().zip(results) {
@@ -245,10 +216,7 @@ impl ReadService {
             confirmed_at.is_some_and(|confirmed_at| confirmed_at >= read_at)
         };
 
-        // A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
-        // follower may therefore need two long polls to confirm the leadership as of `read_at`.
-        let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
-        let deadline = read_at.after(timeout.min(cluster.request_timeout / 2));
+        let deadline = read_at.after(timeout);
         let all_confirmed = || leaders.iter().all(is_confirmed);
         let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;
 
@@ -264,6 +232,13 @@ impl ReadService {
             }
         }
     }
+}
+
+/// A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
+/// follower may therefore need two long polls to confirm the leadership at the time of a read.
+fn confirmation_timeout(cluster: &ClusterConfig) -> Duration {
+    let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
+    timeout.min(cluster.request_timeout / 2)
 }
 
 fn find_offset(partition: &Partition, spec: OffsetSpec, isolation: IsolationLevel) -> Result<Offset> {

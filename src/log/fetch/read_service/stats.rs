@@ -1,11 +1,8 @@
-//! The statistics that a leader reports about a partition, and their encoding.
-
-use std::time::Duration;
+//! The statistics that a leader reports about a partition.
 
 use crate::error::{Error, Result};
-use crate::log::manager::retention_loss::{RecentLoss, RetentionLoss};
+use crate::log::manager::retention_loss::RecentLoss;
 use crate::partition::{AppendTotals, OffsetLocation, Partition, PartitionStats, ReadOptions};
-use crate::protocol::{LocationData, LossData, PartitionStatsData};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The maximum size of the aborted batches and transaction markers to skip when searching for the next visible record.
@@ -81,102 +78,4 @@ fn next_timestamp(partition: &Partition, mut offset: Offset) -> Option<Timestamp
             return fetched.batches().iter().next_back()?.header().max_timestamp();
         }
     }
-}
-
-impl From<LeaderStats> for PartitionStatsData {
-    fn from(leader: LeaderStats) -> Self {
-        let LeaderStats {
-            stats,
-            appended,
-            leader_epoch,
-            compaction_error,
-            losses,
-            copied_offset,
-            location,
-            next_timestamp,
-        } = leader;
-        let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
-            group,
-            start_offset: loss.offsets.start,
-            end_offset: loss.offsets.end,
-            bytes: loss.bytes,
-            age_ms: to_millis(age),
-        });
-        Self {
-            error: None,
-            leader_epoch,
-            segments: stats.segments,
-            bytes: stats.bytes,
-            pending_delete_bytes: stats.pending_delete_bytes,
-            oldest_pending_delete_ms: stats.oldest_pending_delete.map(to_millis),
-            log_start_offset: stats.log_start_offset,
-            log_end_offset: stats.log_end_offset,
-            high_watermark: stats.high_watermark,
-            synced_offset: stats.synced_offset,
-            appended_records: appended.records,
-            appended_bytes: appended.bytes,
-            compaction_error,
-            losses: losses.collect(),
-            copied_offset,
-            location: LocationData {
-                log_start_offset: location.log_start_offset,
-                last_stable_offset: location.last_stable_offset,
-                high_watermark: location.high_watermark,
-                log_end_offset: location.log_end_offset,
-                truncated_at: location.truncated_at,
-                lag_bytes: location.lag_bytes,
-                bytes_after_segment: location.bytes_after_segment,
-                segment_bytes: location.segment_bytes,
-                segment_max_timestamp: location.segment_max_timestamp,
-                next_timestamp,
-            },
-        }
-    }
-}
-
-impl TryFrom<PartitionStatsData> for LeaderStats {
-    type Error = Error;
-
-    fn try_from(data: PartitionStatsData) -> Result<Self> {
-        if let Some(error) = data.error {
-            return Err(error);
-        }
-        let losses = data.losses.into_iter().map(|LossData { group, start_offset, end_offset, bytes, age_ms }| {
-            let loss = RetentionLoss { offsets: start_offset..end_offset, bytes };
-            RecentLoss { group, loss, age: Duration::from_millis(age_ms) }
-        });
-        Ok(Self {
-            stats: PartitionStats {
-                segments: data.segments,
-                bytes: data.bytes,
-                pending_delete_bytes: data.pending_delete_bytes,
-                oldest_pending_delete: data.oldest_pending_delete_ms.map(Duration::from_millis),
-                log_start_offset: data.log_start_offset,
-                log_end_offset: data.log_end_offset,
-                high_watermark: data.high_watermark,
-                synced_offset: data.synced_offset,
-            },
-            appended: AppendTotals { records: data.appended_records, bytes: data.appended_bytes },
-            leader_epoch: data.leader_epoch,
-            compaction_error: data.compaction_error,
-            copied_offset: data.copied_offset,
-            losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
-            location: OffsetLocation {
-                log_start_offset: data.location.log_start_offset,
-                last_stable_offset: data.location.last_stable_offset,
-                high_watermark: data.location.high_watermark,
-                log_end_offset: data.location.log_end_offset,
-                truncated_at: data.location.truncated_at,
-                lag_bytes: data.location.lag_bytes,
-                bytes_after_segment: data.location.bytes_after_segment,
-                segment_bytes: data.location.segment_bytes,
-                segment_max_timestamp: data.location.segment_max_timestamp,
-            },
-            next_timestamp: data.location.next_timestamp,
-        })
-    }
-}
-
-fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -104,7 +104,7 @@ impl GroupCoordinator {
     /// In a cluster, starts one task per shard once the offsets topic exists. In a standalone log, loads all non-empty
     /// shards and makes the members from the previous run leave.
     pub(crate) fn start(self: &Arc<Self>) {
-        if self.env.cluster().is_some() {
+        if self.env.has_failover() {
             let this = Arc::clone(self);
             self.runtime.start_shards(move |context| {
                 let now = this.env.now();
@@ -139,13 +139,12 @@ impl GroupCoordinator {
         // A fetch of specific partitions comes from a consumer, which must not resume from the offsets of a replaced
         // coordinator, so confirm the leadership first. A fetch of all offsets skips this step, because it is used for
         // monitoring, which tolerates outdated offsets.
-        if self.env.cluster().is_some() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. })
-        {
+        if self.env.has_failover() && matches!(request.command, Command::FetchOffsets { partitions: Some(_), .. }) {
             self.runtime.confirm_leadership(context, received_at).await?;
         }
         let (responder, _) = self.submit_to_shard(context, request)?;
         match self.runtime.complete(context, &responder).await? {
-            Reply::Heartbeat(response) if self.env.cluster().is_some() => {
+            Reply::Heartbeat(response) if self.env.has_failover() => {
                 self.limit_session_timeout(&context.lock(), &group, received_at, response).map(Reply::Heartbeat)
             }
             reply => Ok(reply),

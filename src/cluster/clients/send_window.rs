@@ -19,14 +19,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use super::buffer_pool::Buffer;
-use super::context::ProducerContext;
+use super::produce::{Destination, ProduceClient};
 use crate::clock::MonotonicTime;
+use crate::cluster::rpc::appender::Attempt;
 use crate::error::{ClusterError, DataError, Error, ErrorKind, ProtocolError, RequestError, Result, TransactionError};
 use crate::log::leader::{Leader, is_routing_error};
-use crate::log::produce::{Acknowledgement, Attempt, Destination};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::metadata::producer_ids::ProducerIdManager;
+use crate::log::produce::{Acknowledgement, ClosedBatch, SenderOptions};
 use crate::log::runtime::backoff::Backoff;
-use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
 use crate::types::{Acks, LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence, TopicId, TopicPartition};
 use crate::util::mutants;
@@ -36,12 +39,19 @@ const MAX_IN_FLIGHT: usize = 5;
 /// The number of send rounds after which a poll yields, so that a long backlog does not starve other tasks.
 const MAX_ROUNDS_PER_POLL: usize = 16;
 
-/// Receives the final result of a batch.
-pub(super) type Callback = Box<dyn FnOnce(Result<Acknowledgement>) + Send>;
+/// What the send windows of one producer share.
+pub(crate) struct SendContext {
+    pub(crate) env: Arc<Environment>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) producer_ids: Arc<ProducerIdManager>,
+    pub(crate) client: ProduceClient,
+    pub(crate) options: SenderOptions,
+}
 
 /// The closed batches of one partition that have no final result.
 pub(super) struct SendWindow {
-    context: Arc<ProducerContext>,
+    context: Arc<SendContext>,
     topic_id: TopicId,
     partition: TopicPartition,
     batches: VecDeque<Batch>,
@@ -83,9 +93,8 @@ struct LastAcknowledged {
 }
 
 struct Batch {
-    buffer: Buffer,
+    records: Box<dyn ClosedBatch>,
     deadline: MonotonicTime,
-    on_complete: Callback,
     /// The producer id and epoch under which the batch's sequence was assigned. `None` if it has no sequence.
     producer: Option<ProducerIdentity>,
     is_in_doubt: bool,
@@ -107,27 +116,27 @@ enum Progress {
 }
 
 impl SendWindow {
-    pub(super) fn new(context: &Arc<ProducerContext>, topic_id: TopicId, partition: TopicPartition) -> Self {
+    pub(super) fn new(context: &Arc<SendContext>, topic_id: TopicId, partition: TopicPartition) -> Self {
         Self {
             context: Arc::clone(context),
             topic_id,
             partition,
             batches: VecDeque::new(),
             completed_count: 0,
-            next_sequence: context.producer_id.map(NextSequence::for_new_id),
+            next_sequence: context.options.producer_id.map(NextSequence::for_new_id),
             new_producer_id: None,
             leader: None,
             last_acknowledged: None,
             expired_attempt: None,
-            backoff: context.node.env().backoff(),
+            backoff: context.env.backoff(),
             retry_at: None,
             last_error: None,
         }
     }
 
-    pub(super) fn push(&mut self, buffer: Buffer, deadline: MonotonicTime, on_complete: Callback) {
+    pub(super) fn push(&mut self, records: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
         let progress = Progress::Queued;
-        self.batches.push_back(Batch { buffer, deadline, on_complete, producer: None, is_in_doubt: false, progress });
+        self.batches.push_back(Batch { records, deadline, producer: None, is_in_doubt: false, progress });
     }
 
     /// Returns the number of batches pushed so far.
@@ -156,7 +165,7 @@ impl SendWindow {
 
     /// Makes all progress that is possible now. It must also be called when the metadata changes.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) {
-        let now = self.context.node.clock().monotonic();
+        let now = self.context.executor.now();
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             batch.poll(cx);
         }
@@ -199,8 +208,8 @@ impl SendWindow {
     }
 
     fn find_leader(&self) -> Result<Option<Leader>> {
-        self.context.node.check_open()?;
-        match Leader::find(self.context.node.local_topics(), self.topic_id, self.partition.partition) {
+        self.context.env.check_open()?;
+        match Leader::find(&self.context.topics, self.topic_id, self.partition.partition) {
             Ok(leader) => Ok(Some(leader)),
             Err(Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => Ok(None),
             Err(_) => Err(Error::UnknownTopic { name: self.partition.topic.clone() }),
@@ -229,7 +238,7 @@ impl SendWindow {
                 }
                 Progress::InFlight { .. } => Progress::Queued,
                 // Only the previous leader acknowledged this batch, so the new leader may lack it.
-                Progress::Acknowledged(..) if self.context.config.acks != Acks::All => Progress::Queued,
+                Progress::Acknowledged(..) if self.context.options.acks != Acks::All => Progress::Queued,
                 _ => continue,
             };
             batch.is_in_doubt = true;
@@ -283,7 +292,7 @@ impl SendWindow {
             return error.clone();
         }
         match self.leader {
-            Some(leader) if leader.node == self.context.node.env().node_id() => Error::TimedOut,
+            Some(leader) if leader.node == self.context.env.node_id() => Error::TimedOut,
             Some(leader) => Error::Cluster(ClusterError::RequestTimedOut { node: leader.node }),
             None => Error::Cluster(ClusterError::LeaderNotAvailable { partition: self.partition.clone() }),
         }
@@ -292,7 +301,7 @@ impl SendWindow {
     /// Handles a failed attempt of the head, by either scheduling a retry or failing the batch.
     fn on_rejection(&mut self, error: Error, now: MonotonicTime) {
         let Some(&Batch { producer, is_in_doubt, .. }) = self.batches.front() else { return };
-        let can_renumber = self.context.producer_id.is_some() && !is_in_doubt;
+        let can_renumber = self.context.options.producer_id.is_some() && !is_in_doubt;
         // A retry cannot duplicate a batch that has a sequence, or that was never written.
         let is_retry_safe = producer.is_some() || !is_in_doubt;
         match error {
@@ -336,22 +345,21 @@ impl SendWindow {
     }
 
     fn complete_head(&mut self, result: Result<Acknowledgement>) {
-        let Some(Batch { buffer, on_complete, .. }) = self.batches.pop_front() else { return };
+        let Some(head) = self.batches.pop_front() else { return };
         self.completed_count += 1;
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             if matches!(batch.progress, Progress::AwaitingHead) {
                 batch.progress = Progress::Queued;
             }
         }
-        drop(buffer);
-        on_complete(result);
+        head.records.complete(result);
     }
 
     /// Bumps the producer epoch if `used` is still the current identity. A transactional producer gets its new epoch
     /// from the abort instead.
     fn bump_epoch_if_current(&mut self, used: Option<ProducerIdentity>) {
         let Some(NextSequence { producer: current, .. }) = self.next_sequence else { return };
-        if used != Some(current) || self.context.txn_manager.is_some() {
+        if used != Some(current) || self.context.options.transaction.is_some() {
             return;
         }
         if let Some(next_epoch) = current.epoch.0.checked_add(1) {
@@ -399,7 +407,7 @@ impl SendWindow {
                     is_pipelined,
                     is_retry: batch.is_in_doubt,
                 };
-                let attempt = self.context.send_to_leader(destination, &mut batch.buffer.builder);
+                let attempt = self.context.client.send(destination, batch.records.builder());
                 batch.progress = Progress::InFlight { attempt, epoch: leader.epoch, is_pipelined };
                 batch.poll(cx);
             }
@@ -422,13 +430,13 @@ impl SendWindow {
 
     /// Updates `self.next_sequence` from the open transaction, or with a new producer id if one is needed.
     fn poll_identity(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        if let Some(txn_manager) = &self.context.txn_manager {
-            let producer = txn_manager.prepare_implicit_add()?;
+        if let Some(transaction) = &self.context.options.transaction {
+            let producer = transaction.prepare_send()?;
             let is_current = self.next_sequence.is_some_and(|next| next.producer == producer);
             if !is_current {
                 self.next_sequence = Some(NextSequence::first(producer));
             }
-        } else if self.context.producer_id.is_some() && self.next_sequence.is_none() {
+        } else if self.context.options.producer_id.is_some() && self.next_sequence.is_none() {
             let id = ready!(self.poll_new_producer_id(deadline, cx))?;
             self.next_sequence = Some(NextSequence::for_new_id(id));
         }
@@ -437,10 +445,9 @@ impl SendWindow {
 
     /// Polls the allocation of a new producer id, and starts it first if none is pending.
     fn poll_new_producer_id(&mut self, deadline: MonotonicTime, cx: &mut Context<'_>) -> Poll<Result<ProducerId>> {
-        let node = &self.context.node;
         let allocation = self.new_producer_id.get_or_insert_with(|| {
-            let ids = Arc::clone(node.producer_ids());
-            let task = node.scheduler().executor().spawn(async move { ids.allocate_async(deadline).await });
+            let ids = Arc::clone(&self.context.producer_ids);
+            let task = self.context.executor.spawn(async move { ids.allocate_async(deadline).await });
             Box::pin(task)
         });
         let result = ready!(allocation.as_mut().poll(cx));
@@ -469,9 +476,9 @@ impl Batch {
             return;
         }
         self.producer = Some(next.producer);
-        self.buffer.builder.producer(next.producer.id, next.producer.epoch, next.sequence);
+        self.records.builder().producer(next.producer.id, next.producer.epoch, next.sequence);
         // A batch has fewer than 2^31 records.
-        let record_count = u32::try_from(self.buffer.builder.len()).unwrap_or(u32::MAX);
+        let record_count = u32::try_from(self.records.builder().len()).unwrap_or(u32::MAX);
         next.sequence = next.sequence.plus(record_count);
     }
 
@@ -510,8 +517,8 @@ fn is_retriable(error: &Error) -> bool {
 }
 
 /// Returns `true` if `error` means that the transaction cannot commit, so the batch's outcome no longer matters.
-const fn ends_transaction(context: &ProducerContext, error: &Error) -> bool {
-    context.txn_manager.is_some()
+const fn ends_transaction(context: &SendContext, error: &Error) -> bool {
+    context.options.transaction.is_some()
         && matches!(
             error,
             Error::ProducerFenced { .. }

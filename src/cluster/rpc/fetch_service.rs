@@ -1,21 +1,23 @@
 //! Reads batches for consumers on other nodes, and *parks* a fetch while there is nothing to return: it delays the
-//! response until records arrive.
+//! response until records arrive. As an in-sync follower, this node serves only the fetches that ask for a follower.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use super::{FetchSpec, PartitionQuery};
-use crate::error::Result;
+use crate::error::{ClusterError, Error, Result};
+use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
-use crate::log::runtime::executor::current_waker;
+use crate::log::runtime::executor::{Executor, current_waker};
 use crate::partition::{RawFetch, ReadOptions};
 use crate::types::{IsolationLevel, NodeId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
+pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 100_000;
 /// The size limit of a response, which its last batch can exceed. Kafka: `fetch.max.bytes`.
 pub(crate) const MAX_FETCH_BYTES: usize = 4 << 20;
 /// The maximum number of waiting fetches from one node. It exceeds the router's limit on outstanding calls, so it is
@@ -30,12 +32,53 @@ pub(crate) struct FetchLimits {
     pub(crate) max_wait: Duration,
 }
 
+/// Serves the fetches of consumers. Results are in the order of the queries.
+pub(crate) struct FetchService {
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    parked: ParkedFetches,
+}
+
+impl FetchService {
+    pub(crate) fn new(reads: &ReadService) -> Self {
+        Self {
+            executor: Arc::clone(reads.executor()),
+            topics: Arc::clone(reads.topics()),
+            parked: ParkedFetches::default(),
+        }
+    }
+
+    /// Reads the partitions, waiting up to `limits.max_wait` for one of them to make progress or fail. Returns fewer
+    /// results than queries if the size limit is reached.
+    pub(crate) async fn fetch(
+        &self,
+        client: NodeId,
+        queries: &[PartitionQuery<FetchSpec>],
+        limits: FetchLimits,
+    ) -> Vec<Result<RawFetch>> {
+        let deadline = self.executor.now().after(limits.max_wait);
+        let results = read(&self.topics, queries, limits);
+        if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) {
+            return results;
+        }
+        let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;
+        results.unwrap_or_else(|| read(&self.topics, queries, limits))
+    }
+}
+
+/// Returns the local replica if it is an in-sync follower that can serve consumers in the expected epoch.
+fn follower(query: &PartitionQuery<FetchSpec>, topics: &LocalTopics) -> Result<Arc<Replica>> {
+    let topic = topics.get_by_id(query.topic_id)?;
+    let replica = topic.replica(query.partition)?;
+    if !topic.route(query.partition)?.is_in_sync() {
+        return Err(Error::Cluster(ClusterError::NotLeader { partition: replica.partition().name().clone() }));
+    }
+    replica.check_readable_follower(query.leader_epoch)?;
+    Ok(Arc::clone(replica))
+}
+
 /// Reads the partitions in order until the size limit is reached (KIP-74).
-pub(super) fn read(
-    topics: &LocalTopics,
-    queries: &[PartitionQuery<FetchSpec>],
-    limits: FetchLimits,
-) -> Vec<Result<RawFetch>> {
+fn read(topics: &LocalTopics, queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> Vec<Result<RawFetch>> {
     let mut remaining = limits.max_bytes.clamp(1, MAX_FETCH_BYTES);
     let mut results = Vec::new();
     for query in queries {
@@ -43,7 +86,7 @@ pub(super) fn read(
         let options = ReadOptions::new().isolation_level(limits.isolation).max_bytes(max_bytes.min(remaining));
         let read = |replica: &Replica| replica.partition().read_raw(offset, last_epoch, options);
         let result = if from_follower {
-            query.follower(topics).and_then(|replica| read(&replica))
+            follower(query, topics).and_then(|replica| read(&replica))
         } else {
             query.read(topics, read)
         };
@@ -75,7 +118,7 @@ pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], resul
 /// A consumer abandons its fetch without notice when it seeks or is dropped. To keep such fetches from piling up, the
 /// oldest one from a node is completed early when that node has too many.
 #[derive(Default)]
-pub(super) struct ParkedFetches(Mutex<ParkedState>);
+struct ParkedFetches(Mutex<ParkedState>);
 
 #[derive(Default)]
 struct ParkedState {
@@ -85,7 +128,7 @@ struct ParkedState {
 
 impl ParkedFetches {
     /// Reads again after every change until a partition makes progress or fails.
-    pub(super) async fn wait(
+    async fn wait(
         &self,
         client: NodeId,
         topics: &LocalTopics,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::clock::MonotonicTime;
 use crate::error::{Error, RequestError, Result, TransactionError};
+use crate::log::produce::Acknowledgement;
 use crate::log::replica::Replica;
 use crate::log::runtime::executor::{BoxFuture, Executor};
 use crate::log::state_machine::ProducerIdentity;
@@ -15,7 +16,7 @@ use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
-use crate::types::{Acks, LeaderEpoch, Offset, Sequence, Timestamp, TopicId};
+use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
 ///
@@ -39,27 +40,17 @@ pub(crate) struct AppendOptions {
     pub(crate) deadline: MonotonicTime,
 }
 
-/// The position of an acknowledged batch. For a duplicate, this is the position of the original batch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Acknowledgement {
-    pub(crate) base_offset: Offset,
-    /// The timestamp of all records in the batch, if the topic uses `LogAppendTime`.
-    pub(crate) append_time: Option<Timestamp>,
-}
-
 /// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 impl LeaderAppender {
-    pub(crate) fn new(executor: Arc<Executor>, transactions: Arc<TransactionClient>) -> Self {
-        Self { executor, transactions, decompression_slots: Arc::default() }
-    }
-
-    /// Returns an appender whose batches never make those of this one wait. A node validates the batches of its peers
-    /// on its executor, which must not block behind Kafka clients.
-    #[cfg(feature = "wire")]
-    pub(crate) fn with_own_decompression_slots(&self) -> Self {
-        Self { decompression_slots: Arc::default(), ..self.clone() }
+    /// Creates an appender. Its batches can wait for those of all appenders with the same `decompression_slots`.
+    pub(crate) const fn new(
+        executor: Arc<Executor>,
+        transactions: Arc<TransactionClient>,
+        decompression_slots: Arc<DecompressionSlots>,
+    ) -> Self {
+        Self { executor, transactions, decompression_slots }
     }
 
     /// Appends a batch from a producer on this node. It is copied only if it must wait for the coordinator.

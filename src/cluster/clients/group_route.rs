@@ -1,0 +1,174 @@
+//! Sends group requests to their coordinator, which may be on any node, and retries them until their deadline.
+
+use std::sync::Arc;
+
+use super::groups;
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, Result};
+use crate::log::coordinator::runtime::shard_index;
+use crate::log::coordinator::shard_driver::Responder;
+use crate::log::group::client::{CoordinatorRoute, GroupClient, OnReply, RouteProperties, StartedRequest};
+use crate::log::group::coordinator::{GroupCoordinator, GroupRequest};
+use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatIntent, HeartbeatRequest, Reply};
+use crate::log::leader::Leader;
+use crate::log::manager::local_topics::{LocalTopics, Topic};
+use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::runtime::completion::Completion;
+use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::executor::BoxFuture;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::util::sync::{Mutex, Notify};
+
+/// The route to the group coordinators of a cluster.
+pub(crate) struct ClusterRoute {
+    pub(crate) env: Arc<Environment>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) topics: Arc<LocalTopics>,
+    pub(crate) controller: Arc<ControllerClient>,
+    pub(crate) coordinator: Arc<GroupCoordinator>,
+    pub(crate) leaves: Arc<BackgroundLeaves>,
+}
+
+impl CoordinatorRoute for ClusterRoute {
+    fn properties(&self) -> RouteProperties {
+        RouteProperties { keeps_order: false, waits_for_peers: true, signals_replies: true }
+    }
+
+    fn prepare_write(&self, _client: &GroupClient) -> Result<()> {
+        // The request's task creates the offsets topic.
+        Ok(())
+    }
+
+    fn member_seed(&self, _group: &str, seed: u64) -> u64 {
+        let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
+        mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned())
+    }
+
+    fn begin(
+        &self,
+        client: &Arc<GroupClient>,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+        on_reply: OnReply,
+    ) -> Result<StartedRequest> {
+        let responder = Responder::new(Completion::new());
+        let client = Arc::clone(client);
+        let task_responder = Arc::clone(&responder);
+        let task = self.scheduler.executor().spawn(async move {
+            let reply = client.send(request, deadline).await;
+            task_responder.complete(reply);
+            on_reply(&client);
+        });
+        Ok(StartedRequest { responder, task: Some(task) })
+    }
+
+    fn send<'a>(
+        &'a self,
+        topic: &'a Topic,
+        request: GroupRequest,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Reply>> {
+        Box::pin(async move { self.send_with_retries(topic, &request, deadline).await })
+    }
+
+    fn list_groups<'a>(
+        &'a self,
+        topic: &'a Topic,
+        index: u32,
+        deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>> {
+        let attempt = move |leader: Leader| async move {
+            match leader.replica {
+                Some(_) => self.coordinator.list(index).await,
+                None => groups::list(&self.router, leader.node, index, deadline).await,
+            }
+        };
+        Box::pin(self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt))
+    }
+
+    fn local_group_count(&self, _client: &GroupClient) -> Result<usize> {
+        Ok(self.coordinator.loaded_group_count())
+    }
+
+    fn delete(&self, client: &GroupClient, group: &str, command: Command) -> Result<()> {
+        // A retry fails with `UnknownGroup` if an earlier attempt removed the group, so that error is ignored below. To
+        // still report a group that never existed, check for the group first.
+        let deadline = self.env.api_deadline();
+        self.scheduler.block_on(client.describe_async(group, deadline))??;
+        match self.scheduler.block_on(client.send(command.into(), deadline))? {
+            Ok(_) | Err(Error::UnknownGroup { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn leave_in_background(&self, client: &Arc<GroupClient>, leave: HeartbeatRequest) {
+        let group = leave.group.clone();
+        let leaves = Arc::clone(&self.leaves);
+        leaves.leaving.lock().push(group.clone());
+        let on_reply: OnReply = Box::new(move |_| leaves.on_leave_finished(&group));
+        let started = self.begin(client, leave.into(), self.env.api_deadline(), on_reply);
+        if let Ok(StartedRequest { task: Some(task), .. }) = started {
+            task.detach();
+        }
+    }
+
+    fn leaves_finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.leaves.leave_finished.until_true(|| self.leaves.leaving.lock().is_empty()))
+    }
+}
+
+impl ClusterRoute {
+    async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
+        // A join waits until this node's background leave requests for the same group have finished.
+        if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
+            self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(request.group())).await;
+        }
+        let check_topics = || request.check_topic_ids(|name| Some(self.topics.snapshot().get(name)?.id));
+        if check_topics().is_err() {
+            // Update this node's metadata before rejecting a topic id, because the offsets may come from a consumer on
+            // a node with newer metadata.
+            self.controller.sync_metadata(deadline).await?;
+        }
+        let attempt = |leader: Leader| async move {
+            // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries. The
+            // same error from the coordinator is retried, because its metadata may be stale.
+            if let Err(error) = check_topics() {
+                return Ok(Err(error));
+            }
+            let request = GroupRequest { coordinator_epoch: Some(leader.epoch), ..request.clone() };
+            let reply = match leader.replica {
+                Some(_) => self.coordinator.handle(request).await?,
+                None => Box::pin(groups::call(&self.router, leader.node, request, deadline)).await?,
+            };
+            Ok(Ok(reply))
+        };
+        let index = shard_index(request.group(), topic.routes.len());
+        self.coordinator.runtime().call_coordinator(topic, index, deadline, attempt).await?
+    }
+}
+
+/// The leave requests that are in flight in the background.
+#[derive(Default)]
+pub(crate) struct BackgroundLeaves {
+    /// The group of each request.
+    leaving: Mutex<Vec<String>>,
+    leave_finished: Notify,
+}
+
+impl BackgroundLeaves {
+    fn on_leave_finished(&self, group: &str) {
+        let mut leaving = self.leaving.lock();
+        if let Some(index) = leaving.iter().position(|other| other == group) {
+            leaving.swap_remove(index);
+        }
+        drop(leaving);
+        self.leave_finished.notify();
+    }
+
+    /// Returns `true` if a background leave request for `group` is in flight.
+    fn is_leaving(&self, group: &str) -> bool {
+        self.leaving.lock().iter().any(|other| other == group)
+    }
+}

@@ -1,0 +1,173 @@
+//! Sends fetches, offset lookups and requests for statistics to the leaders of partitions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::prefetcher::ClusterPrefetcher;
+use super::reads::ReadClient;
+use crate::clock::MonotonicTime;
+use crate::cluster::rpc::fetch_service::MAX_PARTITIONS_PER_REQUEST;
+use crate::config::ClusterConfig;
+use crate::error::{ClusterError, Error, Result};
+use crate::log::fetch::partition_client::{PartitionClient, RetryPolicy};
+use crate::log::fetch::prefetcher::{PrefetchOptions, Prefetcher};
+use crate::log::fetch::read_service::{LeaderStats, LocateSpec, OffsetSpec, PartitionQuery};
+use crate::log::leader::{Leader, is_routing_error};
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::{BoxFuture, Executor, join_all, race};
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
+use crate::util::collections::SortedMap;
+
+/// The timeout of calls with [`RetryPolicy::BestEffort`].
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends queries to one node, and returns one result for each.
+type Attempt<'a, T, R> = dyn Fn(NodeId, Vec<PartitionQuery<T>>) -> BoxFuture<'a, Vec<Result<R>>> + Sync + 'a;
+
+/// A query that has no final result yet.
+#[derive(Clone, Copy)]
+struct PendingQuery<T> {
+    /// The position of the query in the original call.
+    index: usize,
+    query: PartitionQuery<T>,
+}
+
+/// Routes each query to the leader of its partition, and follows leader changes.
+pub(crate) struct ClusterPartitionClient {
+    pub(crate) config: ClusterConfig,
+    pub(crate) env: Arc<Environment>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) reads: Arc<ReadClient>,
+    pub(crate) topics: Arc<LocalTopics>,
+}
+
+impl PartitionClient for ClusterPartitionClient {
+    fn list_offsets<'a>(
+        &'a self,
+        queries: &'a [PartitionQuery<OffsetSpec>],
+        isolation: IsolationLevel,
+    ) -> BoxFuture<'a, Vec<Result<Offset>>> {
+        Box::pin(async move {
+            let attempt: &Attempt<'_, _, _> =
+                &|node, queries| Box::pin(async move { self.reads.list_offsets(node, &queries, isolation).await });
+            self.call_leaders(queries, RetryPolicy::UntilApiTimeout, attempt).await
+        })
+    }
+
+    fn stats<'a>(
+        &'a self,
+        queries: &'a [PartitionQuery<Option<LocateSpec>>],
+        policy: RetryPolicy,
+    ) -> BoxFuture<'a, Vec<Result<LeaderStats>>> {
+        Box::pin(async move {
+            let attempt: &Attempt<'_, _, _> =
+                &|node, queries| Box::pin(async move { self.reads.stats(node, &queries).await });
+            self.call_leaders(queries, policy, attempt).await
+        })
+    }
+
+    fn deadline(&self, policy: RetryPolicy) -> MonotonicTime {
+        let timeout = match policy {
+            RetryPolicy::UntilApiTimeout => self.config.api_timeout,
+            RetryPolicy::BestEffort => self.config.api_timeout.min(BEST_EFFORT_TIMEOUT),
+        };
+        self.executor.now().after(timeout)
+    }
+
+    fn prefetcher(&self, options: PrefetchOptions) -> Option<Box<dyn Prefetcher>> {
+        Some(Box::new(ClusterPrefetcher::new(Arc::clone(&self.reads), &self.config, options)))
+    }
+}
+
+impl ClusterPartitionClient {
+    async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
+        &self,
+        queries: &[PartitionQuery<T>],
+        policy: RetryPolicy,
+        attempt: &Attempt<'_, T, R>,
+    ) -> Vec<Result<R>> {
+        // The queries for each leader are retried separately, so that a node that is down does not delay the others.
+        let mut by_initial_leader: SortedMap<_, Vec<_>> = SortedMap::new();
+        for (index, query) in queries.iter().enumerate() {
+            let leader = self.leader(query).ok().map(|(node, _)| node);
+            by_initial_leader.entry(leader).or_default().push(PendingQuery { index, query: *query });
+        }
+        let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();
+        for entries in by_initial_leader.values() {
+            for chunk in entries.chunks(MAX_PARTITIONS_PER_REQUEST) {
+                calls.push(Box::pin(self.retry(chunk.to_vec(), policy, attempt)));
+            }
+        }
+        let mut results = SortedMap::new();
+        for chunk_results in join_all(calls).await {
+            results.extend(chunk_results);
+        }
+        results.into_values().collect()
+    }
+
+    /// Retries each query until its result is not a [routing error](is_routing_error), or the deadline passes.
+    /// Returns the last result of each query, keyed by its index in the original call.
+    async fn retry<T: Copy + Send + Sync, R: Clone + Send + Sync>(
+        &self,
+        mut pending: Vec<PendingQuery<T>>,
+        policy: RetryPolicy,
+        attempt: &Attempt<'_, T, R>,
+    ) -> SortedMap<usize, Result<R>> {
+        let deadline = self.deadline(policy);
+        let mut backoff = self.env.backoff();
+        let mut results = SortedMap::new();
+        loop {
+            let mut by_leader: SortedMap<NodeId, Vec<PendingQuery<T>>> = SortedMap::new();
+            for PendingQuery { index, mut query } in std::mem::take(&mut pending) {
+                match self.leader(&query) {
+                    Ok((node, epoch)) => {
+                        query.leader_epoch = Some(epoch);
+                        by_leader.entry(node).or_default().push(PendingQuery { index, query });
+                    }
+                    Err(error) => {
+                        if matches!(error, Error::Cluster(ClusterError::LeaderNotAvailable { .. }))
+                            && policy != RetryPolicy::BestEffort
+                        {
+                            pending.push(PendingQuery { index, query });
+                        }
+                        results.insert(index, Err(error));
+                    }
+                }
+            }
+            for (node, entries) in by_leader {
+                let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
+                let abandoned = async {
+                    self.executor.timeout_at(deadline, self.leader_change(&queries)).await;
+                    vec![Err(Error::Cluster(ClusterError::RequestTimedOut { node })); queries.len()]
+                };
+                let attempted = race(attempt(node, queries.clone()), abandoned).await;
+                for (entry, result) in entries.into_iter().zip(attempted) {
+                    if result.as_ref().is_err_and(is_routing_error) {
+                        pending.push(entry);
+                    }
+                    results.insert(entry.index, result);
+                }
+            }
+            let retry_at = self.executor.now().after(backoff.next_delay());
+            if pending.is_empty() || retry_at >= deadline {
+                return results;
+            }
+            self.executor.sleep_until(retry_at).await;
+        }
+    }
+
+    /// Waits until the leader epoch of any query differs from the one in this node's metadata.
+    async fn leader_change<T>(&self, queries: &[PartitionQuery<T>]) {
+        let is_stale = |query: &PartitionQuery<T>| {
+            let current_epoch = self.leader(query).ok().map(|(_, epoch)| epoch);
+            current_epoch != query.leader_epoch
+        };
+        self.topics.changed().until_true(|| queries.iter().any(is_stale)).await;
+    }
+
+    fn leader<T>(&self, query: &PartitionQuery<T>) -> Result<(NodeId, LeaderEpoch)> {
+        let leader = Leader::find(&self.topics, query.topic_id, query.partition)?;
+        Ok((leader.node, leader.epoch))
+    }
+}

@@ -1,0 +1,151 @@
+//! Tells a prefetcher what each assigned partition needs, and buffers the results.
+//!
+//! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
+//! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
+
+use super::position::FetchPosition;
+use super::subscription_state::{Buffered, SubscriptionState, TopicPartitionState};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result};
+use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup};
+use crate::log::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
+use crate::log::leader::is_routing_error;
+use crate::log::manager::local_topics::Target;
+use crate::partition::RawFetch;
+use crate::types::{IsolationLevel, NodeId, Offset};
+
+impl Assignment for SubscriptionState {
+    fn revision(&self) -> u64 {
+        self.revision()
+    }
+
+    fn bump_revision(&mut self) {
+        self.bump_revision();
+    }
+
+    fn partition_count(&self) -> usize {
+        self.len()
+    }
+
+    fn partition(&self, index: usize) -> &dyn AssignedPartition {
+        &self.states()[index]
+    }
+
+    fn partition_mut(&mut self, index: usize) -> &mut dyn AssignedPartition {
+        self.state_mut(index)
+    }
+}
+
+impl AssignedPartition for TopicPartitionState {
+    fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)> {
+        let leader = self.route().ok()?.state.leader?;
+        let prefetch = &self.prefetch;
+        if let Some(query) = self.lookup_query() {
+            return Some((leader, Demand::Lookup { query, is_retry: prefetch.has_lookup_failed }));
+        }
+        let node = match self.follower() {
+            Some(Target::Remote(follower)) => follower,
+            _ => leader,
+        };
+        let demand = if let Some(query) = self.fetch_query(max_bytes) {
+            Demand::Fetch {
+                query,
+                last_served_round: prefetch.last_served_round,
+                can_long_poll: prefetch.can_long_poll,
+            }
+        } else if !self.paused
+            && let Some(Buffered::Ready(result)) = &prefetch.buffered
+        {
+            match result {
+                Ok(fetched) => Demand::Buffered { bytes: fetched.records.len() },
+                Err(_) => Demand::Buffered { bytes: 0 },
+            }
+        } else {
+            Demand::Nothing
+        };
+        Some((node, demand))
+    }
+
+    fn fetch_query(&self, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
+        let is_remote = matches!(self.fetch_target(), Target::Remote(_));
+        if !is_remote || self.paused || self.prefetch.buffered.is_some() {
+            return None;
+        }
+        let position = self.remote_position()?;
+        let spec = FetchSpec {
+            offset: position.offset,
+            last_epoch: position.leader_epoch,
+            max_bytes,
+            from_follower: self.follower().is_some(),
+        };
+        query(self, spec)
+    }
+
+    fn lookup_query(&self) -> Option<PartitionQuery<Lookup>> {
+        let spec = match (&self.prefetch.buffered, self.fetch_position) {
+            // The error may come from a stale leader, whose log is out of date. This lookup detects that case, because a
+            // node returns the latest offset only after confirming that it is still the leader.
+            (Some(Buffered::UnconfirmedError(_)), _) => OffsetSpec::Latest,
+            (None, FetchPosition::AwaitingLookup(spec)) => spec,
+            _ => return None,
+        };
+        query(self, Lookup { spec, id: self.prefetch.lookup_id })
+    }
+
+    fn accept_fetch(
+        &mut self,
+        result: Result<RawFetch>,
+        isolation: IsolationLevel,
+        receive_round: u64,
+        now: MonotonicTime,
+    ) {
+        self.prefetch.can_long_poll = true;
+        match result {
+            Ok(fetched) => {
+                if self.prefetch.use_leader_until.is_some_and(|time| time <= now) {
+                    self.prefetch.use_leader_until = None;
+                }
+                let end = match isolation {
+                    IsolationLevel::ReadCommitted => fetched.last_stable_offset,
+                    IsolationLevel::ReadUncommitted => fetched.high_watermark,
+                };
+                let advanced = self.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
+                if advanced {
+                    self.prefetch.can_long_poll = fetched.next_offset >= end;
+                    self.prefetch.last_served_round = receive_round;
+                }
+                if advanced || self.fetch_position == FetchPosition::Earliest {
+                    self.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
+                }
+            }
+            Err(error) if self.follower().is_some() => self.prefetch.fall_back_to_leader(&error, now),
+            Err(error) if is_routing_error(&error) => {}
+            Err(error) => self.prefetch.buffered = Some(Buffered::error(error)),
+        }
+    }
+
+    fn accept_lookup(&mut self, result: Result<Offset>) {
+        self.prefetch.has_lookup_failed = result.is_err();
+        let offset = match result {
+            Ok(offset) => offset,
+            Err(error) if is_routing_error(&error) => return,
+            Err(error) => {
+                self.prefetch.buffered = Some(Buffered::Ready(Err(error)));
+                return;
+            }
+        };
+        match self.prefetch.buffered.take() {
+            // The log has since grown to include the fetch position, so the error no longer applies.
+            Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
+            // The node is still the leader, which confirms the error.
+            Some(Buffered::UnconfirmedError(error)) => self.prefetch.buffered = Some(Buffered::Ready(Err(error))),
+            _ => self.fetch_position = FetchPosition::At(offset.into()),
+        }
+    }
+}
+
+fn query<T>(state: &TopicPartitionState, spec: T) -> Option<PartitionQuery<T>> {
+    let route = state.route().ok()?;
+    let leader_epoch = Some(route.state.leader_epoch);
+    Some(PartitionQuery { topic_id: state.topic_id(), partition: state.partition_index, leader_epoch, spec })
+}

@@ -1,0 +1,92 @@
+//! The interface through which a consumer fetches from other nodes.
+
+use std::task::Waker;
+
+use super::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
+use crate::clock::MonotonicTime;
+use crate::error::Result;
+use crate::partition::RawFetch;
+use crate::types::{IsolationLevel, NodeId, Offset};
+
+/// Runs one consumer's fetches and offset lookups in the background.
+pub(crate) trait Prefetcher: Send + Sync {
+    /// Stores the results of completed requests in `assignment`, and returns whether there were any. Requests that are
+    /// still in flight wake the idle poll when they complete.
+    fn receive(&mut self, assignment: &mut dyn Assignment) -> bool;
+
+    /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
+    fn send(&mut self, assignment: &dyn Assignment);
+
+    /// Returns when an idle poll must check its partitions even if nothing wakes it. Never later than `deadline`.
+    fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime;
+}
+
+/// Describes the consumer of a [`Prefetcher`].
+pub(crate) struct PrefetchOptions {
+    /// Wakes an idle poll: one that is waiting for records.
+    pub(crate) waker: Waker,
+    pub(crate) isolation: IsolationLevel,
+    pub(crate) max_partition_bytes: usize,
+}
+
+/// The partitions that a consumer reads.
+pub(crate) trait Assignment {
+    /// Returns a counter that changes whenever a partition may need another request.
+    fn revision(&self) -> u64;
+    fn bump_revision(&mut self);
+    fn partition_count(&self) -> usize;
+    fn partition(&self, index: usize) -> &dyn AssignedPartition;
+    fn partition_mut(&mut self, index: usize) -> &mut dyn AssignedPartition;
+}
+
+/// A consumer's position in one partition, and its buffered result.
+pub(crate) trait AssignedPartition {
+    /// Returns the node that serves the partition and what is needed from it, or `None` if there is no leader.
+    fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)>;
+
+    /// Returns the fetch that the partition needs from another node, if any.
+    fn fetch_query(&self, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>>;
+
+    /// Returns the lookup that the partition needs, if any.
+    fn lookup_query(&self) -> Option<PartitionQuery<Lookup>>;
+
+    /// Stores the result of [`Self::fetch_query`].
+    fn accept_fetch(
+        &mut self,
+        result: Result<RawFetch>,
+        isolation: IsolationLevel,
+        receive_round: u64,
+        now: MonotonicTime,
+    );
+
+    /// Stores the result of [`Self::lookup_query`].
+    fn accept_lookup(&mut self, result: Result<Offset>);
+}
+
+/// What a partition needs from the node that serves it.
+pub(crate) enum Demand {
+    Lookup {
+        query: PartitionQuery<Lookup>,
+        is_retry: bool,
+    },
+    Fetch {
+        query: PartitionQuery<FetchSpec>,
+        /// The `receive_round` in which the partition last received records.
+        last_served_round: u64,
+        /// Whether the node had nothing more to return.
+        can_long_poll: bool,
+    },
+    /// No request, until a poll has returned the buffered result. An error has zero bytes.
+    Buffered {
+        bytes: usize,
+    },
+    Nothing,
+}
+
+/// An offset lookup for one partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Lookup {
+    pub(crate) spec: OffsetSpec,
+    /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
+    pub(crate) id: u64,
+}

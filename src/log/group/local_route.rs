@@ -1,0 +1,83 @@
+//! Passes group requests directly to the coordinator on this node.
+
+use std::sync::Arc;
+
+use super::client::{CoordinatorRoute, GroupClient, OnReply, RouteProperties, StartedRequest};
+use super::coordinator::{GroupCoordinator, GroupRequest};
+use crate::clock::MonotonicTime;
+use crate::error::Result;
+use crate::log::group::state_machine::{Command, GroupSummary, HeartbeatRequest, Reply};
+use crate::log::manager::local_topics::Topic;
+use crate::log::runtime::environment::mix_seed;
+use crate::log::runtime::executor::BoxFuture;
+use crate::types::Offset;
+
+/// The route of a standalone log, which coordinates all groups itself.
+pub(crate) struct LocalRoute {
+    pub(crate) coordinator: Arc<GroupCoordinator>,
+}
+
+impl CoordinatorRoute for LocalRoute {
+    fn properties(&self) -> RouteProperties {
+        RouteProperties { keeps_order: true, waits_for_peers: false, signals_replies: false }
+    }
+
+    fn prepare_write(&self, client: &GroupClient) -> Result<()> {
+        client.ensure_offsets_topic()
+    }
+
+    fn member_seed(&self, group: &str, seed: u64) -> u64 {
+        // Mix in the log end offset of the group's partition of the offsets topic. Every join appends records to that
+        // partition, so earlier members used a different value.
+        let end_offset = self.coordinator.log_end_offset(group).unwrap_or(Offset::ZERO);
+        mix_seed(seed, end_offset.0)
+    }
+
+    fn begin(
+        &self,
+        _client: &Arc<GroupClient>,
+        request: GroupRequest,
+        _deadline: MonotonicTime,
+        _on_reply: OnReply,
+    ) -> Result<StartedRequest> {
+        // The coordinator accepts the request even during shutdown.
+        let responder = self.coordinator.submit(request)?;
+        Ok(StartedRequest { responder, task: None })
+    }
+
+    fn send<'a>(
+        &'a self,
+        _topic: &'a Topic,
+        request: GroupRequest,
+        _deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Reply>> {
+        Box::pin(self.coordinator.handle(request))
+    }
+
+    fn list_groups<'a>(
+        &'a self,
+        _topic: &'a Topic,
+        index: u32,
+        _deadline: MonotonicTime,
+    ) -> BoxFuture<'a, Result<Vec<GroupSummary>>> {
+        Box::pin(self.coordinator.list(index))
+    }
+
+    fn local_group_count(&self, client: &GroupClient) -> Result<usize> {
+        Ok(client.list()?.len())
+    }
+
+    fn delete(&self, client: &GroupClient, _group: &str, command: Command) -> Result<()> {
+        client.call(command.into())?;
+        Ok(())
+    }
+
+    fn leave_in_background(&self, _client: &Arc<GroupClient>, leave: HeartbeatRequest) {
+        // After a failure, the member's session expires.
+        let _ = self.coordinator.submit(leave.into());
+    }
+
+    fn leaves_finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}
