@@ -141,7 +141,7 @@ pub mod consumer;
 #[cfg(feature = "log")]
 pub mod lag;
 #[cfg(feature = "log")]
-#[cfg_attr(not(feature = "cluster"), allow(dead_code, unreachable_pub, unused_imports, reason = "used by `cluster`"))]
+#[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by `cluster`"))]
 mod log;
 #[cfg(feature = "log")]
 pub mod producer;

@@ -9,6 +9,7 @@ pub(crate) mod group;
 pub(crate) mod handle;
 pub(crate) mod leader;
 pub(crate) mod manager;
+#[cfg_attr(not(feature = "cluster"), allow(unreachable_pub, unused_imports, reason = "used by `cluster`"))]
 pub(crate) mod metadata;
 pub(crate) mod node;
 pub(crate) mod peers;

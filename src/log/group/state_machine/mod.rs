@@ -106,20 +106,21 @@ use crate::log::state_machine::{
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, TopicPartition};
 
+#[cfg_attr(not(feature = "cluster"), allow(unused_imports, reason = "used by `cluster`"))]
+pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
 #[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use classic::{
     ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
     Protocol, SyncRequest,
 };
-pub(crate) use commits::check_offsets;
 pub(crate) use member::{AssignmentChanges, DEFAULT_MAX_POLL_INTERVAL, MemberConfig, MemberStateMachine};
 pub(crate) use offsets::{CommittedOffsets, OffsetAndMetadata, OffsetCommit};
 pub(crate) use partition_set::PartitionSet;
 pub use protocol::{Assignor, GroupProtocol, GroupState, TransactionOffsets};
 pub(crate) use protocol::{
     ClientHeartbeat, Epoch, GroupSnapshot, GroupSummary, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse,
-    Incarnation, MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase,
-    Subscription, TxnOffsetsStatus,
+    MemberDescription, MemberDetails, MemberIdentity, MemberReport, OffsetsOwner, ReconciliationPhase, Subscription,
+    TxnOffsetsStatus,
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
