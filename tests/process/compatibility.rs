@@ -12,7 +12,7 @@ use taffrail::config::{CleanupPolicy, ClusterConfig, Durability, Retention};
 use taffrail::types::NodeId;
 use taffrail::{Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/log-0.1.tar.gz");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/log-0.1.tar.gz");
 /// The time at which the fixture was written.
 const WRITTEN_AT: Timestamp = Timestamp(1_700_000_000_000);
 

@@ -1,8 +1,9 @@
 //! Checks that the README and the guide match the repository, and runs the program in the README.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::support::child::isolated;
+use crate::support::repository;
 
 /// A copy of the program in the README.
 mod first_program {
@@ -15,13 +16,9 @@ mod first_program {
 
 const README: &str = include_str!("../../README.md");
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
 /// Returns the files with the given extension in a directory of the package.
 fn files_in(directory: &str, extension: &str) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(root().join(directory)).unwrap().map(|entry| entry.unwrap().path());
+    let paths = std::fs::read_dir(repository().join(directory)).unwrap().map(|entry| entry.unwrap().path());
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
 
@@ -72,17 +69,11 @@ fn mentioned_paths(markdown: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn paths_in_readme_and_guide_exist() {
-    // `cargo package` leaves these out.
-    const CHECKOUT_ONLY: [&str; 6] =
-        [".ci/", "fuzz/", "tests/engine/", "tests/interop/", "benches/micro/", "benches/peers"];
-    let is_checkout = root().join(".ci").exists();
     let mut checked = 0;
-    for page in files_in("src/guide", "md").into_iter().chain([root().join("README.md")]) {
+    for page in files_in("src/guide", "md").into_iter().chain([repository().join("README.md")]) {
         for path in mentioned_paths(&std::fs::read_to_string(&page).unwrap()) {
-            if is_checkout || !CHECKOUT_ONLY.iter().any(|prefix| path.starts_with(prefix)) {
-                assert!(root().join(path).exists(), "{} mentions {path}, which does not exist", page.display());
-                checked += 1;
-            }
+            assert!(repository().join(path).exists(), "{} mentions {path}, which does not exist", page.display());
+            checked += 1;
         }
     }
     assert!(checked > 10, "found only {checked} paths");

@@ -9,6 +9,8 @@ use serde_json::Value;
 use taffrail::types::{IsolationLevel, LeaderEpoch};
 use taffrail::{Offset, Partition, ReadOptions, Timestamp};
 
+use super::repository;
+
 /// The path of a broker's bootstrap snapshot in its log directory.
 pub(crate) const BOOTSTRAP_SNAPSHOT: &str = "__cluster_metadata-0/00000000000000000000-0000000000.checkpoint";
 /// The files that `kafka-storage format` writes for broker 1.
@@ -26,7 +28,7 @@ pub(crate) fn format_broker(directory: &Path) {
 }
 
 pub(crate) fn fixture_path() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a")
+    repository().join("tests/data/kafka-partition-a")
 }
 
 fn expected() -> Value {

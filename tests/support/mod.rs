@@ -23,10 +23,17 @@ pub(crate) mod trees;
 pub(crate) mod wal;
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The timeout that turns a hang into a failure. No passing test comes close to it, even on a busy machine.
 pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
+
+/// Returns the root directory of the repository, whichever of its packages the test belongs to.
+pub(crate) fn repository() -> &'static Path {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().find(|directory| directory.join("tests/data").is_dir()).unwrap()
+}
 
 /// Waits for another thread to make `condition` true, and panics after [`WATCHDOG`].
 #[track_caller]

@@ -10,6 +10,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::repository;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(reader_receives_produced_records_in_order, producer_uses_current_topic_config);
@@ -129,7 +130,7 @@ fn reader_receives_produced_records_in_order(mode: Mode) {
 #[test]
 fn broker_topic_is_imported_with_unlimited_retention() {
     let temp_dir = tempfile::tempdir().unwrap();
-    let from = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/kafka-partition-a/orders-0");
+    let from = repository().join("tests/data/kafka-partition-a/orders-0");
     std::fs::create_dir_all(temp_dir.path().join("orders-0")).unwrap();
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();

@@ -1,9 +1,10 @@
 //! Tests how many keys change partition when a topic grows, using real aircraft tail numbers.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use taffrail::producer::{DefaultPartitioner, Partitioner, PartitionerContext};
+
+use crate::support::repository;
 
 fn partition_for(key: &str, partitions: u32) -> u32 {
     let context = PartitionerContext::new("flights", Some(key.as_bytes()), partitions);
@@ -12,7 +13,7 @@ fn partition_for(key: &str, partitions: u32) -> u32 {
 
 #[test]
 fn adding_partitions_moves_documented_number_of_keys() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/data/flights.jsonl");
+    let path = repository().join("examples/data/flights.jsonl");
     let mut aircraft = BTreeSet::new();
     for line in std::fs::read_to_string(path).unwrap().lines() {
         let flight: serde_json::Value = serde_json::from_str(line).unwrap();
