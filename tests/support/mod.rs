@@ -67,3 +67,9 @@ pub(crate) fn seeds() -> Range<u64> {
         seed => seed..seed + 1,
     }
 }
+
+/// Returns the distance between the storage operations at which a slow test injects its fault: `TAFFRAIL_FAULT_STRIDE`,
+/// or 1 to try all of them.
+pub(crate) fn fault_stride() -> usize {
+    usize::try_from(env_count("TAFFRAIL_FAULT_STRIDE", 1)).unwrap()
+}

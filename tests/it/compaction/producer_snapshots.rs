@@ -22,6 +22,7 @@ use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
+use crate::support::fault_stride;
 use crate::support::compacted::*;
 
 fn base_config(durability: Durability) -> PartitionConfig {
@@ -131,7 +132,7 @@ fn completed_transaction_stays_closed_after_interrupted_compaction() {
         let first_operation = storage.operation_count();
         compact(&partition);
         let count = storage.operation_count() - first_operation;
-        for crash_point in 0..=count {
+        for crash_point in (0..=count).step_by(fault_stride()) {
             // Kind 0 is a process crash. The other kinds are power losses.
             let crash_kind = crash_point % 3;
             let (partition, storage, clock) = setup(Durability::Sync, outcome);

@@ -19,8 +19,8 @@ use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
 };
 
+use crate::support::{fault_stride, seeds};
 use crate::support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture};
-use crate::support::seeds;
 use crate::support::trees::{snapshot_directory, snapshot_storage};
 
 const CLUSTER: &str = "ASNFZ4mrze_-3LqYdlQyEA";
@@ -281,7 +281,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
     assert_imported(&before.snapshot(), "no crash");
     // Use 8 seeds per crash point by default, and up to 16 if `TAFFRAIL_SEEDS` is raised.
     let seeds = 1.max(seeds().end.min(4 * seeds().end / 200 + 4)).min(16);
-    for crash_point in 0..operations {
+    for crash_point in (0..operations).step_by(fault_stride()) {
         let crashed = before.snapshot();
         crashed.crash_at(crash_point);
         let result = open_log(&crashed);

@@ -3,6 +3,8 @@
 use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::{Log, TopicConfig};
 
+use crate::support::fault_stride;
+
 fn open(storage: &MemoryStorage) -> taffrail::Result<Log> {
     Log::builder("data").storage(storage.shared()).background_threads(false).seed(1).open()
 }
@@ -15,7 +17,7 @@ fn open_and_create_topic_complete_on_failing_disk() {
     let log = open(&reference).unwrap();
     log.create_topic("orders", TopicConfig::new()).unwrap();
     let mut opened = 0;
-    for first_failure in 0..reference.operation_count() {
+    for first_failure in (0..reference.operation_count()).step_by(fault_stride()) {
         for fault in [Fault::NoSpace, Fault::Io, Fault::SyncFailure, Fault::PermissionDenied] {
             for failure_count in [1, 3, 10, 10_000] {
                 let storage = MemoryStorage::new(first_failure);

@@ -23,8 +23,8 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
+use crate::support::{fault_stride, env_count};
 use crate::support::damage::assert_verifies;
-use crate::support::env_count;
 use crate::support::oracle::{Content, Oracle, read_content};
 
 const DIRECTORY: &str = "data/wal-0";
@@ -170,7 +170,7 @@ fn survives_power_loss_at_every_operation() {
         storage.operation_count()
     };
     assert!(operation_count > 150, "the workload is too short: {operation_count} operations");
-    for operation in 0..operation_count {
+    for operation in (0..operation_count).step_by(fault_stride()) {
         for seed in 0..seed_count {
             let storage = MemoryStorage::new(seed);
             storage.crash_at(operation);
@@ -195,7 +195,7 @@ fn survives_process_crash_at_every_operation() {
         run_workload(&storage, Durability::Os, &mut Oracle::default()).unwrap();
         storage.operation_count()
     };
-    for operation in 0..operation_count {
+    for operation in (0..operation_count).step_by(fault_stride()) {
         let storage = MemoryStorage::new(operation);
         // Failing every later operation simulates a dead process.
         storage.fail_from(operation, Fault::Io);
