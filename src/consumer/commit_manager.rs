@@ -525,7 +525,7 @@ impl CommitRequest {
             let result = self.take_response(blocking)?;
             match result {
                 Err(Error::Group(GroupError::StaleMemberEpoch { .. })) if self.retries_left > 0 => {
-                    self.retries_left -= 1
+                    self.retries_left -= 1;
                 }
                 Err(Error::Group(GroupError::UnknownMemberId { member, .. })) => {
                     return Some(Err(session.unknown_member_error(member)));

@@ -163,10 +163,10 @@ macro_rules! request {
 pub(crate) use request;
 
 /// A message that tests can print.
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 pub(crate) trait DebugField: Field + Debug {}
 
-#[cfg(feature = "testkit")]
+#[cfg(feature = "internals")]
 impl<M: Message> DebugField for M {}
 
 /// Describes a type of message, for tests that cover all of them.

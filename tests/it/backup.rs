@@ -15,11 +15,11 @@ use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
-use crate::support::{fault_stride, env_count};
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, read_values, values_below};
 use crate::support::trees::{snapshot_directory, snapshot_storage};
+use crate::support::{env_count, fault_stride};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
@@ -160,7 +160,8 @@ fn interrupted_backup_is_recognizable_and_leaves_the_previous_one_usable() {
         let trial = original.snapshot();
         trial.record_history();
         backup(&trial).unwrap();
-        let steps = trial.history().into_iter().filter(|operation| operation.kind.is_mutating()).step_by(fault_stride());
+        let steps =
+            trial.history().into_iter().filter(|operation| operation.kind.is_mutating()).step_by(fault_stride());
         for (step, fault) in steps.flat_map(|step| ["power loss", "kill", "error"].map(|fault| (step.number, fault))) {
             let storage = original.snapshot();
             match fault {

@@ -217,7 +217,7 @@ impl World {
                 assert!(partition.is_some(), "the partitioner chose an unknown partition: {error}");
             }
             Error::Request(RequestError::NullKey { .. }) => {
-                assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}")
+                assert!(topic.is_compacted, "{name} requires keys, but is not compacted: {error}");
             }
             Error::BufferExhausted { .. } | Error::BatchTooLarge { .. } | Error::RecordTooLarge { .. } => {}
             error => panic!("unexpected send error: {error}"),

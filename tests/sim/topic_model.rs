@@ -85,7 +85,7 @@ impl TopicModel {
         self.may_be_new = false;
         self.may_use_append_time = self.configs.iter().any(uses_append_time);
         self.is_compacted = self.configs.iter().any(is_compacted);
-        let min_retention = self.configs.iter().map(|config| config.get_delete_retention()).min();
+        let min_retention = self.configs.iter().map(TopicConfig::get_delete_retention).min();
         self.min_delete_retention = min_retention.unwrap_or_default();
     }
 

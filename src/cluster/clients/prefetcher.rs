@@ -169,7 +169,7 @@ impl ClusterPrefetcher {
                     }
                 }
                 Demand::Buffered { bytes } => {
-                    requests.buffered_bytes = Some(requests.buffered_bytes.unwrap_or(0) + bytes)
+                    requests.buffered_bytes = Some(requests.buffered_bytes.unwrap_or(0) + bytes);
                 }
                 Demand::Nothing => {}
             }

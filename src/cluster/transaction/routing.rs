@@ -93,7 +93,7 @@ impl ClusterTransactions {
             let retry_at = executor.now().after(backoff.next_delay());
             match result {
                 Err(Error::Transaction(TransactionError::ConcurrentTransactions)) if retry_at < deadline => {
-                    executor.sleep_until(retry_at).await
+                    executor.sleep_until(retry_at).await;
                 }
                 result => return result?,
             }

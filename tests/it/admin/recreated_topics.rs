@@ -13,8 +13,8 @@ use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::types::TopicId;
 use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
-use crate::support::fault_stride;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::fault_stride;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -212,7 +212,7 @@ fn check_recreated_topic(log: &Log, old_topic_id: TopicId) -> bool {
 #[test]
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
     let mut created = 0;
-    for fault_point in (0..).step_by(fault_stride()) {
+    for fault_point in 0.. {
         let (storage, clock, log, id) = setup_failed_deletion();
         storage.crash_at(storage.operation_count() + fault_point);
         let result = log.create_topic("orders", TopicConfig::new());
@@ -234,7 +234,7 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
     for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::Io] {
         let mut failed = 0;
-        for fault_point in (0..).step_by(fault_stride()) {
+        for fault_point in 0.. {
             let (storage, clock, log, id) = setup_failed_deletion();
             let operation = storage.operation_count() + fault_point;
             storage.fail_at(operation, fault);

@@ -258,7 +258,7 @@ impl Model {
                 self.record_round_start();
                 match self.partition.compact_all() {
                     Err(Error::Request(RequestError::CleanupPolicyMismatch { .. })) => {
-                        assert!(!self.config.get_cleanup_policy().compacts())
+                        assert!(!self.config.get_cleanup_policy().compacts());
                     }
                     result => assert_eq!(result.unwrap().stop_reason, CompactionStopReason::Complete),
                 }

@@ -22,8 +22,8 @@ use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::IsolationLevel;
 use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
-use crate::support::fault_stride;
 use crate::support::compacted::*;
+use crate::support::fault_stride;
 
 fn base_config(durability: Durability) -> PartitionConfig {
     config()

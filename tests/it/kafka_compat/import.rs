@@ -19,9 +19,9 @@ use taffrail::{
     BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp, TopicConfig,
 };
 
-use crate::support::{fault_stride, seeds};
 use crate::support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture};
 use crate::support::trees::{snapshot_directory, snapshot_storage};
+use crate::support::{fault_stride, seeds};
 
 const CLUSTER: &str = "ASNFZ4mrze_-3LqYdlQyEA";
 const OTHER_CLUSTER: &str = "AAECAwQFBgcICQoLDA0ODw";

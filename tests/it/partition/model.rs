@@ -311,7 +311,7 @@ impl Model {
             }
             Err(Error::OffsetOutOfRange { .. }) => assert!(offset < self.start),
             Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
-                assert!(!force && offset < self.high_watermark)
+                assert!(!force && offset < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
         }
@@ -330,7 +330,7 @@ impl Model {
                 assert_eq!(end.0, new_end);
             }
             Err(Error::Request(RequestError::BelowHighWatermark { .. })) => {
-                assert!(!force && new_end < self.high_watermark)
+                assert!(!force && new_end < self.high_watermark);
             }
             Err(error) => panic!("{error}"),
         }

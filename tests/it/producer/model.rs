@@ -384,7 +384,7 @@ impl Model {
                 Err(Error::Transaction(TransactionError::InvalidTransactionState { .. })),
             ) => self.result_counts[5] += 1,
             (Expected::CoordinatorFenced, Err(Error::Transaction(TransactionError::CoordinatorFenced { .. }))) => {
-                self.result_counts[6] += 1
+                self.result_counts[6] += 1;
             }
             _ => panic!("{request:?}: expected {prediction:?}, got {result:?}"),
         }

@@ -23,9 +23,9 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
-use crate::support::{fault_stride, env_count};
 use crate::support::damage::assert_verifies;
 use crate::support::oracle::{Content, Oracle, read_content};
+use crate::support::{env_count, fault_stride};
 
 const DIRECTORY: &str = "data/wal-0";
 

@@ -226,7 +226,7 @@ impl ReadService {
                 Ok(leader) => {
                     *result = Err(Error::Cluster(ClusterError::OffsetNotAvailable {
                         partition: leader.partition().name().clone(),
-                    }))
+                    }));
                 }
                 Err(error) => *result = Err(error),
             }

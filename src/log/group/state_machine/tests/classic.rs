@@ -489,7 +489,7 @@ fn step(client: &mut Client, harness: &mut Harness) {
     match result {
         Ok(()) => return,
         Err(Error::Group(GroupError::UnknownMemberId { .. } | GroupError::FencedInstanceId { .. })) => {
-            client.request.name.member_id.clear()
+            client.request.name.member_id.clear();
         }
         Err(Error::Protocol(ProtocolError::RebalanceInProgress { .. } | ProtocolError::IllegalGeneration { .. })) => {}
         Err(error) => panic!("{error}"),
