@@ -42,7 +42,9 @@ use crate::error::{Corruption, DataError, Error, Result, is_out_of_space};
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedMap;
 
-pub(crate) use framed::{read_framed, write_framed};
+pub(crate) use framed::read_framed;
+#[cfg(any(test, feature = "log"))]
+pub(crate) use framed::write_framed;
 pub(crate) use metadata::{clean_shutdown_file, partition_metadata};
 
 /// Large enough for about 250,000 partitions with maximum-length topic names.
