@@ -1,5 +1,5 @@
 use std::time::Duration;
-use taffrail::{Log, Record, TopicConfig, config::ClusterConfig, cluster::transport::InProcessNetwork, types::NodeId};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, TopicConfig};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = tempfile::tempdir()?;

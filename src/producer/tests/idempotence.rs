@@ -67,7 +67,9 @@ fn failed_write_leaves_no_sequence_gap() {
     let producer = fixture.lingering_producer();
     send_batch(&producer, 1, "a").unwrap();
     fixture.storage.set_disk_full();
-    assert!(matches!(send_batch(&producer, 2, &"b".repeat(5_000)), Err(Error::Io { .. })));
+    let result = send_batch(&producer, 2, &"b".repeat(5_000));
+    let Err(Error::FlushIncomplete { cause }) = &result else { panic!("{result:?}") };
+    assert!(matches!(**cause, Error::Io { .. }), "{cause}");
     fixture.storage.clear_disk_full();
     send_batch(&producer, 3, "c").unwrap();
     let id = producer.context.producer_id.map(|id| id.0);
