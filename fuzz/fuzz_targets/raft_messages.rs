@@ -2,8 +2,8 @@
 //! log.
 #![no_main]
 
-use taffrail::testkit::quorum::RaftQuorum;
 use taffrail::testkit::fuzzing::forged_quorum_messages;
+use taffrail::testkit::quorum::RaftQuorum;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     forged_quorum_messages(bytes, &|context| Ok(Box::new(RaftQuorum::restore(context)?)));
