@@ -42,7 +42,7 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// outputs.
 ///
 /// - **Creation.** The quorum forms only when all initial voters are running, so that their directory ids can be
-///   recorded. At most one of them is allowed to have a log from a [`SingleNodeQuorum`](super::SingleNodeQuorum). The
+///   recorded. At most one of them is allowed to have a log from a `SingleNodeQuorum`. The
 ///   others then copy that log.
 /// - **Elections.** A leader sends five heartbeats per election timeout. A voter that misses them for 1 to 1.5 timeouts
 ///   starts an election, but only if a majority would vote for it (pre-vote, KIP-996). A leader that cannot reach a
