@@ -53,7 +53,7 @@ impl ClusterPeers {
 
 impl Peers for ClusterPeers {
     fn connect_reads(&self, reads: &Arc<ReadService>) -> Arc<dyn PartitionClient> {
-        handlers::fetch::register(&self.router, reads);
+        handlers::fetch::register(&self.router, self.scheduler.env(), reads);
         let executor = self.scheduler.executor();
         let client = ReadClient {
             local: Arc::clone(reads),

@@ -298,7 +298,8 @@ impl Rewind {
     /// before the next fetch.
     fn replace_position(&self, fetcher: &mut Fetcher, old: Position, new: Position) {
         if let Some(index) = self.index_if_at(fetcher, old) {
-            fetcher.assignment_mut().state_mut(index).fetch_position = FetchPosition::At(new);
+            fetcher.assignment_mut().replace_position(index, new);
+            fetcher.update_prefetcher(index);
         }
     }
 

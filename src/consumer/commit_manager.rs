@@ -280,7 +280,8 @@ impl CommitManager {
     fn uncommitted_offsets(&mut self, assignment: &mut SubscriptionState) -> OffsetsWithTopicIds {
         self.txn_offsets.apply_outcome(assignment);
         let mut uncommitted = OffsetsWithTopicIds::default();
-        for state in assignment.states() {
+        for index in assignment.uncommitted_indexes() {
+            let state = &assignment.states()[index];
             if let Some(position) = state.uncommitted_position() {
                 uncommitted.push(OffsetEntry {
                     partition: state.topic_partition(),

@@ -447,16 +447,21 @@ impl Fetcher {
     }
 
     fn fetch_next(&mut self) -> Result<FetchOutcome> {
-        self.ready.refresh(&self.assignment, self.waker.signal());
+        self.ready.refresh(&mut self.assignment, self.waker.signal());
         let mut start = self.assignment.next_fetch_index();
         for _ in 0..self.ready.len() {
             let Some(index) = self.ready.next_from(start) else { break };
             start = index + 1;
-            match self.fetch_partition(index) {
+            let had_buffered = self.assignment.states()[index].prefetch.buffered.is_some();
+            let result = self.fetch_partition(index);
+            if had_buffered {
+                self.update_prefetcher(index);
+            }
+            match result {
                 Ok(FetchOutcome::Idle) => {}
                 Ok(outcome) => {
                     let state = self.assignment.state_mut(index);
-                    state.listener = None;
+                    state.stop_listening_to_appends();
                     // The next fetch stays with this partition until its remainder is returned.
                     let next_index = if state.prefetch.has_remainder() { index } else { index + 1 };
                     self.assignment.set_next_fetch_index(next_index);
@@ -474,6 +479,13 @@ impl Fetcher {
             }
         }
         Ok(FetchOutcome::Idle)
+    }
+
+    /// Tells the prefetcher that a partition's position or buffered result has changed.
+    pub(super) fn update_prefetcher(&mut self, index: usize) {
+        if let Some(prefetcher) = &mut self.prefetcher {
+            prefetcher.update(&self.assignment, index);
+        }
     }
 
     /// Fetches from one partition. If it is idle, makes sure that its next change raises the signal.
@@ -496,10 +508,10 @@ impl Fetcher {
         let state = self.assignment.state_mut(index);
         match state.fetch_target() {
             Target::Local(_) if state.has_listener_with_token(index) => {}
-            Target::Local(replica) => {
+            Target::Local(_) => {
                 // A listener's token is the partition's index in the assignment. Replace any listener whose token is
                 // outdated.
-                state.listener = Some(replica.partition().listen(self.waker.signal(), index));
+                state.listen(self.waker.signal(), index);
                 // Fetch again, because the listener does not report changes from before it was registered.
                 return self.try_fetch(index);
             }
@@ -534,9 +546,8 @@ impl Fetcher {
 
     fn handle_empty_fetch(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
         let state = &self.assignment.states()[index];
-        // An empty partition leaves the ready set if it has a listener to bring it back. The exception is a partition
-        // read from a local follower, whose listener is not notified if the follower stops replicating.
-        if state.has_listener_with_token(index) && state.follower().is_none() {
+        // An empty partition leaves the ready set if it has a listener to bring it back.
+        if state.has_listener_with_token(index) {
             self.ready.remove(index);
         }
         // An append also signals the listener while its records are still waiting for a sync.
@@ -586,10 +597,6 @@ impl Fetcher {
         let Some(Buffered::Remainder(splitter)) = buffered else { return FetchOutcome::Idle };
         let Some(max_records) = self.options.max_poll_records else { return FetchOutcome::Idle };
         let part = self.split(index, *splitter, max_records);
-        let state = &self.assignment.states()[index];
-        if state.prefetch.buffered.is_none() && matches!(state.fetch_target(), Target::Remote(_)) {
-            self.assignment.bump_revision();
-        }
         self.advance_position(index, part)
     }
 
@@ -664,7 +671,6 @@ impl Fetcher {
 
     fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
         let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
-        self.assignment.bump_revision();
         let raw = result?;
         let state = &self.assignment.states()[index];
         let offset = state.remote_position().unwrap_or_default().offset;
@@ -674,19 +680,20 @@ impl Fetcher {
 
     /// Advances the position past `fetched`. Even an empty fetch resolves `Earliest` to a fixed offset.
     fn advance_position(&mut self, index: usize, fetched: FetchData) -> FetchOutcome {
-        let state = self.assignment.state_mut(index);
-        let start = match state.fetch_position {
+        let previous = self.assignment.states()[index].fetch_position;
+        let start = match previous {
             FetchPosition::At(position) => position,
             _ => fetched.fetch_offset().into(),
         };
         let advanced = fetched.next_offset() > fetched.fetch_offset();
         if advanced {
-            state.fetch_position =
-                FetchPosition::At(Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() });
-        } else if state.fetch_position == FetchPosition::Earliest {
-            state.fetch_position = FetchPosition::At(fetched.fetch_offset().into());
+            let next = Position { offset: fetched.next_offset(), leader_epoch: fetched.leader_epoch() };
+            self.assignment.replace_position(index, next);
+        } else if previous == FetchPosition::Earliest {
+            self.assignment.replace_position(index, start);
         }
 
+        let state = self.assignment.state_mut(index);
         let has_visible_records = fetched.records().next().is_some();
         if has_visible_records {
             state.has_returned_records = true;

@@ -12,7 +12,7 @@ use crate::log::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::Target;
 use crate::partition::RawFetch;
-use crate::types::{IsolationLevel, NodeId, Offset};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
 impl Assignment for SubscriptionState {
     fn revision(&self) -> u64 {
@@ -21,6 +21,10 @@ impl Assignment for SubscriptionState {
 
     fn bump_revision(&mut self) {
         self.bump_revision();
+    }
+
+    fn mark_received(&mut self, index: usize) {
+        self.mark_received(index);
     }
 
     fn partition_count(&self) -> usize {
@@ -37,6 +41,10 @@ impl Assignment for SubscriptionState {
 }
 
 impl AssignedPartition for TopicPartitionState {
+    fn id(&self) -> (TopicId, u32) {
+        (self.topic_id(), self.partition_index)
+    }
+
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)> {
         let leader = self.route().ok()?.state.leader?;
         let prefetch = &self.prefetch;
@@ -47,38 +55,23 @@ impl AssignedPartition for TopicPartitionState {
             Some(Target::Remote(follower)) => follower,
             _ => leader,
         };
-        let demand = if let Some(query) = self.fetch_query(max_bytes) {
+        let demand = if let Some(query) = fetch_query(self, max_bytes) {
             Demand::Fetch {
                 query,
                 last_served_round: prefetch.last_served_round,
                 can_long_poll: prefetch.can_long_poll,
             }
         } else if !self.paused
-            && let Some(Buffered::Ready(result)) = &prefetch.buffered
+            && let Some(buffered) = &prefetch.buffered
         {
-            match result {
-                Ok(fetched) => Demand::Buffered { bytes: fetched.records.len() },
-                Err(_) => Demand::Buffered { bytes: 0 },
+            match buffered {
+                Buffered::Ready(Ok(fetched)) => Demand::Buffered { bytes: fetched.records.len() },
+                _ => Demand::Buffered { bytes: 0 },
             }
         } else {
             Demand::Nothing
         };
         Some((node, demand))
-    }
-
-    fn fetch_query(&self, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
-        let is_remote = matches!(self.fetch_target(), Target::Remote(_));
-        if !is_remote || self.paused || self.prefetch.buffered.is_some() {
-            return None;
-        }
-        let position = self.remote_position()?;
-        let spec = FetchSpec {
-            offset: position.offset,
-            last_epoch: position.leader_epoch,
-            max_bytes,
-            from_follower: self.follower().is_some(),
-        };
-        query(self, spec)
     }
 
     fn lookup_query(&self) -> Option<PartitionQuery<Lookup>> {
@@ -142,6 +135,22 @@ impl AssignedPartition for TopicPartitionState {
             _ => self.fetch_position = FetchPosition::At(offset.into()),
         }
     }
+}
+
+/// Returns the fetch that the partition needs from another node, if any.
+fn fetch_query(state: &TopicPartitionState, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>> {
+    let is_remote = matches!(state.fetch_target(), Target::Remote(_));
+    if !is_remote || state.paused || state.prefetch.buffered.is_some() {
+        return None;
+    }
+    let position = state.remote_position()?;
+    let spec = FetchSpec {
+        offset: position.offset,
+        last_epoch: position.leader_epoch,
+        max_bytes,
+        from_follower: state.follower().is_some(),
+    };
+    query(state, spec)
 }
 
 fn query<T>(state: &TopicPartitionState, spec: T) -> Option<PartitionQuery<T>> {

@@ -407,7 +407,7 @@ impl fmt::Debug for Reader {
 
 #[cfg(all(test, not(loom)))]
 impl Reader {
-    pub(super) fn visit_count(&self) -> usize {
+    pub(crate) fn visit_count(&self) -> usize {
         self.fetcher.visit_count
     }
 

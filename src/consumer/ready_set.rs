@@ -4,11 +4,11 @@
 //!
 //! - Its local replica changes. The partition's listener then raises the poll's signal, passing the partition's index
 //!   in the assignment as a token.
+//! - It receives a result from another node.
 //! - The assignment's revision (change counter) advances, which brings back all partitions. This covers seeks, pauses,
-//!   rebalances, metadata changes and responses from other nodes.
+//!   rebalances, metadata changes and offset lookups.
 //!
-//! A listener outlives the poll that registered it. It is dropped once its partition is no longer idle, so that it does
-//! not slow down appends to a busy partition.
+//! A listener outlives the poll that registered it.
 
 use super::subscription_state::SubscriptionState;
 use crate::util::collections::SortedSet;
@@ -24,10 +24,13 @@ pub(super) struct ReadySet {
 
 impl ReadySet {
     /// Adds the partitions that may have changed since the last call.
-    pub(super) fn refresh(&mut self, assignment: &SubscriptionState, signal: &Signal) {
-        let changed = signal.take_tokens();
+    pub(super) fn refresh(&mut self, assignment: &mut SubscriptionState, signal: &Signal) {
+        let mut changed = signal.take_tokens();
+        while let Some(index) = assignment.pop_received() {
+            changed.insert(index);
+        }
         if self.revision == Some(assignment.revision()) {
-            // A listener may have reported an index from an earlier revision, which can be out of range by now.
+            // An index may be from an earlier revision, and therefore out of range by now.
             for index in changed {
                 if index < assignment.len() {
                     self.indexes.insert(index);

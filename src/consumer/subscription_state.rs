@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::committed_offset::PartitionOffsets;
 use super::position::{FetchPosition, Position};
 use crate::clock::MonotonicTime;
+use crate::config::Durability;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::group::state_machine::PartitionSet;
 use crate::log::manager::local_topics::{Route, Target, Topic, Topics};
@@ -24,6 +25,7 @@ use crate::partition::{FetchSplitter, ListenerGuard, RawFetch};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
 use crate::util::mutants;
+use crate::util::sync::{self, NotifyGuard, Signal, token_waker};
 
 /// The period for which a partition is fetched from its leader after a follower has returned an error.
 const FOLLOWER_BACKOFF: Duration = Duration::from_secs(1);
@@ -93,7 +95,16 @@ pub(super) struct TopicPartitionState {
     pub(super) paused: bool,
     pub(super) prefetch: Prefetch,
     /// Reports changes of the local replica while the partition has nothing to return. See `ready_set`.
-    pub(super) listener: Option<ListenerGuard>,
+    pub(super) listener: Option<Listener>,
+}
+
+/// Raises a poll's signal with a token when a local replica changes.
+#[derive(Debug)]
+pub(super) enum Listener {
+    /// Also reports appends, so that the consumer can request the sync that makes them visible.
+    Appends(ListenerGuard),
+    /// Reports records only once they are committed, which saves a wake-up if they wait only for other replicas.
+    Commits { token: usize, _guard: NotifyGuard },
 }
 
 /// The state of a partition's background requests since its last seek. A standalone log uses only `buffered`.
@@ -177,6 +188,7 @@ enum PartitionSource {
     Open {
         route: Route,
         max_decompressed_bytes: usize,
+        durability: Durability,
     },
     /// The topic was deleted. `reported` is set once a poll has returned the error.
     TopicDeleted {
@@ -190,7 +202,12 @@ enum PartitionSource {
 
 impl PartitionSource {
     fn open(topic: &Topic, route: &Route) -> Self {
-        Self::Open { route: route.clone(), max_decompressed_bytes: topic.config.partition.max_decompressed_bytes }
+        let config = &topic.config.partition;
+        Self::Open {
+            route: route.clone(),
+            max_decompressed_bytes: config.max_decompressed_bytes,
+            durability: config.durability,
+        }
     }
 }
 
@@ -244,7 +261,30 @@ impl TopicPartitionState {
 
     /// Returns `true` if the partition has a listener that reports changes under `token`.
     pub(super) fn has_listener_with_token(&self, token: usize) -> bool {
-        self.listener.as_ref().is_some_and(|listener| listener.token() == token)
+        match &self.listener {
+            Some(Listener::Appends(guard)) => guard.token() == token,
+            Some(Listener::Commits { token: current, .. }) => *current == token,
+            None => false,
+        }
+    }
+
+    /// Replaces the listener, if the partition is read from a local replica.
+    pub(super) fn listen(&mut self, signal: &sync::Arc<Signal>, token: usize) {
+        let PartitionSource::Open { route, durability, .. } = &self.source else { return };
+        let Target::Local(replica) = self.fetch_target() else { return };
+        let listener = if route.state.isr.len() > 1 && *durability != Durability::Sync {
+            Listener::Commits { token, _guard: replica.changed().subscribe(token_waker(signal, token)) }
+        } else {
+            Listener::Appends(replica.partition().listen(signal, token))
+        };
+        self.listener = Some(listener);
+    }
+
+    /// Drops a listener that would slow down appends. Called when the partition is no longer idle.
+    pub(super) fn stop_listening_to_appends(&mut self) {
+        if matches!(self.listener, Some(Listener::Appends(_))) {
+            self.listener = None;
+        }
     }
 
     pub(super) const fn max_decompressed_bytes(&self) -> usize {
@@ -344,6 +384,10 @@ pub(super) struct SubscriptionState {
     metadata_version: u64,
     /// Incremented whenever the set of fetchable partitions may have changed.
     revision: u64,
+    /// The indexes of the partitions that have received a result from another node since the last fetch.
+    received: Vec<usize>,
+    /// The indexes of the only partitions whose positions can differ from their committed offsets. `None` means all.
+    maybe_uncommitted: Option<SortedSet<usize>>,
 }
 
 impl SubscriptionState {
@@ -354,6 +398,8 @@ impl SubscriptionState {
             next_fetch_index: 0,
             metadata_version,
             revision: 0,
+            received: Vec::new(),
+            maybe_uncommitted: None,
         }
     }
 
@@ -412,7 +458,37 @@ impl SubscriptionState {
     }
 
     pub(super) fn has_uncommitted_offsets(&self) -> bool {
-        self.states.iter().any(|state| state.uncommitted_position().is_some())
+        match &self.maybe_uncommitted {
+            Some(indexes) => indexes.iter().any(|&index| self.states[index].uncommitted_position().is_some()),
+            None => self.states.iter().any(|state| state.uncommitted_position().is_some()),
+        }
+    }
+
+    /// Returns the indexes of the partitions whose positions differ from their committed offsets.
+    pub(super) fn uncommitted_indexes(&mut self) -> SortedSet<usize> {
+        let indexes = self.maybe_uncommitted.get_or_insert_with(|| (0..self.states.len()).collect());
+        indexes.retain(|&index| self.states[index].uncommitted_position().is_some());
+        indexes.clone()
+    }
+
+    fn mark_maybe_uncommitted(&mut self, index: usize) {
+        if let Some(indexes) = &mut self.maybe_uncommitted {
+            indexes.insert(index);
+        }
+    }
+
+    /// Moves a position, and keeps what was fetched.
+    pub(super) fn replace_position(&mut self, index: usize, position: Position) {
+        self.states[index].fetch_position = FetchPosition::At(position);
+        self.mark_maybe_uncommitted(index);
+    }
+
+    pub(super) fn mark_received(&mut self, index: usize) {
+        self.received.push(index);
+    }
+
+    pub(super) fn pop_received(&mut self) -> Option<usize> {
+        self.received.pop()
     }
 
     /// Caches `offsets` as committed, or clears the cached values if `is_committed` is false.
@@ -421,6 +497,7 @@ impl SubscriptionState {
             if let Some(index) = self.index_of(&partition.topic, partition.partition) {
                 let position = Position { offset: position.offset, leader_epoch: position.leader_epoch };
                 self.states[index].committed = if is_committed { Some(position) } else { None };
+                self.mark_maybe_uncommitted(index);
             }
         }
     }
@@ -468,6 +545,7 @@ impl SubscriptionState {
     /// Makes the next fetch try every partition and renew its background requests.
     pub(super) fn bump_revision(&mut self) {
         self.revision += 1;
+        self.maybe_uncommitted = None;
     }
 
     /// Updates the entries to reflect changed routes, deleted topics and added partitions. Added partitions

@@ -95,7 +95,7 @@ pub enum ProtocolError {
         /// The id of the node.
         node: NodeId,
     },
-    /// The leader does not know a follower's fetch session, or expected another session epoch (KIP-227).
+    /// A node does not know a follower's or consumer's fetch session, or expected another session epoch (KIP-227).
     #[error("the fetch session is unknown or out of sequence; start a new one")]
     InvalidFetchSession,
     /// A request or its response exceeds the size limit for messages between nodes (Kafka: `socket.request.max.bytes`).

@@ -10,6 +10,7 @@ use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::appender::LeaderAppender;
+use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::manager::local_topics::Topic;
@@ -41,6 +42,7 @@ pub(super) struct Session {
     pub(super) node: Arc<Node>,
     pub(super) config: Arc<ServerConfig>,
     pub(super) appender: LeaderAppender,
+    pub(super) fetch_sessions: Arc<SessionCache>,
     pub(super) principal: String,
     pub(super) host: String,
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,

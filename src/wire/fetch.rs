@@ -1,151 +1,144 @@
 //! Handles `Fetch`. Batches are returned as they are stored, without copying or decompressing them.
 //!
-//! There are no fetch sessions (KIP-227). Every response has the session id 0, so clients keep sending full requests.
+//! In a fetch session (KIP-227), a response omits the partitions that have no records, no error and no new offsets. The
+//! others are read again for the next request, whether or not it lists them.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
 
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
-use crate::error::Result;
-use crate::log::replica::Replica;
+use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic};
+use crate::error::{Error, Result};
+use crate::log::manager::local_topics::Topic;
 use crate::partition::{Partition, RawFetch, ReadOptions};
-use crate::protocol::{
-    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
-};
+use crate::protocol::{AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse};
 use crate::types::{IsolationLevel, Offset};
-use crate::util::sync::NotifyGuard;
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
-pub(super) async fn fetch(context: RequestContext, request: FetchRequest) -> FetchResponse {
-    if request.session_epoch > 0 {
-        return FetchResponse { error: Some(codes::FETCH_SESSION_ID_NOT_FOUND), ..FetchResponse::default() };
-    }
-    let sources = find_sources(&context, &request);
-    let mut ready = read_if_ready(&request, &sources);
-    if ready.is_none() {
-        ready = wait_until_ready(&context, &request, &sources).await;
-    }
-    // After the wait has timed out, respond with the records that are available.
-    let read = ready.unwrap_or_else(|| read(&request, &sources));
+pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) -> FetchResponse {
+    let sessions = &context.session.fetch_sessions;
+    let uses_topic_ids = context.version >= FIRST_VERSION_WITH_TOPIC_IDS;
+    let mut session = match sessions.begin(context.principal().as_bytes(), uses_topic_ids, &mut request) {
+        Ok(session) => session,
+        Err(error) => return FetchResponse { error: Some(session_error(error)), ..FetchResponse::default() },
+    };
 
-    // The results are in the order of the request's partitions.
-    let mut results = read.results.into_iter();
-    let mut responses = Vec::with_capacity(request.topics.len());
-    for topic in &request.topics {
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for (query, result) in topic.partitions.iter().zip(&mut results) {
-            partitions.push(to_response(query.partition, result));
-        }
-        responses.push(FetchableTopicResponse { topic: topic.topic.clone(), topic_id: topic.topic_id, partitions });
-    }
-    FetchResponse { responses, ..FetchResponse::default() }
-}
-
-/// Reads again whenever a partition changes. Returns `None` if the request's maximum wait expires first.
-async fn wait_until_ready(context: &RequestContext, request: &FetchRequest, sources: &[Source<'_>]) -> Option<Read> {
-    let mut subscription: Option<Subscription> = None;
-    let wait = poll_fn(|task| {
-        let waker = task.waker();
-        let is_subscribed = subscription.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
-        if !is_subscribed {
-            subscription = Some(Subscription::new(waker, sources));
-        }
-        match read_if_ready(request, sources) {
-            Some(read) => Poll::Ready(read),
-            None => Poll::Pending,
-        }
-    });
     let max_wait = request.max_wait.min(context.config().idle_timeout);
     let deadline = context.executor().now().after(max_wait);
-    context.executor().timeout_at(deadline, wait).await
-}
-
-/// A waker that is woken when any partition of a request changes.
-struct Subscription {
-    waker: Waker,
-    _guards: Vec<NotifyGuard>,
-}
-
-impl Subscription {
-    fn new(waker: &Waker, sources: &[Source<'_>]) -> Self {
-        let mut guards = Vec::new();
-        for source in sources {
-            if let Ok(replica) = &source.replica {
-                guards.push(replica.changed().subscribe(waker.clone()));
-            }
+    let Read { results, first_skipped, .. } = loop {
+        let read = read(&context, &request, &mut session);
+        if read.is_ready || context.executor().now() >= deadline {
+            break read;
         }
-        Self { waker: waker.clone(), _guards: guards }
+        // The records would keep deleted segments on disk during the wait.
+        drop(read);
+        session.wait(deadline).await;
+    };
+
+    let mut responses = Vec::new();
+    for (slot, result) in results {
+        let Some(partition) = session.partition(slot) else { continue };
+        partition.reported = result.as_ref().ok().map(reported_offsets);
+        let data = to_response(partition.request.partition, result);
+        session.respond(slot, data, &mut responses);
+    }
+    // A batch that exceeds its partition's limit is returned only at the start of a response.
+    if let Some(slot) = first_skipped {
+        session.continue_at(slot);
+    }
+    let session_id = sessions.finish(session);
+    FetchResponse { session_id, responses, ..FetchResponse::default() }
+}
+
+const fn session_error(error: SessionError) -> Error {
+    match error {
+        SessionError::NotFound => codes::FETCH_SESSION_ID_NOT_FOUND,
+        SessionError::InvalidEpoch => codes::INVALID_FETCH_SESSION_EPOCH,
+        SessionError::TopicIdMismatch => codes::FETCH_SESSION_TOPIC_ID_ERROR,
     }
 }
 
-/// One partition of a request.
-struct Source<'a> {
-    query: &'a FetchPartition,
-    replica: Result<Arc<Replica>>,
-}
-
-/// Looks up the replica for each partition of the request, in order.
-fn find_sources<'a>(context: &RequestContext, request: &'a FetchRequest) -> Vec<Source<'a>> {
-    let mut sources = Vec::new();
-    for requested in &request.topics {
-        let topic = if context.version < FIRST_VERSION_WITH_TOPIC_IDS {
-            context.topic(Operation::Read, &requested.topic)
-        } else {
-            context.topic_by_id(Operation::Read, requested.topic_id)
-        };
-        for query in &requested.partitions {
-            let replica = match &topic {
-                Ok(topic) => topic.replica(query.partition).cloned(),
-                Err(error) => Err(error.clone()),
-            };
-            sources.push(Source { query, replica: replica.map_err(|error| codes::for_partition(&error)) });
-        }
-    }
-    sources
-}
-
-/// One attempt to read all partitions of a request.
+/// One attempt to read the ready partitions of a session.
 struct Read {
-    results: Vec<Result<RawFetch>>,
+    /// The slot and result of each partition that the response must include.
+    results: Vec<(usize, Result<RawFetch>)>,
+    /// The first slot that a size limit has kept from returning any records.
+    first_skipped: Option<usize>,
     /// Whether to respond without waiting for more records.
     is_ready: bool,
 }
 
-fn read_if_ready(request: &FetchRequest, sources: &[Source<'_>]) -> Option<Read> {
-    let read = read(request, sources);
-    if read.is_ready { Some(read) } else { None }
-}
-
-/// Reads the partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
-fn read(request: &FetchRequest, sources: &[Source<'_>]) -> Read {
-    let mut reader = SourceReader {
+/// Reads the ready partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
+fn read(context: &RequestContext, request: &FetchRequest, session: &mut FetchSession) -> Read {
+    let mut reader = PartitionReader {
         isolation: request.isolation_level,
         remaining_bytes: (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES),
         response_bytes: 0,
         has_stopped_early: false,
+        skipped_count: 0,
     };
-    let mut results = Vec::with_capacity(sources.len());
-    for source in sources {
-        let result = reader.read(source);
-        results.push(result.map_err(|error| codes::for_partition(&error)));
+    let mut results = Vec::new();
+    let mut first_skipped = None;
+    let mut has_error = false;
+    let mut requested_topic = None;
+    let mut topic = Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
+    for slot in session.take_ready() {
+        let Some(partition) = session.partition(slot) else { continue };
+        if requested_topic.as_ref() != Some(&partition.topic) {
+            requested_topic = Some(Arc::clone(&partition.topic));
+            topic = find_topic(context, &partition.topic);
+        }
+        let skipped_before = reader.skipped_count;
+        let result = match &topic {
+            Ok(topic) => reader.read(topic, &partition.request).map_err(|error| codes::for_partition(&error)),
+            Err(error) => Err(codes::for_partition(error)),
+        };
+        has_error |= result.is_err();
+        let is_included = match &result {
+            Ok(fetched) => !fetched.records.is_empty() || partition.reported != Some(reported_offsets(fetched)),
+            Err(_) => true,
+        };
+        let was_skipped = reader.skipped_count > skipped_before;
+        if was_skipped && first_skipped.is_none() {
+            first_skipped = Some(slot);
+        }
+        if is_included || was_skipped {
+            session.mark_ready(slot);
+        }
+        if is_included {
+            results.push((slot, result));
+        }
     }
-    let is_ready = request.max_wait.is_zero()
-        || sources.is_empty()
+    let is_ready = has_error
+        || session.is_empty()
         || reader.has_stopped_early
         || reader.remaining_bytes == 0
-        || reader.response_bytes >= request.min_bytes as usize
-        || results.iter().any(Result::is_err);
-    Read { results, is_ready }
+        || reader.response_bytes >= request.min_bytes as usize;
+    Read { results, first_skipped, is_ready }
+}
+
+fn find_topic(context: &RequestContext, topic: &SessionTopic) -> Result<Arc<Topic>> {
+    if context.version < FIRST_VERSION_WITH_TOPIC_IDS {
+        context.topic(Operation::Read, &topic.name)
+    } else {
+        context.topic_by_id(Operation::Read, topic.id)
+    }
+}
+
+const fn reported_offsets(fetched: &RawFetch) -> ReportedOffsets {
+    ReportedOffsets {
+        log_start: fetched.log_start_offset,
+        last_stable: fetched.last_stable_offset,
+        high_watermark: fetched.high_watermark,
+    }
 }
 
 /// Reads one partition after another, within the size limit that they share.
-struct SourceReader {
+struct PartitionReader {
     isolation: IsolationLevel,
     /// The number of bytes that may still be read.
     remaining_bytes: usize,
@@ -153,16 +146,18 @@ struct SourceReader {
     response_bytes: usize,
     /// Whether a read stopped at a size limit or at the end of a segment. Such a read would not grow by waiting.
     has_stopped_early: bool,
+    /// The number of partitions that a size limit has kept from returning any records.
+    skipped_count: usize,
 }
 
-impl SourceReader {
-    fn read(&mut self, source: &Source<'_>) -> Result<RawFetch> {
-        let query = source.query;
-        let replica = source.replica.as_ref().map_err(Clone::clone)?;
+impl PartitionReader {
+    fn read(&mut self, topic: &Topic, query: &FetchPartition) -> Result<RawFetch> {
+        let replica = topic.replica(query.partition)?;
         replica.check_leader(query.current_leader_epoch)?;
         let offset = Offset::from_i64(query.fetch_offset).ok_or(codes::OFFSET_OUT_OF_RANGE)?;
         let partition = replica.partition();
         if self.remaining_bytes == 0 {
+            self.skipped_count += 1;
             return Ok(without_records(partition));
         }
 
@@ -192,6 +187,7 @@ impl SourceReader {
         // A dropped batch counts too, which bounds the bytes that one request reads.
         self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
         if size > max_bytes && self.response_bytes > 0 {
+            self.skipped_count += 1;
             return Ok(without_records(partition));
         }
         self.response_bytes += size;

@@ -10,6 +10,7 @@ use super::disconnect::Disconnect;
 use super::security::{Authenticator, Authorizer};
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::appender::LeaderAppender;
+use crate::cluster::rpc::consumer_sessions::SessionCache;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::handle::Log;
@@ -23,6 +24,7 @@ pub struct Server {
     node: Arc<Node>,
     config: Arc<ServerConfig>,
     appender: LeaderAppender,
+    fetch_sessions: Arc<SessionCache>,
     shared: Arc<Shared>,
 }
 
@@ -72,6 +74,7 @@ impl Server {
             node: Arc::clone(&self.node),
             config: Arc::clone(&self.config),
             appender: self.appender.clone(),
+            fetch_sessions: Arc::clone(&self.fetch_sessions),
             principal: "ANONYMOUS".to_owned(),
             host,
             rejected_batches: Arc::default(),
@@ -185,8 +188,9 @@ impl ServerBuilder {
         // Kafka clients.
         let decompression_slots = Arc::default();
         let executor = Arc::clone(node.scheduler().executor());
+        let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
         let appender = LeaderAppender::new(executor, Arc::clone(node.txn_client()), decompression_slots);
-        Ok(Server { node, appender, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
+        Ok(Server { node, appender, fetch_sessions, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
     }
 }
 

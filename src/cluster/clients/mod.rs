@@ -1,5 +1,6 @@
 //! Sends the requests of this node's producers, consumers and group members to other nodes.
 
+mod fetch_session;
 pub(crate) mod group_route;
 mod groups;
 pub(crate) mod partitions;
@@ -9,3 +10,5 @@ pub(crate) mod reads;
 pub(crate) mod retention_holds;
 pub(crate) mod send_window;
 mod sender;
+#[cfg(all(test, not(loom)))]
+mod tests;

@@ -7,31 +7,23 @@
 //! same rules as from a leader. Lookups always go to the leader. A fetch that fails on the follower is repeated on the
 //! leader.
 //!
-//! Invariants:
-//!
-//! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
-//!   therefore discards it.
-//! - A partition has at most one buffered result, and no fetch is sent to a leader while its buffered results total
-//!   [`MAX_FETCH_BYTES`] or more.
-//! - A *long poll* is a fetch that the leader holds until it has records. It covers every partition that can be fetched
-//!   from its leader. It starts only once the leader's buffered results are consumed, and is replaced as soon as
-//!   another partition becomes fetchable.
+//! Only a *rescan* visits all partitions. It follows a change of the assignment's revision, a partition's move to
+//! another node, or the need for a lookup. Receiving and consuming records causes none of these.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::fetch_session::{ReceivedFetch, SessionHandler};
 use super::reads::ReadClient;
 use crate::clock::MonotonicTime;
-use crate::cluster::rpc::fetch_service::{FetchLimits, MAX_FETCH_BYTES};
 use crate::config::ClusterConfig;
 use crate::error::Result;
-use crate::log::fetch::prefetcher::{AssignedPartition, Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
-use crate::log::fetch::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
+use crate::log::fetch::prefetcher::{Assignment, Demand, Lookup, PrefetchOptions, Prefetcher};
+use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
 use crate::log::runtime::executor::{Executor, Task};
-use crate::partition::RawFetch;
-use crate::types::{NodeId, Offset, TopicId};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 use crate::util::collections::SortedMap;
 
 /// The requests in flight for one consumer or reader in a cluster.
@@ -40,96 +32,65 @@ pub(super) struct ClusterPrefetcher {
     executor: Arc<Executor>,
     /// Wakes an idle poll (one that is waiting for records) when a request completes.
     waker: Waker,
-    fetches_from_followers: bool,
-    limits: FetchLimits,
+    /// The time at which a poll next tries every partition, or `None` unless `fetch_from_followers` is set. A partition
+    /// may then be read from a follower on this node, which raises no signal if it stops replicating.
+    next_follower_check: Option<MonotonicTime>,
+    isolation: IsolationLevel,
+    max_wait: Duration,
     max_partition_bytes: usize,
     retry_backoff: Duration,
-    fetches: SortedMap<NodeId, InFlight<FetchSpec, RawFetch>>,
-    lookups: SortedMap<NodeId, InFlight<Lookup, Offset>>,
-    /// Counts the calls to `receive` that found a completed request. Each partition remembers the round in which it
+    sessions: SortedMap<NodeId, SessionHandler>,
+    lookups: SortedMap<NodeId, InFlightLookup>,
+    /// Counts the calls to `receive` that found a completed fetch. Each partition remembers the round in which it
     /// last received records, so that the least recently served partitions are fetched first.
     receive_round: u64,
-    /// The assignment's revision (change counter) at the last call to `send`. No new requests are needed until it
-    /// changes.
-    sent_revision: Option<u64>,
+    /// The assignment's revision (change counter) at the last rescan, or `None` if another rescan is needed anyway.
+    scanned_revision: Option<u64>,
 }
 
-/// A request to one leader. It has a query of type `T` and a result of type `R` for each partition.
-struct InFlight<T, R> {
+/// A request for offsets from one leader.
+struct InFlightLookup {
     /// The queries, by topic and partition.
-    queries: SortedMap<(TopicId, u32), SentQuery<T>>,
-    task: Task<Vec<Result<R>>>,
-    is_long_poll: bool,
+    queries: SortedMap<(TopicId, u32), SentLookup>,
+    task: Task<Vec<Result<Offset>>>,
 }
 
-struct SentQuery<T> {
-    query: PartitionQuery<T>,
+struct SentLookup {
+    query: PartitionQuery<Lookup>,
     /// The index of the query in the request, and of its result in the response.
     index: usize,
 }
 
-impl<T: Copy + PartialEq, R> InFlight<T, R> {
-    fn new(queries: &[PartitionQuery<T>], task: Task<Vec<Result<R>>>, is_long_poll: bool) -> Self {
-        let mut by_partition = SortedMap::new();
-        for (index, &query) in queries.iter().enumerate() {
-            by_partition.insert((query.topic_id, query.partition), SentQuery { query, index });
-        }
-        Self { queries: by_partition, task, is_long_poll }
-    }
-
-    fn index_of(&self, query: &PartitionQuery<T>) -> Option<usize> {
+impl InFlightLookup {
+    fn index_of(&self, query: &PartitionQuery<Lookup>) -> Option<usize> {
         let sent = self.queries.get(&(query.topic_id, query.partition))?;
         if sent.query == *query { Some(sent.index) } else { None }
     }
 
-    /// Returns how many of `queries` are part of this request.
-    fn count_included(&self, queries: &[PartitionQuery<T>]) -> usize {
-        queries.iter().filter_map(|query| self.index_of(query)).count()
-    }
-
-    /// If the request has completed, passes its results to `accept` and returns `true`. A result is discarded unless
-    /// `current_query` still returns the same query for its partition.
-    fn poll_results(
-        &mut self,
-        assignment: &mut dyn Assignment,
-        current_query: impl Fn(&dyn AssignedPartition) -> Option<PartitionQuery<T>>,
-        accept: impl Fn(&mut dyn AssignedPartition, Result<R>),
-        waker: &Waker,
-    ) -> bool {
+    /// If the request has completed, stores its results and returns `true`. A result is discarded unless its partition
+    /// still needs the same lookup.
+    fn receive(&mut self, assignment: &mut dyn Assignment, waker: &Waker) -> bool {
         let mut context = Context::from_waker(waker);
         let Poll::Ready(results) = Pin::new(&mut self.task).poll(&mut context) else { return false };
-        // The results are wrapped in `Option`, so that they can be moved out in any order.
-        let mut results: Vec<_> = results.into_iter().map(Some).collect();
         for position in 0..assignment.partition_count() {
             let state = assignment.partition_mut(position);
-            let Some(query) = current_query(state) else { continue };
+            let Some(query) = state.lookup_query() else { continue };
             let Some(index) = self.index_of(&query) else { continue };
-            if let Some(result) = results.get_mut(index).and_then(Option::take) {
-                accept(state, result);
+            if let Some(result) = results.get(index) {
+                state.accept_lookup(result.clone());
             }
         }
+        assignment.bump_revision();
         true
     }
 }
 
-/// The requests that the assigned partitions need from one leader.
+/// The lookups that the assigned partitions need from one leader.
 #[derive(Default)]
-struct NodeRequests {
-    fetches: Vec<NeededFetch>,
-    /// Whether the leader is expected to have a result for one of the fetches already.
-    has_backlog: bool,
-    /// The size of the records from this leader that no poll has returned yet, or `None` if no results are buffered.
-    buffered_bytes: Option<usize>,
-    lookups: Vec<PartitionQuery<Lookup>>,
+struct NeededLookups {
+    queries: Vec<PartitionQuery<Lookup>>,
     /// Whether any lookup is a first attempt, in which case the request is sent without the retry backoff.
-    has_new_lookup: bool,
-}
-
-/// The fetch that one partition needs.
-struct NeededFetch {
-    query: PartitionQuery<FetchSpec>,
-    /// The partition's `Prefetch::last_served_round`, which determines the order of the queries in a request.
-    last_served_round: u64,
+    has_first_attempt: bool,
 }
 
 impl ClusterPrefetcher {
@@ -139,146 +100,145 @@ impl ClusterPrefetcher {
             executor: Arc::clone(&client.executor),
             client,
             waker,
-            fetches_from_followers: cluster.fetch_from_followers,
-            limits: FetchLimits { isolation, max_bytes: MAX_FETCH_BYTES, max_wait: cluster.max_fetch_wait },
+            next_follower_check: if cluster.fetch_from_followers { Some(MonotonicTime::default()) } else { None },
+            isolation,
+            max_wait: cluster.max_fetch_wait,
             max_partition_bytes,
             retry_backoff: cluster.retry_backoff,
-            fetches: SortedMap::new(),
+            sessions: SortedMap::new(),
             lookups: SortedMap::new(),
             receive_round: 0,
-            sent_revision: None,
+            scanned_revision: None,
         }
     }
 
-    fn requests_by_node(&self, assignment: &dyn Assignment) -> SortedMap<NodeId, NodeRequests> {
-        let mut requests_by_node: SortedMap<_, NodeRequests> = SortedMap::new();
-        for index in 0..assignment.partition_count() {
-            let Some((node, demand)) = assignment.partition(index).demand(self.max_partition_bytes) else { continue };
-            let requests = requests_by_node.entry(node).or_default();
-            match demand {
-                Demand::Lookup { query, is_retry } => {
-                    requests.lookups.push(query);
-                    if !is_retry {
-                        requests.has_new_lookup = true;
-                    }
-                }
-                Demand::Fetch { query, last_served_round, can_long_poll } => {
-                    requests.fetches.push(NeededFetch { query, last_served_round });
-                    if !can_long_poll {
-                        requests.has_backlog = true;
-                    }
-                }
-                Demand::Buffered { bytes } => {
-                    requests.buffered_bytes = Some(requests.buffered_bytes.unwrap_or(0) + bytes);
-                }
-                Demand::Nothing => {}
-            }
-        }
-        requests_by_node
-    }
-
-    fn send_fetch(&mut self, node: NodeId, mut requests: NodeRequests) {
-        // The leader stops at the size limit, so the partitions that have waited longest go first (KIP-74).
-        requests.fetches.sort_by_key(|fetch| fetch.last_served_round);
-        let queries: Vec<_> = requests.fetches.into_iter().map(|fetch| fetch.query).collect();
-        // Keep a fetch in flight if it still serves some partition. A long poll is kept only if it serves all of them,
-        // because it would delay the others.
-        if let Some(fetch) = self.fetches.get(&node) {
-            let included_count = fetch.count_included(&queries);
-            let serves_some = included_count > 0;
-            let serves_all = included_count == queries.len();
-            if serves_some && (serves_all || !fetch.is_long_poll) {
-                return;
-            }
-            self.fetches.remove(&node);
-        }
-        if queries.is_empty() {
+    /// Passes the demand of every partition to its node's session, and starts the lookups.
+    fn rescan_if_needed(&mut self, assignment: &dyn Assignment) {
+        if self.scanned_revision == Some(assignment.revision()) {
             return;
         }
-        let is_long_poll = !requests.has_backlog;
-        // A long poll waits until all buffered results are consumed. Any other fetch waits only if the buffer is full.
-        if let Some(buffered_bytes) = requests.buffered_bytes
-            && (is_long_poll || buffered_bytes >= MAX_FETCH_BYTES)
+        self.scanned_revision = Some(assignment.revision());
+        for session in self.sessions.values_mut() {
+            session.begin_rescan();
+        }
+        let mut lookups: SortedMap<NodeId, NeededLookups> = SortedMap::new();
+        for index in 0..assignment.partition_count() {
+            let partition = assignment.partition(index);
+            let Some((node, demand)) = partition.demand(self.max_partition_bytes) else { continue };
+            if let Demand::Lookup { query, is_retry } = demand {
+                let needed = lookups.entry(node).or_default();
+                needed.queries.push(query);
+                if !is_retry {
+                    needed.has_first_attempt = true;
+                }
+            }
+            let session = self.sessions.entry(node).or_insert_with(|| SessionHandler::new(&self.client, node));
+            session.set_demand(partition.id(), index, demand);
+        }
+        for session in self.sessions.values_mut() {
+            session.finish_rescan();
+        }
+        self.sessions.retain(|_, session| !session.is_empty());
+
+        self.lookups.retain(|node, _| lookups.contains_key(node));
+        for (&node, needed) in &lookups {
+            self.send_lookup(node, needed);
+        }
+    }
+
+    fn send_lookup(&mut self, node: NodeId, needed: &NeededLookups) {
+        if let Some(lookup) = self.lookups.get(&node)
+            && needed.queries.iter().any(|query| lookup.index_of(query).is_some())
         {
             return;
         }
-        let limits = if is_long_poll { self.limits } else { FetchLimits { max_wait: Duration::ZERO, ..self.limits } };
+        let mut sent = SortedMap::new();
+        let mut queries = Vec::with_capacity(needed.queries.len());
+        for &query in &needed.queries {
+            sent.insert((query.topic_id, query.partition), SentLookup { query, index: queries.len() });
+            queries.push(without_lookup_id(&query));
+        }
+        let delay = if needed.has_first_attempt { Duration::ZERO } else { self.retry_backoff };
         let client = Arc::clone(&self.client);
-        let sent = queries.clone();
-        let task = self.executor.spawn(async move { client.fetch(node, &sent, limits).await });
-        self.fetches.insert(node, InFlight::new(&queries, task, is_long_poll));
+        let isolation = self.isolation;
+        let look_up = async move {
+            client.executor.sleep(delay).await;
+            client.list_offsets(node, &queries, isolation).await
+        };
+        let task = self.executor.call_then_poll_tasks(|| self.executor.spawn(look_up));
+        self.lookups.insert(node, InFlightLookup { queries: sent, task });
     }
 
-    fn send_lookup(&mut self, node: NodeId, requests: &NodeRequests) {
-        if self.lookups.get(&node).is_some_and(|lookup| lookup.count_included(&requests.lookups) > 0) {
-            return;
+    /// Stores the results of the completed fetches, and returns whether there were any.
+    fn receive_fetches(&mut self, assignment: &mut dyn Assignment) -> bool {
+        let mut received = Vec::new();
+        let mut any_completed = false;
+        for session in self.sessions.values_mut() {
+            any_completed |= session.receive(&self.waker, &mut received);
         }
-        self.lookups.remove(&node);
-        if requests.lookups.is_empty() {
-            return;
+        if !any_completed {
+            return false;
         }
-        let queries: Vec<_> = requests.lookups.iter().map(without_lookup_id).collect();
-        let delay = if requests.has_new_lookup { Duration::ZERO } else { self.retry_backoff };
-        let client = Arc::clone(&self.client);
-        let executor = Arc::clone(&self.executor);
-        let isolation = self.limits.isolation;
-        let task = self.executor.spawn(async move {
-            executor.sleep(delay).await;
-            client.list_offsets(node, &queries, isolation).await
-        });
-        self.lookups.insert(node, InFlight::new(&requests.lookups, task, /* is_long_poll */ false));
+        self.receive_round += 1;
+        let now = self.executor.now();
+        for ReceivedFetch { index, result } in received {
+            assignment.partition_mut(index).accept_fetch(result, self.isolation, self.receive_round, now);
+            assignment.mark_received(index);
+            self.update(assignment, index);
+        }
+        true
     }
 }
 
 impl Prefetcher for ClusterPrefetcher {
     fn receive(&mut self, assignment: &mut dyn Assignment) -> bool {
-        let in_flight_count = self.fetches.len() + self.lookups.len();
-        self.fetches.retain(|_, fetch| {
-            let current_query = |state: &dyn AssignedPartition| state.fetch_query(self.max_partition_bytes);
-            let accept = |state: &mut dyn AssignedPartition, result| {
-                state.accept_fetch(result, self.limits.isolation, self.receive_round + 1, self.executor.now());
-            };
-            let is_complete = fetch.poll_results(assignment, current_query, accept, &self.waker);
-            !is_complete
-        });
-        self.lookups.retain(|_, lookup| {
-            let current_query = |state: &dyn AssignedPartition| state.lookup_query();
-            let accept = |state: &mut dyn AssignedPartition, result| state.accept_lookup(result);
-            let is_complete = lookup.poll_results(assignment, current_query, accept, &self.waker);
-            !is_complete
-        });
-        let any_completed = self.fetches.len() + self.lookups.len() < in_flight_count;
-        if any_completed {
-            self.receive_round += 1;
+        let is_check_due = self.next_follower_check.is_some_and(|time| time < self.executor.now());
+        if is_check_due {
+            self.next_follower_check = Some(self.executor.now().after(self.max_wait / 2));
             assignment.bump_revision();
         }
-        any_completed
+        // The sessions must know the current demands to recognize outdated results.
+        self.rescan_if_needed(assignment);
+        let has_fetched = self.receive_fetches(assignment);
+
+        let lookup_count = self.lookups.len();
+        self.lookups.retain(|_, lookup| {
+            let is_complete = lookup.receive(assignment, &self.waker);
+            !is_complete
+        });
+        has_fetched || self.lookups.len() < lookup_count
+    }
+
+    fn update(&mut self, assignment: &dyn Assignment, index: usize) {
+        if self.scanned_revision != Some(assignment.revision()) {
+            return;
+        }
+        let partition = assignment.partition(index);
+        if let Some((node, demand)) = partition.demand(self.max_partition_bytes)
+            && !matches!(demand, Demand::Lookup { .. })
+            && let Some(session) = self.sessions.get_mut(&node)
+            && session.contains(partition.id())
+        {
+            session.set_demand(partition.id(), index, demand);
+        } else {
+            self.scanned_revision = None;
+        }
     }
 
     fn send(&mut self, assignment: &dyn Assignment) {
-        if self.sent_revision == Some(assignment.revision()) {
-            return;
-        }
-        self.sent_revision = Some(assignment.revision());
-        let requests_by_node = self.requests_by_node(assignment);
-        self.fetches.retain(|node, _| requests_by_node.contains_key(node));
-        self.lookups.retain(|node, _| requests_by_node.contains_key(node));
-        // Each request is spawned as a task. Polling the new tasks on this thread starts the requests without the cost
-        // of waking a background thread.
-        Arc::clone(&self.executor).call_then_poll_tasks(|| {
-            for (node, requests) in requests_by_node {
-                self.send_lookup(node, &requests);
-                self.send_fetch(node, requests);
+        self.rescan_if_needed(assignment);
+        for session in self.sessions.values_mut() {
+            if session.needs_request() {
+                // Polling the request's task on this thread starts it without the cost of waking a background thread.
+                self.executor.call_then_poll_tasks(|| session.send(self.isolation, self.max_wait));
             }
-        });
+        }
     }
 
     fn next_check(&self, deadline: MonotonicTime) -> MonotonicTime {
-        // A partition may be read from a follower on this node. That follower raises no signal if it stops replicating.
-        if self.fetches_from_followers {
-            deadline.min(self.executor.now().after(self.limits.max_wait))
-        } else {
-            deadline
+        match self.next_follower_check {
+            Some(_) => deadline.min(self.executor.now().after(self.max_wait)),
+            None => deadline,
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Sends fetch, offset lookup and statistics requests for [`PartitionQuery`]s, and converts each response to results
-//! in the order of the queries.
+//! Sends fetch, offset lookup and statistics requests for [`PartitionQuery`]s, and converts the responses. The results
+//! of lookups and statistics are in the order of the queries.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::rpc::fetch_service::{FetchLimits, has_progress_or_error};
+use crate::cluster::rpc::consumer_sessions::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, next_epoch};
+use crate::cluster::rpc::fetch_service::MAX_FETCH_BYTES;
 use crate::cluster::rpc::router::Router;
-use crate::error::{ClusterError, Error, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::fetch::read_service::{FetchSpec, LeaderStats, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
@@ -15,13 +16,23 @@ use crate::log::runtime::executor::{BoxFuture, Executor, yield_now};
 use crate::partition::{AbortedRange, RawFetch};
 use crate::protocol::{
     AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse,
-    FetchTopic, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
-    PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse, group_by_topic,
+    FetchTopic, FetchableTopicResponse, LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsRequest,
+    ListOffsetsResponse, ListOffsetsTopic, PartitionStatsQuery, PartitionStatsRequest, PartitionStatsResponse,
+    group_by_topic,
 };
 use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
 /// The timeout of a fetch from a follower, in addition to the long poll. The consumer then fetches from the leader.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a consumer's node tries to close a fetch session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The results of a fetch, and the session in which the next fetch can continue.
+pub(super) struct SessionResponse {
+    pub(super) session_id: i32,
+    pub(super) next_epoch: i32,
+    pub(super) topics: Vec<FetchableTopicResponse>,
+}
 
 /// Sends queries to a given node.
 pub(crate) struct ReadClient {
@@ -33,46 +44,61 @@ pub(crate) struct ReadClient {
 }
 
 impl ReadClient {
-    /// Fetches from `node`, retrying until it responds. A fetch from a follower is not retried after an error, so that
-    /// the caller can use the leader instead. Unless `limits.max_wait` is zero, also repeats the fetch until a
-    /// partition makes progress or fails.
+    /// Fetches from `node`. Unless `request.max_wait` is zero, repeats the fetch until there is a result.
     ///
-    /// Returns fewer results than queries if the size limit is reached. The future does not follow leader changes, so
-    /// the caller must drop it when the leaders change.
-    pub(super) fn fetch<'a>(
-        &'a self,
+    /// A full request is retried until the node responds. An incremental one fails with
+    /// [`ProtocolError::InvalidFetchSession`] instead. If the node serves any partition as a follower, every error is
+    /// returned as it is, so that the caller can use the leader.
+    ///
+    /// The future does not follow leader changes, so the caller must drop it when the leaders change.
+    pub(super) async fn fetch(
+        self: Arc<Self>,
         node: NodeId,
-        queries: &'a [PartitionQuery<FetchSpec>],
-        limits: FetchLimits,
-    ) -> BoxFuture<'a, Vec<Result<RawFetch>>> {
-        Box::pin(async move {
-            let request = fetch_request(queries, limits);
-            let has_follower = queries.iter().any(|query| query.spec.from_follower);
-            let mut backoff = self.router.backoff();
-            loop {
-                let deadline = if has_follower {
-                    self.executor.now().after(limits.max_wait).after(FOLLOWER_TIMEOUT)
-                } else {
-                    self.env.request_deadline()
-                };
-                let response = self.router.call(node, &request, deadline).await;
-                match response.and_then(|response| fetch_results(queries, response)) {
-                    Ok(results) if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) => {
-                        return results;
+        mut request: FetchRequest,
+        has_follower: bool,
+    ) -> Result<SessionResponse> {
+        let is_full = request.session_epoch == INITIAL_EPOCH;
+        let mut backoff = self.router.backoff();
+        loop {
+            let deadline = if has_follower {
+                self.executor.now().after(request.max_wait).after(FOLLOWER_TIMEOUT)
+            } else {
+                self.env.request_deadline()
+            };
+            match self.router.call(node, &request, deadline).await {
+                Ok(FetchResponse { error: Some(error), .. }) | Err(error) => {
+                    if has_follower || !is_routing_error(&error) {
+                        return Err(error);
                     }
-                    Ok(_) => {
-                        backoff.reset();
-                        // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a
-                        // slot, so that idle consumers cannot starve it.
-                        yield_now().await;
+                    if !is_full {
+                        return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
                     }
-                    Err(error) if is_routing_error(&error) && !has_follower => {
-                        self.executor.sleep(backoff.next_delay()).await;
+                    self.executor.sleep(backoff.next_delay()).await;
+                }
+                Ok(FetchResponse { session_id, responses, .. }) => {
+                    let next_epoch = next_epoch(request.session_epoch);
+                    let previous_id = if is_full { NO_SESSION } else { request.session_id };
+                    if request.max_wait.is_zero() || !responses.is_empty() || session_id != previous_id {
+                        return Ok(SessionResponse { session_id, next_epoch, topics: responses });
                     }
-                    Err(error) => return vec![Err(error); queries.len()],
+                    if !is_full {
+                        request.session_epoch = next_epoch;
+                        request.topics.clear();
+                    }
+                    backoff.reset();
+                    // The router limits the number of outstanding calls. Yield to any fetch that is waiting for a slot,
+                    // so that idle consumers cannot starve it.
+                    yield_now().await;
                 }
             }
-        })
+        }
+    }
+
+    /// Makes one attempt to close a fetch session on `node`.
+    pub(super) async fn close_session(self: Arc<Self>, node: NodeId, session_id: i32) {
+        let request = FetchRequest { session_id, session_epoch: FINAL_EPOCH, ..FetchRequest::default() };
+        // If this fails, the node evicts the session later.
+        let _ = self.router.call(node, &request, self.executor.now().after(CLOSE_TIMEOUT)).await;
     }
 
     /// Makes one attempt to look up offsets on `node`.
@@ -110,7 +136,8 @@ impl ReadClient {
     }
 }
 
-fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> FetchRequest {
+/// Returns a request that has no session and does not wait.
+pub(super) fn fetch_request(queries: &[PartitionQuery<FetchSpec>], isolation_level: IsolationLevel) -> FetchRequest {
     let saturate = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
     let topics = by_topic(queries, |query| FetchPartition {
         partition: query.partition,
@@ -122,10 +149,9 @@ fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> 
         ..FetchPartition::default()
     });
     FetchRequest {
-        max_wait: limits.max_wait,
         min_bytes: 1,
-        max_bytes: saturate(limits.max_bytes),
-        isolation_level: limits.isolation,
+        max_bytes: saturate(MAX_FETCH_BYTES),
+        isolation_level,
         topics: topics
             .map(|(topic_id, partitions)| FetchTopic { topic_id, partitions, ..Default::default() })
             .collect(),
@@ -133,25 +159,11 @@ fn fetch_request(queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> 
     }
 }
 
-fn fetch_results(queries: &[PartitionQuery<FetchSpec>], response: FetchResponse) -> Result<Vec<Result<RawFetch>>> {
-    if let Some(error) = response.error {
-        return Err(error);
+pub(super) fn fetch_result(data: FetchPartitionData) -> Result<RawFetch> {
+    match data.error {
+        Some(error) => Err(error),
+        None => raw_fetch(data).ok_or_else(mismatch),
     }
-    let mut results = Vec::new();
-    for topic in response.responses {
-        for data in topic.partitions {
-            let expected = queries.get(results.len()).map(|query| (query.topic_id, query.partition));
-            if expected != Some((topic.topic_id, data.partition_index)) {
-                return Err(mismatch());
-            }
-            let result = match data.error {
-                Some(error) => Err(error),
-                None => raw_fetch(data).ok_or_else(mismatch),
-            };
-            results.push(result);
-        }
-    }
-    Ok(results)
 }
 
 fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {

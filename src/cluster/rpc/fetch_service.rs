@@ -1,19 +1,26 @@
 //! Reads batches for consumers on other nodes, and *parks* a fetch while there is nothing to return: it delays the
 //! response until records arrive. As an in-sync follower, this node serves only the fetches that ask for a follower.
+//!
+//! Unlike a Kafka client, such a consumer receives records or an error only once for each position that it sends. The
+//! partition is then suspended until a request lists it again, so it can stay in the session while its result is
+//! buffered.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::task::Waker;
 
-use crate::error::{ClusterError, Error, Result};
+use super::consumer_sessions::{FetchSession, SessionCache};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery, ReadService};
 use crate::log::leader::is_routing_error;
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::replica::Replica;
-use crate::log::runtime::executor::{Executor, current_waker};
-use crate::partition::{RawFetch, ReadOptions};
-use crate::types::{IsolationLevel, NodeId};
+use crate::log::runtime::environment::Environment;
+use crate::log::runtime::executor::Executor;
+use crate::partition::{AbortedRange, RawFetch, ReadOptions};
+use crate::protocol::{
+    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
+};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -24,45 +31,111 @@ pub(crate) const MAX_FETCH_BYTES: usize = 4 << 20;
 /// reached only if the node has abandoned some fetches.
 const MAX_PARKED_PER_CLIENT: usize = 300;
 
-/// The options that apply to all partitions of a fetch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FetchLimits {
-    pub(crate) isolation: IsolationLevel,
-    pub(crate) max_bytes: usize,
-    pub(crate) max_wait: Duration,
-}
-
-/// Serves the fetches of consumers. Results are in the order of the queries.
+/// Serves the fetches of consumers.
 pub(crate) struct FetchService {
     executor: Arc<Executor>,
     topics: Arc<LocalTopics>,
+    sessions: SessionCache,
     parked: ParkedFetches,
 }
 
 impl FetchService {
-    pub(crate) fn new(reads: &ReadService) -> Self {
+    pub(crate) fn new(env: &Environment, reads: &ReadService) -> Self {
         Self {
             executor: Arc::clone(reads.executor()),
             topics: Arc::clone(reads.topics()),
+            sessions: SessionCache::new(env, reads.executor(), reads.topics()),
             parked: ParkedFetches::default(),
         }
     }
 
-    /// Reads the partitions, waiting up to `limits.max_wait` for one of them to make progress or fail. Returns fewer
-    /// results than queries if the size limit is reached.
-    pub(crate) async fn fetch(
-        &self,
-        client: NodeId,
-        queries: &[PartitionQuery<FetchSpec>],
-        limits: FetchLimits,
-    ) -> Vec<Result<RawFetch>> {
-        let deadline = self.executor.now().after(limits.max_wait);
-        let results = read(&self.topics, queries, limits);
-        if limits.max_wait.is_zero() || has_progress_or_error(queries, &results) {
-            return results;
+    /// Reads the partitions of the request's session, waiting up to `request.max_wait` for a result.
+    pub(crate) async fn fetch(&self, client: NodeId, mut request: FetchRequest) -> Result<FetchResponse> {
+        let deadline = self.executor.now().after(request.max_wait);
+        let owner = client.0.to_be_bytes();
+        let Ok(mut session) = self.sessions.begin(&owner, /* uses_topic_ids */ true, &mut request) else {
+            return Err(Error::Protocol(ProtocolError::InvalidFetchSession));
+        };
+        let mut responses = self.read_ready(&mut session, &request);
+        if responses.is_empty() && !request.max_wait.is_zero() {
+            let parked = self.parked.park(client, session.waker());
+            while responses.is_empty() && !parked.is_evicted() && self.executor.now() < deadline {
+                session.wait(deadline).await;
+                responses = self.read_ready(&mut session, &request);
+            }
         }
-        let results = self.executor.timeout_at(deadline, self.parked.wait(client, &self.topics, queries, limits)).await;
-        results.unwrap_or_else(|| read(&self.topics, queries, limits))
+        let session_id = self.sessions.finish(session);
+        Ok(FetchResponse { session_id, responses, ..FetchResponse::default() })
+    }
+
+    /// Reads the ready partitions until the size limit is reached (KIP-74), and returns the results to send.
+    fn read_ready(&self, session: &mut FetchSession, request: &FetchRequest) -> Vec<FetchableTopicResponse> {
+        let mut remaining = (request.max_bytes as usize).clamp(1, MAX_FETCH_BYTES);
+        let mut responses = Vec::new();
+        for slot in session.take_ready() {
+            if remaining == 0 {
+                session.mark_ready(slot);
+                continue;
+            }
+            let Some(partition) = session.partition(slot) else { continue };
+            let query = to_query(partition.topic.id, &partition.request);
+            let result = read(&self.topics, &query, request.isolation_level, remaining);
+            partition.is_suspended = is_progress_or_error(&query, &result);
+            // A routing error does not end a wait.
+            let is_expected = partition.expects_result && (result.is_ok() || request.max_wait.is_zero());
+            let should_send = partition.is_suspended || is_expected;
+            if let Ok(fetched) = &result {
+                partition.expects_result = false;
+                remaining = remaining.saturating_sub(fetched.records.len());
+            }
+            // There is no notification when a follower stops replicating, and an error may end without one.
+            if query.spec.from_follower || result.is_err() {
+                session.recheck_later(slot);
+            }
+            if should_send {
+                session.respond(slot, partition_data(query.partition, result), &mut responses);
+            }
+        }
+        responses
+    }
+}
+
+fn to_query(topic_id: TopicId, partition: &FetchPartition) -> PartitionQuery<FetchSpec> {
+    PartitionQuery {
+        topic_id,
+        partition: partition.partition,
+        leader_epoch: partition.current_leader_epoch,
+        spec: FetchSpec {
+            offset: Offset::from_i64(partition.fetch_offset).unwrap_or(Offset::MAX),
+            last_epoch: partition.last_fetched_epoch,
+            from_follower: partition.from_follower,
+            max_bytes: partition.partition_max_bytes as usize,
+        },
+    }
+}
+
+fn partition_data(partition_index: u32, result: Result<RawFetch>) -> FetchPartitionData {
+    let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
+    match result {
+        Ok(fetched) => FetchPartitionData {
+            high_watermark: Some(fetched.high_watermark),
+            last_stable_offset: Some(fetched.last_stable_offset),
+            log_start_offset: Some(fetched.log_start_offset),
+            aborted_transactions: Some(fetched.aborted.into_iter().map(aborted_transaction).collect()),
+            records: fetched.records,
+            next_offset: Some(fetched.next_offset),
+            last_fetched_epoch: fetched.leader_epoch,
+            ..empty
+        },
+        Err(error) => FetchPartitionData { error: Some(error), ..empty },
+    }
+}
+
+const fn aborted_transaction(range: AbortedRange) -> AbortedTransaction {
+    AbortedTransaction {
+        producer_id: range.producer_id,
+        first_offset: range.first_offset,
+        last_offset: Some(range.last_offset),
     }
 }
 
@@ -77,45 +150,38 @@ fn follower(query: &PartitionQuery<FetchSpec>, topics: &LocalTopics) -> Result<A
     Ok(Arc::clone(replica))
 }
 
-/// Reads the partitions in order until the size limit is reached (KIP-74).
-fn read(topics: &LocalTopics, queries: &[PartitionQuery<FetchSpec>], limits: FetchLimits) -> Vec<Result<RawFetch>> {
-    let mut remaining = limits.max_bytes.clamp(1, MAX_FETCH_BYTES);
-    let mut results = Vec::new();
-    for query in queries {
-        let FetchSpec { offset, last_epoch, max_bytes, from_follower } = query.spec;
-        let options = ReadOptions::new().isolation_level(limits.isolation).max_bytes(max_bytes.min(remaining));
-        let read = |replica: &Replica| replica.partition().read_raw(offset, last_epoch, options);
-        let result = if from_follower {
-            follower(query, topics).and_then(|replica| read(&replica))
-        } else {
-            query.read(topics, read)
-        };
-        if let Ok(fetched) = &result {
-            remaining = remaining.saturating_sub(fetched.records.len());
-        }
-        results.push(result);
-        if remaining == 0 {
-            break;
-        }
+fn read(
+    topics: &LocalTopics,
+    query: &PartitionQuery<FetchSpec>,
+    isolation: IsolationLevel,
+    remaining_bytes: usize,
+) -> Result<RawFetch> {
+    let FetchSpec { offset, last_epoch, max_bytes, from_follower } = query.spec;
+    let options = ReadOptions::new().isolation_level(isolation).max_bytes(max_bytes.min(remaining_bytes));
+    let read = |replica: &Replica| replica.partition().read_raw(offset, last_epoch, options);
+    if from_follower {
+        let replica = follower(query, topics)?;
+        read(&replica)
+    } else {
+        query.read(topics, read)
     }
-    results
 }
 
-/// Returns whether the consumer can act on any of the results.
+/// Returns whether the consumer can act on a result. Such a result suspends its partition.
 ///
 /// [Routing errors](is_routing_error), such as `NotLeader`, do not count. They are resolved by a metadata change on the
 /// consumer's node or on the serving node, and both nodes already watch for such changes. The exception is a fetch from
 /// a follower, for which every error counts, because the consumer then fetches from the leader.
-pub(crate) fn has_progress_or_error(queries: &[PartitionQuery<FetchSpec>], results: &[Result<RawFetch>]) -> bool {
-    queries.iter().zip(results).any(|(query, result)| match result {
+pub(crate) fn is_progress_or_error(query: &PartitionQuery<FetchSpec>, result: &Result<RawFetch>) -> bool {
+    match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
         Err(error) => query.spec.from_follower || !is_routing_error(error),
-    })
+    }
 }
 
 /// The fetches that wait for records, like Kafka's fetch purgatory.
 ///
-/// A consumer abandons its fetch without notice when it seeks or is dropped. To keep such fetches from piling up, the
+/// A consumer abandons its fetch when it seeks or is dropped. To keep such fetches from piling up, the
 /// oldest one from a node is completed early when that node has too many.
 #[derive(Default)]
 struct ParkedFetches(Mutex<ParkedState>);
@@ -127,41 +193,6 @@ struct ParkedState {
 }
 
 impl ParkedFetches {
-    /// Reads again after every change until a partition makes progress or fails.
-    async fn wait(
-        &self,
-        client: NodeId,
-        topics: &LocalTopics,
-        queries: &[PartitionQuery<FetchSpec>],
-        limits: FetchLimits,
-    ) -> Vec<Result<RawFetch>> {
-        let waker = current_waker().await;
-        let parked = self.park(client, waker.clone());
-        let mut subscribed_version = None;
-        let mut replica_subscriptions = Vec::new();
-        let _topics_subscription = topics.changed().subscribe(waker.clone());
-        poll_fn(|_| {
-            // The replicas may have been replaced whenever the topics change.
-            let version = topics.version();
-            if subscribed_version != Some(version) {
-                subscribed_version = Some(version);
-                replica_subscriptions.clear();
-                for query in queries {
-                    if let Ok(replica) = query.replica(topics) {
-                        replica_subscriptions.push(replica.changed().subscribe(waker.clone()));
-                    }
-                }
-            }
-            let results = read(topics, queries, limits);
-            if has_progress_or_error(queries, &results) || parked.is_evicted() {
-                Poll::Ready(results)
-            } else {
-                Poll::Pending
-            }
-        })
-        .await
-    }
-
     fn park(&self, client: NodeId, waker: Waker) -> ParkedFetch<'_> {
         let mut state = self.0.lock();
         let key = (client, state.next_id);

@@ -6,13 +6,16 @@ use super::read_service::{FetchSpec, OffsetSpec, PartitionQuery};
 use crate::clock::MonotonicTime;
 use crate::error::Result;
 use crate::partition::RawFetch;
-use crate::types::{IsolationLevel, NodeId, Offset};
+use crate::types::{IsolationLevel, NodeId, Offset, TopicId};
 
 /// Runs one consumer's fetches and offset lookups in the background.
 pub(crate) trait Prefetcher: Send + Sync {
     /// Stores the results of completed requests in `assignment`, and returns whether there were any. Requests that are
     /// still in flight wake the idle poll when they complete.
     fn receive(&mut self, assignment: &mut dyn Assignment) -> bool;
+
+    /// Records a partition's demand. Call this whenever the demand changes and the assignment's revision does not.
+    fn update(&mut self, assignment: &dyn Assignment, index: usize);
 
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
     fn send(&mut self, assignment: &dyn Assignment);
@@ -31,9 +34,11 @@ pub(crate) struct PrefetchOptions {
 
 /// The partitions that a consumer reads.
 pub(crate) trait Assignment {
-    /// Returns a counter that changes whenever a partition may need another request.
+    /// Returns a counter that changes whenever the indexes or the demands of any partitions may have changed.
     fn revision(&self) -> u64;
     fn bump_revision(&mut self);
+    /// Makes the next poll try a partition that has received a result.
+    fn mark_received(&mut self, index: usize);
     fn partition_count(&self) -> usize;
     fn partition(&self, index: usize) -> &dyn AssignedPartition;
     fn partition_mut(&mut self, index: usize) -> &mut dyn AssignedPartition;
@@ -41,16 +46,16 @@ pub(crate) trait Assignment {
 
 /// A consumer's position in one partition, and its buffered result.
 pub(crate) trait AssignedPartition {
+    /// Returns the topic id and the partition index.
+    fn id(&self) -> (TopicId, u32);
+
     /// Returns the node that serves the partition and what is needed from it, or `None` if there is no leader.
     fn demand(&self, max_bytes: usize) -> Option<(NodeId, Demand)>;
-
-    /// Returns the fetch that the partition needs from another node, if any.
-    fn fetch_query(&self, max_bytes: usize) -> Option<PartitionQuery<FetchSpec>>;
 
     /// Returns the lookup that the partition needs, if any.
     fn lookup_query(&self) -> Option<PartitionQuery<Lookup>>;
 
-    /// Stores the result of [`Self::fetch_query`].
+    /// Stores the result of the query in [`Demand::Fetch`].
     fn accept_fetch(
         &mut self,
         result: Result<RawFetch>,
@@ -64,6 +69,7 @@ pub(crate) trait AssignedPartition {
 }
 
 /// What a partition needs from the node that serves it.
+#[derive(Clone, Copy)]
 pub(crate) enum Demand {
     Lookup {
         query: PartitionQuery<Lookup>,
@@ -76,7 +82,7 @@ pub(crate) enum Demand {
         /// Whether the node had nothing more to return.
         can_long_poll: bool,
     },
-    /// No request, until a poll has returned the buffered result. An error has zero bytes.
+    /// No request, until a poll has returned the buffered result. An error or a partly returned result has zero bytes.
     Buffered {
         bytes: usize,
     },

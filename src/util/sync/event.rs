@@ -105,7 +105,7 @@ impl Signal {
         std::mem::take(&mut self.tokens.lock())
     }
 
-    fn add_token(&self, token: Option<usize>) {
+    pub(super) fn add_token(&self, token: Option<usize>) {
         if let Some(token) = token {
             self.tokens.lock().insert(token);
         }

@@ -19,10 +19,8 @@ mod process_local;
 pub(crate) use arc_cell::ArcCell;
 pub(crate) use event::{Event, Signal};
 pub(crate) use group_commit::GroupCommit;
-#[cfg(feature = "wire")]
-pub(crate) use notify::NotifyGuard;
 #[cfg(feature = "log")]
-pub(crate) use notify::{Notify, signal_waker};
+pub(crate) use notify::{Notify, NotifyGuard, signal_waker, token_waker};
 pub(crate) use process_local::ProcessLocal;
 
 #[cfg(not(loom))]

@@ -144,13 +144,22 @@ impl Drop for NotifyGuard {
 
 /// Returns a waker that raises `signal`.
 pub(crate) fn signal_waker(signal: &super::Arc<Signal>) -> Waker {
-    Waker::from(Arc::new(SignalWaker(super::Arc::clone(signal))))
+    Waker::from(Arc::new(SignalWaker { signal: super::Arc::clone(signal), token: None }))
 }
 
-struct SignalWaker(super::Arc<Signal>);
+/// Like [`signal_waker`], but the waker also reports `token` to [`Signal::take_tokens`].
+pub(crate) fn token_waker(signal: &super::Arc<Signal>, token: usize) -> Waker {
+    Waker::from(Arc::new(SignalWaker { signal: super::Arc::clone(signal), token: Some(token) }))
+}
+
+struct SignalWaker {
+    signal: super::Arc<Signal>,
+    token: Option<usize>,
+}
 
 impl Wake for SignalWaker {
     fn wake(self: Arc<Self>) {
-        self.0.raise();
+        self.signal.add_token(self.token);
+        self.signal.raise();
     }
 }

@@ -4,6 +4,7 @@ mod administration;
 mod bad_input;
 pub(crate) mod client;
 mod failing_disks;
+mod fetch_sessions;
 mod groups;
 mod records;
 mod security;

@@ -420,3 +420,60 @@ fn idle_readers_do_not_starve_another_reader() {
     }
     assert_eq!(poll(&mut reader(&cluster, 0).open().unwrap(), Duration::from_secs(2)), [0]);
 }
+
+#[test]
+fn traffic_per_record_does_not_depend_on_the_number_of_partitions() {
+    let bytes_for_records = |partitions| {
+        let cluster = cluster_with_topic(1, partitions);
+        let mut reader = reader(&cluster, 0).max_poll_records(1).open().unwrap();
+        assert!(poll(&mut reader, LONG / 10).is_empty());
+        let before = cluster.bytes_sent();
+        for round in 0..10 {
+            append(&cluster, 0, 2);
+            assert_reads(&mut reader, 1, round * 2..round * 2 + 2);
+        }
+        cluster.bytes_sent() - before
+    };
+    let one = bytes_for_records(1);
+    let many = bytes_for_records(200);
+    // Listing all partitions even once would take more than 6,000 bytes.
+    assert!(many < one + 2000, "{many} bytes instead of {one}");
+}
+
+#[test]
+fn stalled_reader_receives_one_response_and_resumes_after_its_session_is_evicted() {
+    let cluster = cluster_with_topic(1, 8);
+    let mut reader = reader(&cluster, 0).open().unwrap();
+    assert!(poll(&mut reader, SHORT).is_empty());
+    let before = cluster.bytes_sent();
+    let value = "x".repeat(200_000);
+    (0..8).for_each(|partition| append_values(&cluster, partition, 5, &value));
+    cluster.run_for(LONG / 10);
+    assert!(cluster.bytes_sent() - before < 2 * value.len());
+    cluster.run_for(Duration::from_secs(125));
+    assert_reads(&mut reader, 8, 0..5);
+}
+
+#[test]
+fn seeks_pauses_and_restarts_on_a_lossy_network_neither_skip_nor_repeat_records() {
+    let cluster = cluster_with_topic(1, 4);
+    cluster.set_faults(Faults::LOSSY);
+    let mut reader = reader(&cluster, 0).max_bytes(1).open().unwrap();
+    for round in 0..24 {
+        let partition = round % 4;
+        let start = u64::from(round) * 2;
+        reader.pause(("t", partition)).unwrap();
+        assert!(poll(&mut reader, SHORT * (round % 3)).is_empty());
+        append(&cluster, partition, 2);
+        assert!(poll(&mut reader, SHORT * (round % 2)).is_empty());
+        reader.resume(("t", partition)).unwrap();
+        assert_eq!(poll(&mut reader, LONG), [start]);
+        reader.seek(("t", partition), Offset(start)).unwrap();
+        (1..4).for_each(|other| append(&cluster, (partition + other) % 4, 2));
+        if round % 7 == 3 {
+            cluster.kill(1);
+            cluster.restart(1);
+        }
+        assert_reads(&mut reader, 4, start..start + 2);
+    }
+}

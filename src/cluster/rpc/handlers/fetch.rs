@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use crate::cluster::rpc::fetch_service::{FetchLimits, FetchService, MAX_PARTITIONS_PER_REQUEST};
+use crate::cluster::rpc::fetch_service::{FetchService, MAX_PARTITIONS_PER_REQUEST};
 use crate::cluster::rpc::router::Router;
 use crate::error::{Error, Result};
-use crate::log::fetch::read_service::{FetchSpec, LocateSpec, OffsetSpec, PartitionQuery, ReadService};
-use crate::partition::{AbortedRange, RawFetch};
+use crate::log::fetch::read_service::{LocateSpec, OffsetSpec, PartitionQuery, ReadService};
+use crate::log::runtime::environment::Environment;
 use crate::protocol::{
-    AbortedTransaction, EARLIEST_TIMESTAMP, FetchPartitionData, FetchRequest, FetchResponse, FetchableTopicResponse,
-    LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
-    ListOffsetsTopicResponse, PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
+    EARLIEST_TIMESTAMP, FetchRequest, FetchResponse, LATEST_TIMESTAMP, ListOffsetsPartition,
+    ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
+    PartitionStatsData, PartitionStatsRequest, PartitionStatsResponse,
 };
-use crate::types::{NodeId, Offset, Timestamp};
+use crate::types::{NodeId, Timestamp};
 
-pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
-    let service = Arc::new(FetchService::new(reads));
+pub(crate) fn register(router: &Router, env: &Environment, reads: &Arc<ReadService>) {
+    let service = Arc::new(FetchService::new(env, reads));
     router.register(move |context, request| fetch(Arc::clone(&service), context.from, request));
     let service = Arc::clone(reads);
     router.register(move |_, request| list_offsets(Arc::clone(&service), request));
@@ -25,64 +25,10 @@ pub(crate) fn register(router: &Router, reads: &Arc<ReadService>) {
 
 async fn fetch(service: Arc<FetchService>, client: NodeId, request: FetchRequest) -> Result<FetchResponse> {
     check_partition_count(request.topics.iter().map(|topic| topic.partitions.len()).sum())?;
-    if request.replica_state.is_some() || request.session_id != 0 {
-        return Err(Error::invalid_request("a consumer's fetch cannot have a replica id or a fetch session"));
+    if request.replica_state.is_some() {
+        return Err(Error::invalid_request("a consumer's fetch cannot have a replica id"));
     }
-    let mut queries = Vec::new();
-    for topic in &request.topics {
-        queries.reserve(topic.partitions.len());
-        for partition in &topic.partitions {
-            queries.push(PartitionQuery {
-                topic_id: topic.topic_id,
-                partition: partition.partition,
-                leader_epoch: partition.current_leader_epoch,
-                spec: FetchSpec {
-                    offset: Offset::from_i64(partition.fetch_offset).unwrap_or(Offset::MAX),
-                    last_epoch: partition.last_fetched_epoch,
-                    from_follower: partition.from_follower,
-                    max_bytes: partition.partition_max_bytes as usize,
-                },
-            });
-        }
-    }
-    let isolation = request.isolation_level;
-    let max_bytes = request.max_bytes as usize;
-    let limits = FetchLimits { isolation, max_bytes, max_wait: request.max_wait };
-    let mut results = service.fetch(client, &queries, limits).await.into_iter();
-    let mut responses = Vec::with_capacity(request.topics.len());
-    for topic in &request.topics {
-        let mut partitions = Vec::with_capacity(topic.partitions.len());
-        for (partition, result) in topic.partitions.iter().zip(&mut results) {
-            partitions.push(partition_data(partition.partition, result));
-        }
-        responses.push(FetchableTopicResponse { topic_id: topic.topic_id, partitions, ..Default::default() });
-    }
-    Ok(FetchResponse { responses, ..FetchResponse::default() })
-}
-
-fn partition_data(partition_index: u32, result: Result<RawFetch>) -> FetchPartitionData {
-    let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
-    match result {
-        Ok(fetched) => FetchPartitionData {
-            high_watermark: Some(fetched.high_watermark),
-            last_stable_offset: Some(fetched.last_stable_offset),
-            log_start_offset: Some(fetched.log_start_offset),
-            aborted_transactions: Some(fetched.aborted.into_iter().map(aborted_transaction).collect()),
-            records: fetched.records,
-            next_offset: Some(fetched.next_offset),
-            last_fetched_epoch: fetched.leader_epoch,
-            ..empty
-        },
-        Err(error) => FetchPartitionData { error: Some(error), ..empty },
-    }
-}
-
-const fn aborted_transaction(range: AbortedRange) -> AbortedTransaction {
-    AbortedTransaction {
-        producer_id: range.producer_id,
-        first_offset: range.first_offset,
-        last_offset: Some(range.last_offset),
-    }
+    service.fetch(client, request).await
 }
 
 async fn list_offsets(reads: Arc<ReadService>, request: ListOffsetsRequest) -> Result<ListOffsetsResponse> {
@@ -177,7 +123,7 @@ mod tests {
         let scheduler = node.scheduler();
         let reads =
             ReadService::new(scheduler.env(), scheduler.executor(), node.log_manager().topics(), node.controller());
-        register(&router, &Arc::new(reads));
+        register(&router, scheduler.env(), &Arc::new(reads));
         node.scheduler().block_on(router.call(NodeId(0), request, MonotonicTime(u64::MAX))).unwrap()
     }
 
@@ -200,13 +146,18 @@ mod tests {
     fn invalid_and_oversized_requests_are_rejected() {
         for error in [
             call(&fetch_request(MAX_PARTITIONS_PER_REQUEST + 1)).err(),
-            call(&FetchRequest { session_id: 1, ..fetch_request(1) }).err(),
             call(&FetchRequest { replica_state: Some(ReplicaState::default()), ..fetch_request(1) }).err(),
             call(&list_offsets_request(None, LATEST_TIMESTAMP)).err(),
             call(&list_offsets_request(Some(UNKNOWN), -7)).err(),
         ] {
             assert!(matches!(error, Some(Error::Cluster(ClusterError::InvalidRequest { .. }))), "{error:?}");
         }
+    }
+
+    #[test]
+    fn unknown_session_is_rejected() {
+        let error = call(&FetchRequest { session_id: 1, session_epoch: 1, ..fetch_request(1) }).err();
+        assert!(matches!(error, Some(Error::Protocol(ProtocolError::InvalidFetchSession))), "{error:?}");
     }
 
     #[test]

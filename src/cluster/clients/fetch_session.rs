@@ -1,0 +1,310 @@
+//! A consumer's side of its fetch session with one node (KIP-227).
+//!
+//! The node remembers the query that was last sent for each partition, until it returns records or an error for it. A
+//! request therefore lists only the partitions that the consumer has consumed or moved since the previous one.
+//!
+//! Invariants:
+//!
+//! - At most one request is in flight. If its response is not received, the node's state is unknown, so the next
+//!   request is a full one, which replaces the session.
+//! - A result is used only if the partition would still send the same query. A seek, pause, revocation or leader change
+//!   therefore discards it.
+//! - A partition has at most one buffered result, and no request is sent while the buffered results total
+//!   [`MAX_FETCH_BYTES`] or more.
+//! - A *long poll* is a request that the node holds until it has records. It starts only once the buffered results are
+//!   consumed, and is replaced as soon as another partition becomes fetchable.
+
+use std::mem;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::reads::{ReadClient, SessionResponse, fetch_request, fetch_result};
+use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
+use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, is_progress_or_error};
+use crate::error::{Error, ProtocolError, Result};
+use crate::log::fetch::prefetcher::Demand;
+use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
+use crate::log::runtime::executor::Task;
+use crate::partition::RawFetch;
+use crate::types::{IsolationLevel, NodeId, TopicId};
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sort::sort_by_key;
+
+/// The partitions that a consumer fetches from one node. Kafka: `FetchSessionHandler`.
+pub(super) struct SessionHandler {
+    client: Arc<ReadClient>,
+    node: NodeId,
+    session_id: i32,
+    next_epoch: i32,
+    needs_full_request: bool,
+    partitions: SortedMap<(TopicId, u32), HandledPartition>,
+    /// The partitions that the next incremental request must list.
+    unsent: SortedSet<(TopicId, u32)>,
+    totals: Totals,
+    /// Whether the node is expected to have a result already, so that the next request is not a long poll.
+    has_backlog: bool,
+    in_flight: Option<InFlightFetch>,
+}
+
+struct HandledPartition {
+    /// The index in the assignment, or `None` if the partition has not been added again since the assignment changed.
+    index: Option<usize>,
+    demand: Demand,
+    /// The query that the node remembers.
+    sent: Option<PartitionQuery<FetchSpec>>,
+}
+
+impl HandledPartition {
+    /// Returns `true` if the node has the query that the partition needs.
+    fn is_up_to_date(&self) -> bool {
+        matches!(self.demand, Demand::Fetch { query, .. } if self.sent == Some(query))
+    }
+}
+
+struct InFlightFetch {
+    task: Task<Result<SessionResponse>>,
+    is_long_poll: bool,
+}
+
+/// The result of the query that an assigned partition needs.
+pub(super) struct ReceivedFetch {
+    pub(super) index: usize,
+    pub(super) result: Result<RawFetch>,
+}
+
+impl SessionHandler {
+    pub(super) fn new(client: &Arc<ReadClient>, node: NodeId) -> Self {
+        Self {
+            client: Arc::clone(client),
+            node,
+            session_id: NO_SESSION,
+            next_epoch: INITIAL_EPOCH,
+            needs_full_request: true,
+            partitions: SortedMap::new(),
+            unsent: SortedSet::new(),
+            totals: Totals::default(),
+            has_backlog: false,
+            in_flight: None,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.partitions.is_empty()
+    }
+
+    pub(super) fn contains(&self, id: (TopicId, u32)) -> bool {
+        self.partitions.contains_key(&id)
+    }
+
+    /// Adds a partition, or replaces its index and demand.
+    pub(super) fn set_demand(&mut self, id: (TopicId, u32), index: usize, demand: Demand) {
+        let new = HandledPartition { index: None, demand: Demand::Nothing, sent: None };
+        let partition = self.partitions.entry(id).or_insert(new);
+        self.totals.subtract(&partition.demand);
+        self.totals.add(&demand);
+        partition.index = Some(index);
+        partition.demand = demand;
+        match demand {
+            // The partition needs a result even if its query is unchanged.
+            Demand::Fetch { can_long_poll: false, .. } => {
+                self.has_backlog = true;
+                self.unsent.insert(id);
+            }
+            Demand::Fetch { .. } if !partition.is_up_to_date() => {
+                self.unsent.insert(id);
+            }
+            _ => {
+                self.unsent.remove(&id);
+            }
+        }
+    }
+
+    /// Prepares for a call to [`Self::set_demand`] for each remaining partition, followed by [`Self::finish_rescan`].
+    pub(super) fn begin_rescan(&mut self) {
+        self.totals = Totals::default();
+        self.unsent.clear();
+        for partition in self.partitions.values_mut() {
+            partition.index = None;
+            partition.demand = Demand::Nothing;
+        }
+    }
+
+    /// Removes the partitions that were not added again, and abandons a request that no longer serves any partition.
+    pub(super) fn finish_rescan(&mut self) {
+        let previous_count = self.partitions.len();
+        self.partitions.retain(|_, partition| partition.index.is_some());
+        if self.partitions.len() < previous_count {
+            self.needs_full_request = true;
+        }
+        if !self.partitions.values().any(HandledPartition::is_up_to_date) {
+            self.abandon_request();
+        }
+    }
+
+    fn abandon_request(&mut self) {
+        if self.in_flight.is_some() {
+            self.in_flight = None;
+            self.needs_full_request = true;
+        }
+    }
+
+    /// Returns `true` if it is time to call [`Self::send`].
+    pub(super) fn needs_request(&self) -> bool {
+        if let Some(fetch) = &self.in_flight {
+            let delays_a_partition = fetch.is_long_poll && !self.unsent.is_empty();
+            if !delays_a_partition {
+                return false;
+            }
+        }
+        if self.totals.fetchable == 0 {
+            return false;
+        }
+        if self.has_backlog { self.totals.buffered_bytes < MAX_FETCH_BYTES } else { self.totals.buffered == 0 }
+    }
+
+    /// Starts a request in place of any that is in flight. A long poll waits for `max_wait` at a time.
+    pub(super) fn send(&mut self, isolation: IsolationLevel, max_wait: Duration) {
+        self.abandon_request();
+        if self.needs_full_request {
+            self.needs_full_request = false;
+            self.next_epoch = INITIAL_EPOCH;
+            for (&id, partition) in &mut self.partitions {
+                partition.sent = None;
+                self.unsent.insert(id);
+            }
+        }
+        let mut request = fetch_request(&self.take_unsent(), isolation);
+        request.session_id = self.session_id;
+        request.session_epoch = self.next_epoch;
+        let is_long_poll = !self.has_backlog;
+        self.has_backlog = false;
+        if is_long_poll {
+            request.max_wait = max_wait;
+        }
+        let has_follower = self.totals.from_follower > 0;
+        let task = self.client.executor.spawn(Arc::clone(&self.client).fetch(self.node, request, has_follower));
+        self.in_flight = Some(InFlightFetch { task, is_long_poll });
+    }
+
+    /// Returns the queries for the next request, and records them as sent.
+    fn take_unsent(&mut self) -> Vec<PartitionQuery<FetchSpec>> {
+        let mut queries = Vec::with_capacity(self.unsent.len());
+        for id in mem::take(&mut self.unsent) {
+            if let Some(partition) = self.partitions.get_mut(&id)
+                && let Demand::Fetch { query, .. } = partition.demand
+            {
+                partition.sent = Some(query);
+                queries.push(query);
+            }
+        }
+        if self.next_epoch == INITIAL_EPOCH {
+            // A new session serves the partitions in this order, so those that have waited longest go first (KIP-74).
+            sort_by_key(&mut queries, |query| match self.partitions[&(query.topic_id, query.partition)].demand {
+                Demand::Fetch { last_served_round, .. } => last_served_round,
+                _ => 0,
+            });
+        }
+        queries
+    }
+
+    /// If the request has completed, adds its usable results to `received` and returns `true`. The caller must then
+    /// set the demands of those partitions.
+    pub(super) fn receive(&mut self, waker: &Waker, received: &mut Vec<ReceivedFetch>) -> bool {
+        let Some(fetch) = &mut self.in_flight else { return false };
+        let Poll::Ready(result) = Pin::new(&mut fetch.task).poll(&mut Context::from_waker(waker)) else { return false };
+        self.in_flight = None;
+        match result {
+            Ok(response) => self.apply_response(response, received),
+            Err(Error::Protocol(ProtocolError::InvalidFetchSession)) => self.needs_full_request = true,
+            Err(error) => {
+                self.needs_full_request = true;
+                for partition in self.partitions.values() {
+                    if partition.is_up_to_date()
+                        && let Some(index) = partition.index
+                    {
+                        received.push(ReceivedFetch { index, result: Err(error.clone()) });
+                    }
+                }
+            }
+        }
+        true
+    }
+
+    fn apply_response(&mut self, response: SessionResponse, received: &mut Vec<ReceivedFetch>) {
+        self.session_id = response.session_id;
+        self.next_epoch = response.next_epoch;
+        if response.session_id == NO_SESSION {
+            self.needs_full_request = true;
+        }
+        let mut response_bytes = 0;
+        for topic in response.topics {
+            for data in topic.partitions {
+                response_bytes += data.records.len();
+                let Some(partition) = self.partitions.get_mut(&(topic.topic_id, data.partition_index)) else {
+                    continue;
+                };
+                let Some(query) = partition.sent else { continue };
+                let is_usable = partition.is_up_to_date();
+                let result = fetch_result(data);
+                if is_progress_or_error(&query, &result) {
+                    partition.sent = None;
+                }
+                if is_usable && let Some(index) = partition.index {
+                    received.push(ReceivedFetch { index, result });
+                }
+            }
+        }
+        if response_bytes >= MAX_FETCH_BYTES {
+            self.has_backlog = true;
+        }
+    }
+}
+
+impl Drop for SessionHandler {
+    fn drop(&mut self) {
+        if self.session_id != NO_SESSION {
+            self.client.executor.spawn(Arc::clone(&self.client).close_session(self.node, self.session_id)).detach();
+        }
+    }
+}
+
+/// Sums over the demands of a session's partitions.
+#[derive(Default)]
+struct Totals {
+    fetchable: usize,
+    from_follower: usize,
+    buffered: usize,
+    buffered_bytes: usize,
+}
+
+impl Totals {
+    fn add(&mut self, demand: &Demand) {
+        match demand {
+            Demand::Fetch { query, .. } => {
+                self.fetchable += 1;
+                self.from_follower += usize::from(query.spec.from_follower);
+            }
+            Demand::Buffered { bytes } => {
+                self.buffered += 1;
+                self.buffered_bytes += bytes;
+            }
+            Demand::Lookup { .. } | Demand::Nothing => {}
+        }
+    }
+
+    fn subtract(&mut self, demand: &Demand) {
+        match demand {
+            Demand::Fetch { query, .. } => {
+                self.fetchable -= 1;
+                self.from_follower -= usize::from(query.spec.from_follower);
+            }
+            Demand::Buffered { bytes } => {
+                self.buffered -= 1;
+                self.buffered_bytes -= bytes;
+            }
+            Demand::Lookup { .. } | Demand::Nothing => {}
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Keeps fetch sessions between requests, and checks their ids and epochs.
+//!
+//! A session is evicted once it has been idle for [`MAX_IDLE_TIME`]. While the cache is full, new consumers are served
+//! without a session. Evicting an active session instead would only make its consumer evict another one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::session::FetchSession;
+use crate::clock::MonotonicTime;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::environment::{Environment, mix_seed};
+use crate::log::runtime::executor::Executor;
+use crate::protocol::FetchRequest;
+use crate::util::collections::SortedMap;
+use crate::util::random::Random;
+use crate::util::sync::Mutex;
+
+/// The session id of a request or response that has no session.
+pub(crate) const NO_SESSION: i32 = 0;
+/// The epoch of a full request that closes the session that it names, and opens a new one.
+pub(crate) const INITIAL_EPOCH: i32 = 0;
+/// The epoch of a full request that closes the session that it names, and opens none.
+pub(crate) const FINAL_EPOCH: i32 = -1;
+
+/// Kafka: `max.incremental.fetch.session.cache.slots`.
+pub(super) const MAX_SESSIONS: usize = 1000;
+/// The limit on the partitions of all sessions. Each takes about 400 bytes.
+pub(super) const MAX_PARTITIONS: usize = 250_000;
+pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(120);
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
+/// No topic has a longer name, so a session need not store one.
+const MAX_TOPIC_NAME_BYTES: usize = 249;
+
+/// Returns the epoch of the request that follows one with `epoch`.
+pub(crate) fn next_epoch(epoch: i32) -> i32 {
+    epoch.checked_add(1).unwrap_or(1)
+}
+
+/// The reason for rejecting an incremental request. The consumer must send a full one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionError {
+    NotFound,
+    InvalidEpoch,
+    /// The session identifies topics by id and the request by name, or the other way round.
+    TopicIdMismatch,
+}
+
+/// The fetch sessions of one server.
+pub(crate) struct SessionCache {
+    executor: Arc<Executor>,
+    topics: Arc<LocalTopics>,
+    state: Mutex<State>,
+}
+
+struct State {
+    entries: SortedMap<i32, Entry>,
+    /// The sum of the entries' sizes.
+    total_size: usize,
+    next_eviction: MonotonicTime,
+    random: Random,
+}
+
+struct Entry {
+    owner: Vec<u8>,
+    uses_topic_ids: bool,
+    next_epoch: i32,
+    last_used: MonotonicTime,
+    /// The session's share of [`MAX_PARTITIONS`].
+    size: usize,
+    /// `None` while a request has the session, and after that request was cancelled.
+    session: Option<FetchSession>,
+}
+
+impl SessionCache {
+    pub(crate) fn new(env: &Environment, executor: &Arc<Executor>, topics: &Arc<LocalTopics>) -> Self {
+        // Ids must differ after a restart, even if the application opens the log with the same seed every time.
+        let seed = mix_seed(env.next_seed(), env.now().wall.0.cast_unsigned());
+        let state = State {
+            entries: SortedMap::new(),
+            total_size: 0,
+            next_eviction: MonotonicTime::default(),
+            random: Random::seeded(seed),
+        };
+        Self { executor: Arc::clone(executor), topics: Arc::clone(topics), state: Mutex::new(state) }
+    }
+
+    /// Moves the partitions of `request` into its session, and lends the session until [`Self::finish`]. A request
+    /// without a session gets a temporary one. Only the `owner` that has opened a session can use or close it.
+    pub(crate) fn begin(
+        &self,
+        owner: &[u8],
+        uses_topic_ids: bool,
+        request: &mut FetchRequest,
+    ) -> Result<FetchSession, SessionError> {
+        let now = self.executor.now();
+        let added = added_size(request);
+        let mut state = self.state.lock();
+        state.evict_idle(now);
+        let is_owner = state.entries.get(&request.session_id).is_some_and(|entry| entry.owner == owner);
+
+        let mut session = if request.session_epoch == INITIAL_EPOCH || request.session_epoch == FINAL_EPOCH {
+            if is_owner {
+                state.remove(request.session_id);
+            }
+            let mut id = None;
+            if request.session_epoch == INITIAL_EPOCH {
+                id = state.open(owner, uses_topic_ids, added, now);
+            }
+            FetchSession::new(id, &self.executor, &self.topics)
+        } else if is_owner {
+            state.resume(request, uses_topic_ids, added, now)?
+        } else {
+            return Err(SessionError::NotFound);
+        };
+        drop(state);
+        session.apply(request);
+        Ok(session)
+    }
+
+    /// Takes a session back, and returns the session id for the response.
+    pub(crate) fn finish(&self, session: FetchSession) -> i32 {
+        let Some(id) = session.id() else { return NO_SESSION };
+        let state = &mut *self.state.lock();
+        if session.is_empty() {
+            state.remove(id);
+        }
+        // The session may also have been closed or evicted while the request waited.
+        let Some(entry) = state.entries.get_mut(&id) else { return NO_SESSION };
+        state.total_size = state.total_size - entry.size + session.slot_count();
+        entry.size = session.slot_count();
+        entry.last_used = self.executor.now();
+        entry.session = Some(session);
+        id
+    }
+}
+
+impl State {
+    /// Returns the id of a new entry, or `None` if there is no room for it.
+    fn open(&mut self, owner: &[u8], uses_topic_ids: bool, size: usize, now: MonotonicTime) -> Option<i32> {
+        if self.entries.len() >= MAX_SESSIONS || self.total_size + size > MAX_PARTITIONS {
+            return None;
+        }
+        let mut id = NO_SESSION;
+        while id == NO_SESSION || self.entries.contains_key(&id) {
+            id = i32::try_from(self.random.below(1 << 31)).unwrap_or(NO_SESSION);
+        }
+        let entry = Entry { owner: owner.to_vec(), uses_topic_ids, next_epoch: 1, last_used: now, size, session: None };
+        self.entries.insert(id, entry);
+        self.total_size += size;
+        Some(id)
+    }
+
+    /// Takes the session of an incremental request. Evicts the session if it has no room to grow by `added`.
+    fn resume(
+        &mut self,
+        request: &FetchRequest,
+        uses_topic_ids: bool,
+        added: usize,
+        now: MonotonicTime,
+    ) -> Result<FetchSession, SessionError> {
+        let Some(entry) = self.entries.get_mut(&request.session_id) else { return Err(SessionError::NotFound) };
+        if entry.next_epoch != request.session_epoch {
+            return Err(SessionError::InvalidEpoch);
+        }
+        if entry.uses_topic_ids != uses_topic_ids {
+            return Err(SessionError::TopicIdMismatch);
+        }
+        if self.total_size + added > MAX_PARTITIONS {
+            self.remove(request.session_id);
+            return Err(SessionError::NotFound);
+        }
+        let Some(session) = entry.session.take() else { return Err(SessionError::InvalidEpoch) };
+        entry.next_epoch = next_epoch(entry.next_epoch);
+        entry.last_used = now;
+        entry.size += added;
+        self.total_size += added;
+        Ok(session)
+    }
+
+    fn remove(&mut self, id: i32) {
+        if let Some(entry) = self.entries.remove(&id) {
+            self.total_size -= entry.size;
+        }
+    }
+
+    fn evict_idle(&mut self, now: MonotonicTime) {
+        if now < self.next_eviction {
+            return;
+        }
+        self.next_eviction = now.after(EVICTION_INTERVAL);
+        let mut idle = Vec::new();
+        for (&id, entry) in &self.entries {
+            if now.since(entry.last_used) >= MAX_IDLE_TIME {
+                idle.push(id);
+            }
+        }
+        for id in idle {
+            self.remove(id);
+        }
+    }
+}
+
+/// Returns the most that `request` can add to the size of a session. A request with an overlong name never fits.
+fn added_size(request: &FetchRequest) -> usize {
+    let mut size = 0;
+    for topic in &request.topics {
+        if topic.topic.len() > MAX_TOPIC_NAME_BYTES {
+            return MAX_PARTITIONS + 1;
+        }
+        size += topic.partitions.len();
+    }
+    size
+}
