@@ -28,6 +28,8 @@ impl Partition {
     /// - [`Error::InvalidBatch`] if a batch is corrupt, or its offset or epoch goes backwards.
     /// - [`Error::InvalidRecord`] if the offsets would overflow.
     /// - [`Error::LogEndOffsetMismatch`] if the first batch starts below the log end offset.
+    /// - [`Error::LogChanged`] if the batches span several segments, and another thread changes the log between two of
+    ///   them. The leading batches have then been appended.
     /// - [`RequestError::ManagedPartition`] if the partition is part of a cluster.
     /// - [`Error::Io`], [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`], as for [`Partition::append`].
     ///
@@ -42,19 +44,33 @@ impl Partition {
     pub(crate) fn append_from_leader(&self, batches: &[u8], epoch: LeaderEpoch) -> Result<AppendInfo<'_>> {
         self.inner.health.check_writable()?;
         let headers = parse_fetched_batches(batches, epoch)?;
+        let mut remaining_bytes = batches;
+        let mut remaining = headers.as_slice();
+        // The log end offset and the rewind count, once some of the batches have been appended.
+        let mut progress = None;
         loop {
             let mut writer = self.inner.writer.lock();
             self.inner.health.check_writable()?;
-            let first_offset = writer.append_as_follower(batches, &headers);
+            if let Some((end, rewind_count)) = progress
+                && (end != self.inner.published.log_end() || rewind_count != writer.rewind_count())
+            {
+                return Err(Error::LogChanged { offset: end });
+            }
+            let result = writer.append_as_follower(&mut remaining_bytes, &mut remaining);
             let end = self.inner.published.log_end();
+            if remaining.len() < headers.len() {
+                progress = Some((end, writer.rewind_count()));
+            }
             let generation = self.inner.flusher.state().generation();
             drop(writer);
             self.inner.published.notify();
-            if let Err(error) = &first_offset {
+            if let Err(error) = &result {
                 // Leading batches may have been appended, so only the caller can retry.
                 self.free_space(batches.len() as u64, error);
             }
-            if let Some(first_offset) = first_offset? {
+            result?;
+            if remaining.is_empty() {
+                let first_offset = headers.first().map_or(end, BatchHeader::base_offset);
                 return Ok(AppendInfo {
                     offsets: first_offset..end,
                     duplicate: false,

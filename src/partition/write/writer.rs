@@ -342,34 +342,31 @@ impl Writer {
         Ok(Some(start..header.next_offset()))
     }
 
-    /// Appends the batches in chunks that fit in a segment. A larger batch gets a segment of its own. Returns the first
-    /// offset, or `None` if a roll needs a sync first, like [`Self::append_as_leader`].
-    pub(crate) fn append_as_follower(&mut self, bytes: &[u8], headers: &[BatchHeader]) -> Result<Option<Offset>> {
+    /// Appends the batches in chunks that fit in a segment, and removes them from the start of `bytes` and `headers`. A
+    /// larger batch gets a segment of its own.
+    ///
+    /// Stops early if a roll needs a sync first, like [`Self::append_as_leader`].
+    pub(crate) fn append_as_follower(&mut self, bytes: &mut &[u8], headers: &mut &[BatchHeader]) -> Result<()> {
         self.check_follower()?;
         let actual = self.published.log_end();
-        let Some(first) = headers.first() else { return Ok(Some(actual)) };
+        let Some(first) = headers.first() else { return Ok(()) };
         let limit = u64::from(self.config.effective_segment_bytes());
         if first.base_offset() < actual && !self.prepare_for_spanning_batch(first)? {
             return Err(Error::LogEndOffsetMismatch { expected: first.base_offset(), actual });
         }
-        let mut rest = bytes;
-        let mut pending = headers;
-        while !pending.is_empty() {
-            let (count, size) = next_chunk_size(pending, limit);
-            let (chunk, remaining) = pending.split_at(count);
-            let (chunk_bytes, rest_bytes) = rest.split_at(size);
-            if !self.prepare_follower_append(chunk, chunk_bytes.len() as u64)? {
-                if pending.len() == headers.len() {
-                    return Ok(None);
-                }
-                // The append cannot start over once a chunk is written, so this roll syncs under the lock.
-                self.roll(chunk.first().unwrap_or(first).base_offset())?;
+        while !headers.is_empty() {
+            let (count, size) = next_chunk_size(headers, limit);
+            let (chunk, remaining) = headers.split_at(count);
+            let (chunk_bytes, remaining_bytes) = bytes.split_at(size);
+            let has_room = self.prepare_follower_append(chunk, chunk_bytes.len() as u64)?;
+            if !has_room {
+                break;
             }
             self.write_and_publish(chunk_bytes, chunk)?;
-            pending = remaining;
-            rest = rest_bytes;
+            *headers = remaining;
+            *bytes = remaining_bytes;
         }
-        Ok(Some(first.base_offset()))
+        Ok(())
     }
 
     /// Returns whether the log is empty and `first` contains its start offset, as happens when the leader's log starts
