@@ -71,6 +71,7 @@ impl Partition {
     }
 
     /// Blocks until the append is durable, like [`AppendInfo::wait`].
+    #[inline]
     pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
         match self.poll_durable(ticket) {
             Some(result) => result,

@@ -289,6 +289,12 @@ impl BatchHeader {
         self
     }
 
+    /// Sets the fields that a leader assigns, without copying the header.
+    pub(crate) const fn assign(&mut self, base_offset: Offset, leader_epoch: LeaderEpoch) {
+        self.base_offset = base_offset.0;
+        self.leader_epoch = leader_epoch.0;
+    }
+
     /// Sets the delete horizon, which is stored in the base timestamp field.
     pub(super) const fn set_delete_horizon(&mut self, horizon: Timestamp) {
         self.attributes |= DELETE_HORIZON;

@@ -161,7 +161,7 @@ pub(crate) struct SegmentRecovery {
     pub(crate) max_timestamp: Option<Timestamp>,
     /// The number of batches that passed verification.
     pub(crate) batches: u64,
-    /// The data after the valid prefix, if any. Only set in [`RecoveryMode::Active`].
+    /// The data after the valid prefix, if any. In [`RecoveryMode::Sealed`], it can only be preallocated space.
     pub(crate) invalid_tail: Option<InvalidTail>,
     /// The corrupt ranges in file order, excluding the invalid tail.
     pub(crate) corrupt_ranges: Vec<SegmentCorruption>,
@@ -238,7 +238,7 @@ impl RecoveryScan<'_> {
                 Err(reason) => reason,
             };
             ends_in_corruption = true;
-            if self.options.mode == RecoveryMode::Active {
+            if self.options.mode == RecoveryMode::Active || self.is_at_leftover_preallocation()? {
                 let tail = self.inspect_tail(reason.clone())?;
                 let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
                 // Of several consecutive invalid batches, keep the first as the start of the tail. If the scan
@@ -261,6 +261,13 @@ impl RecoveryScan<'_> {
             self.check_missing_tail();
         }
         Ok(())
+    }
+
+    /// Returns whether a sealed segment has all of its offsets, and only zeros remain. A power loss has then undone the
+    /// truncation that sealed it.
+    fn is_at_leftover_preallocation(&mut self) -> io::Result<bool> {
+        let is_complete = self.options.next_base_offset == Some(self.batches.next_offset());
+        Ok(is_complete && self.cursor.is_zero_filled(self.batches.position())?)
     }
 
     /// Indexes the batches before `start_position` from their headers.

@@ -45,6 +45,7 @@ pub(super) struct SegmentState {
 }
 
 /// Returns the reason to roll before the append, if any.
+#[inline]
 pub(super) fn roll_reason(
     segment: &SegmentState,
     params: &RollParams,

@@ -10,7 +10,7 @@
 //!
 //! The zeros are preallocated and synced in advance, so that an append does not change the file length and its sync
 //! need not wait for the file system's journal. Sealing the segment removes the zeros. Until then, the file length does
-//! not indicate the size of the data.
+//! not indicate the size of the data. The storage may also preallocate for unsynced appends, if that makes them cheaper.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -391,10 +391,16 @@ impl Segment {
     }
 
     /// Before the first append, detaches the `.log` from any hard links and restores the [`ActiveIndexes`].
+    #[inline]
     fn prepare_for_append(&mut self) -> Result<()> {
         if self.active_indexes.is_some() {
             return Ok(());
         }
+        self.unseal()
+    }
+
+    #[cold]
+    fn unseal(&mut self) -> Result<()> {
         let log = self.reader.log.file();
         log.unshare().map_err(|e| self.files().io_error("copy", FileKind::Log, e))?;
         self.active_indexes = Some(ActiveIndexes::restore(&self.reader.log, &self.reader.indexes)?);
@@ -435,6 +441,7 @@ impl Segment {
     /// Returns the reason to roll a new segment before the append described by `params`, if any.
     ///
     /// `max_age` limits the time between the segment's first batch and the append (Kafka: `segment.ms`).
+    #[inline]
     pub(crate) fn roll_reason(
         &mut self,
         params: &RollParams,
@@ -506,6 +513,19 @@ impl Segment {
         }
         self.file_len = target_len;
         Ok(true)
+    }
+
+    /// Lets the storage preallocate for an unsynced append of `bytes` bytes, and for those that follow it.
+    #[inline]
+    pub(crate) fn preallocate_unsynced(&mut self, bytes: u64) {
+        let start = self.size();
+        // Without active indexes, the file may still have other hard links.
+        if start + bytes <= self.file_len || self.active_indexes.is_none() {
+            return;
+        }
+        if let Some(len) = self.reader.log.file().prepare_append(start..start + bytes) {
+            self.file_len = len;
+        }
     }
 
     /// Removes the preallocated space from the end of the file. Returns `true` if there was any.

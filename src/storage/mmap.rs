@@ -17,7 +17,7 @@
 //!    uses a copy while a map from an earlier handle is alive.
 //! 4. *The bytes do not change.* The handle overwrites in place only if no affected byte is leased, or if the new bytes
 //!    equal the old ones (recovery rewrites bytes to make them durable). Appends land after all leased bytes. Maps are
-//!    read-only.
+//!    read-only, except for an [`AppendMap`], which the handle drops before it overwrites or truncates anything.
 //! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
 //!
 //! These rules cannot prevent another process or a second handle from truncating or modifying the file, nor an I/O
@@ -29,6 +29,7 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{Ordering, compiler_fence, fence};
 
 use bytes::Bytes;
 use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
@@ -71,6 +72,58 @@ impl FileMap {
 
     fn clamp_to_map(&self, position: u64) -> usize {
         usize::try_from(position).unwrap_or(usize::MAX).min(self.raw.len())
+    }
+}
+
+/// The preallocated end of a file, mapped for writing.
+pub(super) struct AppendMap {
+    raw: MmapRaw,
+    /// The position in the file at which the map starts.
+    start: u64,
+    _reservation: ProcessLocal<MapReservation>,
+}
+
+impl AppendMap {
+    /// Maps `range`, which must stay within the file. The limits of [`FileMap::new`] apply.
+    pub(super) fn new(file: &File, range: Range<u64>) -> io::Result<Self> {
+        let len = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
+        let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
+        let raw = MmapOptions::new().offset(range.start).len(len).map_raw(file)?;
+        // This only saves page faults, and fails before Linux 5.14.
+        #[cfg(target_os = "linux")]
+        let _ = raw.advise(memmap2::Advice::PopulateWrite);
+        Ok(Self { raw, start: range.start, _reservation: ProcessLocal::new(reservation) })
+    }
+
+    /// Copies `bytes` to `position` in the file, which must be after all leased bytes. Returns `false` if they are not
+    /// all within the map.
+    ///
+    /// Recovery expects a killed process to leave a prefix of its last write. `memcpy` may store the start last, so
+    /// this copies small pieces in ascending order.
+    pub(super) fn try_write(&mut self, position: u64, bytes: &[u8]) -> bool {
+        let Some(distance) = position.checked_sub(self.start) else { return false };
+        let mut index = usize::try_from(distance).unwrap_or(usize::MAX);
+        if index.saturating_add(bytes.len()) > self.raw.len() {
+            return false;
+        }
+        let map = self.raw.as_mut_ptr();
+        let mut copy = |piece: &[u8]| {
+            // SAFETY: the pieces add up to `bytes`, which fits in the map (checked above). The destination is not
+            // leased, so no reference covers it (rule 5), not even `piece`.
+            unsafe { map.add(index).copy_from_nonoverlapping(piece.as_ptr(), piece.len()) };
+            compiler_fence(Ordering::Release);
+            index += piece.len();
+        };
+        let (pieces, rest) = bytes.as_chunks::<16>();
+        for piece in pieces {
+            copy(piece);
+        }
+        for byte in rest {
+            copy(&[*byte]);
+        }
+        // Another process must not see a later write without this one.
+        fence(Ordering::Release);
+        true
     }
 }
 

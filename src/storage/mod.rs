@@ -288,6 +288,14 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Fails if the zeros cannot be written, for example on a full disk. The file may then be partly extended.
     fn extend(&self, len: u64) -> io::Result<()>;
 
+    /// Indicates that a write to `range` is about to grow the file, and that more appends will follow without a sync.
+    ///
+    /// If it makes those appends cheaper, an implementation may extend the file with zeros and return its new length.
+    /// Otherwise it returns `None`, as the default does. It leaves any error for the write to report.
+    fn prepare_append(&self, _range: Range<u64>) -> Option<u64> {
+        None
+    }
+
     /// Reads the part of `range` that lies within the file. The result is short or empty if the file ends early.
     ///
     /// # Errors

@@ -224,3 +224,24 @@ fn read_only_file_can_be_opened() {
     let file = FileStorage::new().open(&path, CAPACITY).unwrap();
     assert_eq!(file.read(0..7).unwrap(), "content");
 }
+
+#[test]
+fn space_for_unsynced_appends_is_proportional_and_released() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("file");
+    let file = FileStorage::new().create(&path, 1 << 30).unwrap();
+    let used_bytes = || fs::metadata(&path).unwrap().blocks() * 512;
+    let data = vec![1; 150_000];
+    file.write(0, &[IoSlice::new(&data)]).unwrap();
+    for start in (150_000..2_400_000).step_by(data.len()) {
+        let end = start + 150_000;
+        if let Some(len) = file.prepare_append(start..end) {
+            assert_eq!(len, fs::metadata(&path).unwrap().len());
+            assert!(used_bytes() <= 2 * len, "{} bytes for a length of {len}", used_bytes());
+        }
+        file.write(start, &[IoSlice::new(&data)]).unwrap();
+    }
+    file.truncate(2_400_000).unwrap();
+    assert!(used_bytes() < 3_000_000);
+    assert!(fs::read(&path).unwrap() == vec![1; 2_400_000]);
+}

@@ -23,6 +23,8 @@ mod kill_log;
 mod kill_partition;
 mod many_partitions;
 #[cfg(target_os = "linux")]
+mod mapped_writes;
+#[cfg(target_os = "linux")]
 mod mounts;
 mod readme;
 #[cfg(target_os = "linux")]

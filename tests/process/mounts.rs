@@ -4,8 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use taffrail::config::Durability;
 use taffrail::{Log, TopicConfig};
 
+use crate::mapped_writes;
 use crate::support::child;
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};
 
@@ -87,5 +89,25 @@ fn topic_on_a_mount_point_can_be_recreated_and_fails_when_unmounted() {
         send(&log, "lost").unwrap_err();
         log.close().unwrap_err();
         assert!(names(&directory).is_empty());
+    });
+}
+
+#[test]
+fn mapped_appends_return_an_error_on_a_full_disk() {
+    with_private_mounts(|root| {
+        run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"]).arg(root));
+        fs::write(root.join("other"), vec![1; 400_000]).unwrap();
+        let partition = mapped_writes::open(&root.join("t-0"), Durability::Os);
+        mapped_writes::append(&partition, 50).unwrap();
+        assert_eq!(mapped_writes::writable_map_count(root), 1);
+        let error = mapped_writes::append(&partition, 250).unwrap_err();
+        assert!(error.is_disk_full(), "{error:?}");
+        let count = mapped_writes::check_records(&partition);
+
+        fs::remove_file(root.join("other")).unwrap();
+        mapped_writes::append(&partition, 10).unwrap();
+        partition.close().unwrap();
+        let reopened = mapped_writes::open(&root.join("t-0"), Durability::Os);
+        assert_eq!(mapped_writes::check_records(&reopened), count + 10);
     });
 }

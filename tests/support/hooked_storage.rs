@@ -202,6 +202,13 @@ impl StorageFile for HookedFile {
         self.inner.extend(len)
     }
 
+    /// Always preallocates, which `FileStorage` does only on some systems.
+    fn prepare_append(&self, range: Range<u64>) -> Option<u64> {
+        // A partial extension shows in the length.
+        let _ = self.inner.extend(range.end.next_multiple_of(64 << 10));
+        self.inner.len().ok()
+    }
+
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.storage.run_hook(HookPoint::BeforeRead, &self.path)?;
         self.inner.read(range)

@@ -15,6 +15,8 @@ pub struct Row {
     pub records: usize,
     /// Whether the log is closed and opened again before it is read.
     pub reopens: bool,
+    /// Whether taffrail uses `FileStorage::mapped_writes`, which is not a default.
+    pub maps_writes: bool,
 }
 
 /// The timed part of a row.
@@ -34,11 +36,13 @@ pub enum Operation {
 
 use Operation::{Append, DurableAppend, Get, Iterate, Reverse};
 
-pub const ROWS: [Row; 15] = [
+pub const ROWS: [Row; 17] = [
     Row::new("append 100 B batch 1", Append, 100, 1, 64_000),
     Row::new("append 1 KiB batch 1", Append, 1024, 1, 48_000),
     Row::new("append 100 B batch 100", Append, 100, 100, 160_000),
     Row::new("append 1 KiB batch 100", Append, 1024, 100, 48_000),
+    Row { maps_writes: true, ..Row::new("mapped 100 B batch 1", Append, 100, 1, 64_000) },
+    Row { maps_writes: true, ..Row::new("mapped 1 KiB batch 1", Append, 1024, 1, 48_000) },
     Row::new("durable 1 KiB batch 1", DurableAppend, 1024, 1, 800),
     Row::new("durable 1 KiB batch 100", DurableAppend, 1024, 100, 24_000),
     Row { threads: 32, ..Row::new("durable 32 threads", DurableAppend, 1024, 1, 5_120) },
@@ -60,7 +64,17 @@ impl Row {
         batch_records: usize,
         records: usize,
     ) -> Self {
-        Self { name, operation, record_bytes, batch_records, threads: 1, logs: 1, records, reopens: false }
+        Self {
+            name,
+            operation,
+            record_bytes,
+            batch_records,
+            threads: 1,
+            logs: 1,
+            records,
+            reopens: false,
+            maps_writes: false,
+        }
     }
 
     /// Returns the row with an eighth of its records.

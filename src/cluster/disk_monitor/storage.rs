@@ -215,6 +215,11 @@ impl StorageFile for MonitoredFile {
         self.activity.track_write(|| self.inner.extend(len))
     }
 
+    fn prepare_append(&self, range: Range<u64>) -> Option<u64> {
+        let _running = self.activity.start_operation();
+        self.inner.prepare_append(range)
+    }
+
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.activity.track(|| self.inner.read(range))
     }

@@ -378,6 +378,10 @@ impl StorageFile for ReservingFile {
         self.inner.extend(len)
     }
 
+    fn prepare_append(&self, range: Range<u64>) -> Option<u64> {
+        if self.reserve.is_complete() { self.inner.prepare_append(range) } else { None }
+    }
+
     fn rename(&self, to: &Path) -> io::Result<()> {
         self.reserve.run(Priority::High, || self.inner.rename(to))
     }

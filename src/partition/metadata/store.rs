@@ -145,6 +145,7 @@ impl MetadataStore {
     }
 
     /// Returns the epoch for a leader append at `start`, after checkpointing it if necessary.
+    #[inline]
     pub(crate) fn ensure_epoch(&mut self, start: Offset) -> Result<LeaderEpoch> {
         let epoch = self.current.epoch;
         let is_checkpointed = match self.current.epochs.entries().last() {

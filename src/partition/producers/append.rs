@@ -49,7 +49,13 @@ impl Partition {
         let mut bytes = marker_batch(marker);
         let header = BatchHeader::parse(&bytes).map_err(|_| INVALID_MARKER_PRODUCER)?;
         let expected = AppendPreconditions { log_end: None, leader_epoch };
-        self.append_bytes(ProducerCheck::Marker(marker, version), expected, header, &mut bytes)
+        self.append_bytes(
+            ProducerCheck::Marker(marker, version),
+            expected,
+            &header,
+            &mut bytes,
+            /* append_time */ None,
+        )
     }
 
     /// Appends a batch from a producer whose transactions this log coordinates.

@@ -91,6 +91,7 @@ impl ProducerStateManager {
     }
 
     /// Validates a batch against the producer state. Returns the original if it is a duplicate.
+    #[inline]
     pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
             ProducerCheck::Batch(_) if header.producer_id().is_none() => Ok(None),
@@ -110,6 +111,7 @@ impl ProducerStateManager {
 
     /// Writes the transaction index entry for an abort marker ahead of the marker itself, so that a failure to write
     /// the entry cannot leave a marker without one. Returns the entry, if one was written.
+    #[inline]
     pub(crate) fn index_abort(
         &self,
         active: &mut Segment,

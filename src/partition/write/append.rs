@@ -71,17 +71,10 @@ impl AppendInfo<'_> {
     ///   update the partition's metadata. In the second case, [`Partition::sync`] can still make the records durable.
     /// - [`Error::Poisoned`] if this or an earlier sync failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
+    #[inline]
     pub fn wait(self) -> Result<()> {
         let durable = self.partition.wait_durable(self.ticket());
         durable.map_err(|error| error.after_append(self.partition.name().clone()))
-    }
-
-    /// Sets the batch's log append time, if any. A duplicate keeps the append time of the original batch.
-    fn with_append_time(mut self, append_time: Option<Timestamp>) -> Self {
-        if append_time.is_none() || !self.duplicate {
-            self.append_time = append_time;
-        }
-        self
     }
 }
 
@@ -161,8 +154,7 @@ impl Partition {
         let validator = LogValidator { settings: &inner.settings, clock: &*inner.clock, slots };
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
         let expected = AppendPreconditions { log_end: None, leader_epoch };
-        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, &mut bytes)?;
-        Ok(info.with_append_time(append_time))
+        self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)
     }
 
     /// Appends a batch and clears the builder.
@@ -173,9 +165,12 @@ impl Partition {
         batch: &mut BatchBuilder,
     ) -> Result<AppendInfo<'_>> {
         let expected = AppendPreconditions { log_end: expected_end, leader_epoch: None };
-        let info = self.seal_and_append(origin, expected, batch)?;
-        batch.clear();
-        Ok(info)
+        // Unwrapping the result would copy it, which is measurable in a small append.
+        let result = self.seal_and_append(origin, expected, batch);
+        if result.is_ok() {
+            batch.clear();
+        }
+        result
     }
 
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
@@ -191,30 +186,33 @@ impl Partition {
         let append_time = inner.settings.validate_client_batch(batch, &*inner.clock)?;
         let header = *batch.seal(append_time)?;
         inner.settings.check_decompressed_size(&header, batch.size_bytes())?;
-        let info = self.append_bytes(ProducerCheck::Batch(origin), expected, header, batch.sealed_bytes_mut())?;
-        Ok(info.with_append_time(append_time))
+        self.append_bytes(ProducerCheck::Batch(origin), expected, &header, batch.sealed_bytes_mut(), append_time)
     }
 
-    /// Appends a sealed batch.
+    /// Appends a sealed batch. `append_time` is its timestamp, if the partition uses `LogAppendTime`.
     #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
     #[inline(always)]
     pub(crate) fn append_bytes(
         &self,
         check: ProducerCheck<'_>,
         expected: AppendPreconditions,
-        header: BatchHeader,
+        header: &BatchHeader,
         bytes: &mut [u8],
+        append_time: Option<Timestamp>,
     ) -> Result<AppendInfo<'_>> {
         let inner = &*self.inner;
-        inner.settings.check_batch_size(&header)?;
+        inner.settings.check_batch_size(header)?;
         let mut retries = 0;
         loop {
             let mut writer = inner.writer.lock();
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
-            let original = writer.check_producer(check, &header)?;
+            let original = writer.check_producer(check, header)?;
             let duplicate = original.is_some();
-            let append_time = original.as_ref().and_then(|original| original.timestamp);
+            let append_time = match &original {
+                Some(original) if append_time.is_some() => original.timestamp,
+                _ => append_time,
+            };
             let offsets = match original {
                 Some(original) => Ok(Some(original.offsets)),
                 None => writer.append_as_leader(expected.log_end, header, bytes),

@@ -26,6 +26,9 @@ use crate::util::{mutants, trace};
 
 /// Maximum size of the zero-filled preallocation at the end of the active segment, if the partition requires syncs.
 const MAX_PREALLOCATION_BYTES: u64 = 512 << 10;
+/// If the partition requires no syncs, it preallocates only after writing this much to a segment without a sync. This
+/// keeps the preallocation proportional to the data.
+const UNSYNCED_PREALLOCATION_START_BYTES: u64 = 128 << 10;
 /// The usual block size of a file system. Preallocating to the end of a block takes no additional space.
 const BLOCK_BYTES: u64 = 4 << 10;
 
@@ -133,6 +136,7 @@ impl LocalLog {
     }
 
     /// Returns whether the active segment cannot accept the batches.
+    #[inline]
     pub(crate) fn needs_roll(
         &mut self,
         base: Offset,
@@ -216,6 +220,30 @@ impl LocalLog {
         if let Err(error @ Error::Poisoned { .. }) = result {
             return Err(self.health.poison(error));
         }
+        Ok(())
+    }
+
+    /// Preallocates for an append of `bytes` bytes that requires no sync, if the partition is busy.
+    #[inline]
+    pub(crate) fn preallocate_unsynced(&mut self, bytes: u64) {
+        if self.has_many_unsynced_bytes() {
+            self.files.active.preallocate_unsynced(bytes);
+        }
+    }
+
+    fn has_many_unsynced_bytes(&self) -> bool {
+        self.appended_bytes.min(self.files.active.size()) >= UNSYNCED_PREALLOCATION_START_BYTES
+    }
+
+    /// Removes the zeros of [`Self::preallocate_unsynced`] before a sync.
+    ///
+    /// A roll would remove them without a sync, so a power loss could bring them back. Recovery removes them again, but
+    /// only from segments that have unsynced records.
+    pub(crate) fn trim_unsynced_preallocation(&mut self) -> Result<()> {
+        if self.has_many_unsynced_bytes() {
+            self.files.active.trim_preallocation()?;
+        }
+        self.restart_preallocation();
         Ok(())
     }
 

@@ -310,7 +310,7 @@ impl Writer {
     pub(crate) fn append_as_leader(
         &mut self,
         expected: Option<Offset>,
-        header: BatchHeader,
+        header: &BatchHeader,
         bytes: &mut [u8],
     ) -> Result<Option<Range<Offset>>> {
         // An offline partition accepts markers, so that it does not block transactions that include other partitions.
@@ -326,7 +326,8 @@ impl Writer {
         let epoch = self.metadata.ensure_epoch(start)?;
         header::set_base_offset(bytes, start);
         header::set_leader_epoch(bytes, epoch);
-        let header = header.with_offset_and_epoch(start, Some(epoch));
+        let mut header = *header;
+        header.assign(start, epoch);
         if header.next_offset() > Offset::MAX {
             return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
@@ -439,6 +440,9 @@ impl Writer {
                 return Err(error);
             }
         };
+        if !self.settings.requires_sync() {
+            self.log.preallocate_unsynced(bytes.len() as u64);
+        }
         if let Err(error) = self.log.append(bytes, headers, aborted) {
             self.update_quota();
             return Err(error);
@@ -638,10 +642,12 @@ impl Writer {
 
     /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
     pub(crate) fn prepare_sync(&mut self) -> Result<PendingSync> {
-        if self.journal.tail_bytes(self.log.active()) > MAX_TAIL_BYTES {
+        if !self.settings.requires_sync() {
+            self.log.trim_unsynced_preallocation().map_err(|error| self.health.poison(error))?;
+        } else if self.journal.tail_bytes(self.log.active()) > MAX_TAIL_BYTES {
             // Writing zeros ahead of this much data costs more than it saves.
             self.log.restart_preallocation();
-        } else if self.settings.requires_sync() && self.roll_state == RollState::Idle {
+        } else if self.roll_state == RollState::Idle {
             self.log.preallocate()?;
         }
         self.flush_flags().map_err(|error| self.health.poison(error))?;

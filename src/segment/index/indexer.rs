@@ -32,6 +32,7 @@ impl Indexer {
     }
 
     /// Processes the batch at `position`, and returns `true` if it was indexed.
+    #[inline]
     pub(crate) fn add_batch(
         &mut self,
         position: u64,

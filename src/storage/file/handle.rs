@@ -38,7 +38,7 @@ use bytes::Bytes;
 
 use super::super::StorageFile;
 use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
-use super::super::mmap::{FileMap, lease_into_bytes, process_map_count};
+use super::super::mmap::{AppendMap, FileMap, lease_into_bytes, process_map_count};
 use super::location::{FileId, removed_error};
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
@@ -56,6 +56,23 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Zeros are written in blocks of this size.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
+/// Unsynced appends are preceded by zeros up to a multiple of a power of two between these sizes.
+const MIN_PREALLOCATION_BYTES: u64 = 16 << 10;
+const MAX_PREALLOCATION_BYTES: u64 = 256 << 10;
+
+/// For larger appends, a map saves little over a system call.
+const MAX_MAPPED_APPEND_BYTES: u64 = 16 << 10;
+
+/// The alternatives to plain read and write calls that a handle uses.
+#[derive(Clone, Copy, Default)]
+pub(super) struct AccessMethods {
+    pub(super) maps_reads: bool,
+    pub(super) maps_appends: bool,
+    /// Whether zeros also precede the appends that are not mapped. The page cache then grows by one large folio instead
+    /// of many small ones, which saves more than the zeros cost.
+    pub(super) preallocates: bool,
+}
+
 /// A handle to a file whose descriptor can be closed and reopened transparently.
 pub(super) struct FileHandle {
     weak_self: Weak<FileHandle>,
@@ -63,7 +80,7 @@ pub(super) struct FileHandle {
     resolver: Arc<Resolver>,
     /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
-    use_mmap: bool,
+    methods: AccessMethods,
     /// Whether the file was writable when it was last opened.
     is_writable: AtomicBool,
     /// The value of the pool's logical clock when the file was last used.
@@ -91,11 +108,52 @@ struct FileLocation {
 struct Writer {
     file: Option<Arc<fs::File>>,
     extent: sync::Arc<Extent>,
+    /// A map of the preallocated space. It must be dropped before the file is truncated.
+    append_map: Option<AppendMap>,
 }
 
 impl Writer {
     fn file(&self) -> &fs::File {
         self.file.as_deref().expect("ensure_writer_open was called first")
+    }
+
+    /// Writes the slices, through the map if it covers them, and returns the end position.
+    #[inline]
+    fn write(&mut self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
+        if let (Some(map), [bytes]) = (&mut self.append_map, slices) {
+            let is_written = map.try_write(position, bytes);
+            if is_written {
+                return Ok(position + bytes.len() as u64);
+            }
+        }
+        write_slices(self.file(), position, slices)
+    }
+
+    /// Allocates the next 2 MiB on disk if growing to `len` takes the file past a multiple of that size. This is cheaper
+    /// than letting writes reserve one block at a time. The truncation that removes the zeros frees the unused blocks.
+    #[cfg(target_os = "linux")]
+    fn allocate_blocks(&self, len: u64) {
+        const STEP_BYTES: u64 = 2 << 20;
+        let start = self.extent.length().next_multiple_of(STEP_BYTES).max(STEP_BYTES);
+        if start < len {
+            // After a failure, the writes allocate their own blocks.
+            let _ = rustix::fs::fallocate(self.file(), rustix::fs::FallocateFlags::KEEP_SIZE, start, STEP_BYTES);
+        }
+    }
+
+    /// Extends the file with zeros towards `len`, in a single system call that may stop early.
+    fn append_zeros(&self, len: u64) -> io::Result<()> {
+        let start = self.extent.length();
+        let mut remaining = usize::try_from(len.saturating_sub(start)).unwrap_or(0);
+        let mut slices = Vec::new();
+        while remaining > 0 {
+            let block_len = remaining.min(ZEROS.len());
+            slices.push(IoSlice::new(&ZEROS[..block_len]));
+            remaining -= block_len;
+        }
+        let written = rustix::io::pwritev(self.file(), &slices, start)?;
+        self.extent.set_length(start + written as u64);
+        Ok(())
     }
 }
 
@@ -137,10 +195,11 @@ impl FileHandle {
         path: &Path,
         opened: OpenedFile,
         capacity: u64,
-        use_mmap: bool,
+        methods: AccessMethods,
     ) -> Arc<Self> {
         let OpenedFile { file, metadata, is_writable } = opened;
         let length = metadata.len();
+        let maps_reads = methods.maps_reads && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
         let handle = Arc::new_cyclic(|weak_self| Self {
@@ -148,7 +207,7 @@ impl FileHandle {
             pool: Arc::clone(pool),
             resolver: Arc::clone(resolver),
             capacity,
-            use_mmap: use_mmap && capacity.max(length) >= MIN_MAPPED_BYTES,
+            methods: AccessMethods { maps_reads, ..methods },
             is_writable: AtomicBool::new(is_writable),
             last_used: AtomicU64::new(pool.current_tick()),
             next_path_check: AtomicU64::new(SystemClock.monotonic().after(PATH_CHECK_INTERVAL).0),
@@ -158,7 +217,7 @@ impl FileHandle {
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
-            writer: Mutex::new(Writer { file: Some(file), extent }),
+            writer: Mutex::new(Writer { file: Some(file), extent, append_map: None }),
         });
         pool.register(handle.as_pooled_file());
         handle
@@ -376,6 +435,7 @@ impl FileHandle {
     /// the write would change them, switches to a copy of the file. Returns the stable end to restore after the write.
     #[cold]
     fn prepare_overwrite(&self, writer: &mut Writer, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
+        writer.append_map = None;
         let length = writer.extent.length();
         let stable_end = writer.extent.stable_end();
         let metadata = writer.file().metadata()?;
@@ -407,7 +467,7 @@ impl FileHandle {
         self.is_writable.store(true, Ordering::Release);
         *self.file.write() = Some(Arc::clone(&copy));
         self.mmap_slot.replace(sync::Arc::clone(&extent));
-        *writer = Writer { file: Some(copy), extent };
+        *writer = Writer { file: Some(copy), extent, append_map: None };
         resolved.parent().open_directory()?.sync_all()
     }
 }
@@ -440,7 +500,7 @@ impl StorageFile for FileHandle {
         if position < writer.extent.stable_end() {
             stable_end = self.prepare_overwrite(&mut writer, position, slices)?;
         }
-        let result = write_slices(writer.file(), position, slices);
+        let result = writer.write(position, slices);
         match result {
             Ok(end) => writer.extent.advance_stable_end(end.max(stable_end)),
             Err(_) => Self::refresh_length(&writer),
@@ -458,7 +518,7 @@ impl StorageFile for FileHandle {
     /// `fstat`, which would force Linux to update the file's timestamps on the next write.
     fn write_hint(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let slices = [IoSlice::new(bytes)];
-        if self.use_mmap || position.saturating_add(bytes.len() as u64) > self.len()? {
+        if self.methods.maps_reads || position.saturating_add(bytes.len() as u64) > self.len()? {
             return self.write(position, &slices);
         }
         let mut writer = self.writer.lock();
@@ -491,9 +551,43 @@ impl StorageFile for FileHandle {
         Ok(())
     }
 
+    fn prepare_append(&self, range: Range<u64>) -> Option<u64> {
+        let bytes = range.end.saturating_sub(range.start);
+        let is_mapped = self.methods.maps_appends && bytes <= MAX_MAPPED_APPEND_BYTES;
+        let is_worthwhile = is_mapped || (self.methods.preallocates && bytes < MAX_PREALLOCATION_BYTES);
+        if !is_worthwhile || range.end >= self.capacity {
+            return None;
+        }
+        // A write call visits every block of its folio, so small writes are faster in a smaller folio.
+        let folio_bytes = (32 * bytes).next_power_of_two().clamp(MIN_PREALLOCATION_BYTES, MAX_PREALLOCATION_BYTES);
+        let alignment = if is_mapped { MAX_PREALLOCATION_BYTES } else { folio_bytes };
+        let target_len = range.end.checked_next_multiple_of(alignment)?.min(self.capacity);
+
+        let mut writer = self.writer.lock();
+        writer.append_map = None;
+        if range.start > writer.extent.length() {
+            return None;
+        }
+        self.ensure_writer_open(&mut writer).ok()?;
+        // Extending a truncated file would hide the truncation from the write.
+        self.check_path_if_due(&writer).ok()?;
+        #[cfg(target_os = "linux")]
+        if self.methods.preallocates {
+            writer.allocate_blocks(target_len);
+        }
+        writer.append_zeros(target_len).ok()?;
+        self.mark_dirty();
+        let len = writer.extent.length();
+        if is_mapped && len >= range.end {
+            // Without a map, the appends use system calls.
+            writer.append_map = AppendMap::new(writer.file(), range.start..len).ok();
+        }
+        Some(len)
+    }
+
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.touch();
-        if self.use_mmap
+        if self.methods.maps_reads
             && let Some(bytes) = self.read_mapped(&range)?
         {
             return Ok(bytes);
@@ -503,6 +597,7 @@ impl StorageFile for FileHandle {
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         let mut writer = self.writer.lock();
+        writer.append_map = None;
         self.ensure_writer_open(&mut writer)?;
         let metadata = writer.file().metadata()?;
         if metadata.len() <= len {
@@ -606,6 +701,7 @@ impl PooledFile for FileHandle {
             return CloseResult::Dirty;
         }
         writer.file = None;
+        writer.append_map = None;
         let file = self.file.write().take();
         let _map = self.mmap_slot.take();
         if file.is_some() { CloseResult::Closed } else { CloseResult::AlreadyClosed }
@@ -653,7 +749,7 @@ mod tests {
             path,
             opened,
             0,
-            /* use_mmap */ false,
+            AccessMethods::default(),
         )
     }
 
@@ -672,7 +768,7 @@ mod tests {
             &path,
             opened,
             0,
-            /* use_mmap */ false,
+            AccessMethods::default(),
         );
         let assert_denied = |result: io::Result<()>| {
             let error = result.unwrap_err();

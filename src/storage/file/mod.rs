@@ -29,11 +29,12 @@ use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
 use access::CreationMode;
-use handle::FileHandle;
+use handle::{AccessMethods, FileHandle};
 use location::Location;
 use lock::DirectoryLock;
 use pool::DescriptorPool;
 use resolver::Resolver;
+use system::FileSystem;
 
 /// Selects memory-mapped or buffered reads for a [`FileStorage`].
 ///
@@ -99,11 +100,12 @@ named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffere
 #[derive(Debug)]
 pub struct FileStorage {
     read_mode: ReadMode,
+    mapped_writes: bool,
     pool: Arc<DescriptorPool>,
     resolver: Arc<Resolver>,
     creation_mode: CreationMode,
-    /// Caches, by device id, whether the file system is known to be local.
-    local_devices: Mutex<SortedMap<u64, bool>>,
+    /// The file systems that have been used, by device id.
+    file_systems: Mutex<SortedMap<u64, FileSystem>>,
     fork_detector: ForkDetector,
 }
 
@@ -119,10 +121,11 @@ impl FileStorage {
     pub fn new() -> Self {
         Self {
             read_mode: ReadMode::Auto,
+            mapped_writes: false,
             pool: DescriptorPool::shared(system::default_max_open_files()),
             resolver: Arc::new(Resolver::new()),
             creation_mode: CreationMode::Inherited,
-            local_devices: Mutex::new(SortedMap::new()),
+            file_systems: Mutex::new(SortedMap::new()),
             fork_detector: ForkDetector::new(),
         }
     }
@@ -131,6 +134,29 @@ impl FileStorage {
     #[must_use]
     pub fn read_mode(mut self, mode: ReadMode) -> Self {
         self.read_mode = mode;
+        self
+    }
+
+    /// Sets whether small, unsynced appends are copied into a memory map, which is several times faster than a system
+    /// call. The default is `false`.
+    ///
+    /// This applies under [`Durability::Os`](crate::config::Durability::Os), and under `Auto` while it behaves as `Os`.
+    /// The records still survive a crash of the process, and other processes can read them immediately.
+    ///
+    /// A partition maps 256 KiB at a time for appends of up to 16 KiB, once it has written 128 KiB to a segment without
+    /// a sync. It first fills that space with zeros, so a full disk still causes an ordinary error. That reserves the
+    /// space only on ext4, XFS and tmpfs under Linux. On other file systems, this setting has no effect.
+    ///
+    /// # Risk of `SIGBUS`
+    ///
+    /// A write to memory cannot return an error. The process is terminated with `SIGBUS` instead if:
+    ///
+    /// - the disk fails, or the file system becomes read-only because of an error;
+    /// - another process truncates the active segment;
+    /// - the disk is full, and a reflink copy shares the blocks of the active segment.
+    #[must_use]
+    pub fn mapped_writes(mut self, enabled: bool) -> Self {
+        self.mapped_writes = enabled;
         self
     }
 
@@ -175,21 +201,23 @@ impl FileStorage {
         self
     }
 
-    fn should_map(&self, opened: &OpenedFile) -> bool {
-        match self.read_mode {
-            ReadMode::Mapped => true,
-            ReadMode::Buffered => false,
-            ReadMode::Auto => {
-                let mut local_devices = self.local_devices.lock();
-                let device = opened.metadata.dev();
-                *local_devices.entry(device).or_insert_with(|| system::is_local(&opened.file))
-            }
+    fn access_methods(&self, opened: &OpenedFile) -> AccessMethods {
+        let device = opened.metadata.dev();
+        let file_system = *self.file_systems.lock().entry(device).or_insert_with(|| FileSystem::of(&opened.file));
+        AccessMethods {
+            maps_reads: match self.read_mode {
+                ReadMode::Mapped => true,
+                ReadMode::Buffered => false,
+                ReadMode::Auto => file_system.is_local,
+            },
+            maps_appends: self.mapped_writes && file_system.overwrites_in_place,
+            preallocates: file_system.has_large_folios,
         }
     }
 
     fn new_handle(&self, path: &Path, capacity: u64, opened: OpenedFile) -> Arc<dyn StorageFile> {
-        let use_mmap = self.should_map(&opened);
-        FileHandle::new(&self.pool, &self.resolver, path, opened, capacity, use_mmap)
+        let methods = self.access_methods(&opened);
+        FileHandle::new(&self.pool, &self.resolver, path, opened, capacity, methods)
     }
 }
 
@@ -206,7 +234,7 @@ impl Storage for FileStorage {
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
         let opened = OpenedFile { metadata: file.metadata()?, file, is_writable: false };
-        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, /* use_mmap */ false))
+        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, AccessMethods::default()))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
@@ -373,11 +401,21 @@ fn is_out_of_descriptors(error: &io::Error) -> bool {
 }
 
 /// Writes the slices consecutively and returns the end position.
+#[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
+#[inline(always)]
 fn write_slices(file: &fs::File, position: u64, slices: &[IoSlice<'_>]) -> io::Result<u64> {
     match slices {
         [] => Ok(position),
         [slice] => {
-            file.write_all_at(slice, position)?;
+            // Unlike `write_all_at`, this makes the system call without further stack frames.
+            let written = match rustix::io::pwrite(file, slice, position) {
+                Ok(written) => written,
+                Err(rustix::io::Errno::INTR) => 0,
+                Err(error) => return Err(error.into()),
+            };
+            if written < slice.len() {
+                file.write_all_at(&slice[written..], position + written as u64)?;
+            }
             Ok(position + slice.len() as u64)
         }
         _ => write_coalesced(file, position, slices),

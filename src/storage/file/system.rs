@@ -7,13 +7,19 @@ use std::fs;
 
 use rustix::process::{Resource, getrlimit};
 
+const EXT4: i128 = 0x0000_ef53; // also ext2 and ext3
+const TMPFS: i128 = 0x0102_1994;
+const XFS: i128 = 0x5846_5342;
+
 /// Linux's `statfs` magic numbers for file systems that store data locally and keep memory maps coherent with writes.
 /// Network file systems, FUSE and file systems that have not been checked for this are excluded.
 const LOCAL_FILE_SYSTEMS: &[i128] = &[
+    EXT4,
+    TMPFS,
+    XFS,
     0xca45_1a4e, // bcachefs
     0x9123_683e, // btrfs
     0x2011_bab0, // exfat
-    0x0000_ef53, // ext2, ext3, ext4
     0xf2f5_2010, // f2fs
     0x0000_482b, // hfsplus
     0x3153_464a, // jfs
@@ -23,8 +29,6 @@ const LOCAL_FILE_SYSTEMS: &[i128] = &[
     0x794c_7630, // overlay
     0x8584_58f6, // ramfs
     0x5265_4973, // reiserfs
-    0x0102_1994, // tmpfs
-    0x5846_5342, // xfs
     0x2fc1_2fc1, // zfs
 ];
 
@@ -46,9 +50,40 @@ fn max_open_files_for(soft_limit: Option<u64>) -> usize {
     (limit / 2).clamp(8, MAX_DEFAULT_OPEN_FILES)
 }
 
-/// Returns whether `file` is on a known local file system.
-pub(super) fn is_local(file: &fs::File) -> bool {
-    cfg!(target_os = "linux") && rustix::fs::fstatfs(file).is_ok_and(|stats| is_local_type(stats.f_type.into()))
+/// What is known about a file system. By default, nothing is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FileSystem {
+    pub(super) is_local: bool,
+    /// Whether overwriting bytes needs no free space.
+    pub(super) overwrites_in_place: bool,
+    /// Whether the page cache stores a large, aligned write as one unit, which Linux calls a large folio.
+    pub(super) has_large_folios: bool,
+}
+
+impl FileSystem {
+    /// Describes the file system that contains `file`.
+    pub(super) fn of(file: &fs::File) -> Self {
+        if !cfg!(target_os = "linux") {
+            return Self::default();
+        }
+        let Ok(stats) = rustix::fs::fstatfs(file) else { return Self::default() };
+        let f_type = i128::from(stats.f_type);
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        Self {
+            is_local: is_local_type(f_type),
+            overwrites_in_place: matches!(f_type, EXT4 | TMPFS | XFS),
+            has_large_folios: f_type == EXT4 && ext4_has_large_folios(&release),
+        }
+    }
+}
+
+/// Returns whether a Linux release, such as `6.8.0-31-generic`, is at least 6.16.
+fn ext4_has_large_folios(release: &str) -> bool {
+    let Some((major, rest)) = release.split_once('.') else { return false };
+    let Some((minor, _)) = rest.split_once('.') else { return false };
+    let major: u32 = major.parse().unwrap_or(0);
+    let minor: u32 = minor.parse().unwrap_or(0);
+    major > 6 || (major == 6 && minor >= 16)
 }
 
 /// The width and sign of `f_type` depend on the target, but a magic number always has 32 bits.
@@ -83,9 +118,15 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn detects_the_file_system_of_a_file() {
         if let Ok(tmpfs) = fs::File::open("/dev/shm") {
-            assert!(is_local(&tmpfs));
+            assert!(FileSystem::of(&tmpfs).is_local);
         }
-        assert!(!is_local(&fs::File::open("/proc").unwrap()));
+        assert!(!FileSystem::of(&fs::File::open("/proc").unwrap()).is_local);
+    }
+
+    #[test]
+    fn large_folios_depend_on_the_release() {
+        let releases = ["", "5.19.0", "6.8.0-31-generic", "6.16.0", "7.0.1"];
+        assert_eq!(releases.map(ext4_has_large_folios), [false, false, false, true, true]);
     }
 
     #[test]

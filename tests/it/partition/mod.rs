@@ -17,6 +17,7 @@ mod leader_epochs;
 mod linked_segments;
 mod many_segments;
 mod model;
+mod preallocation;
 mod read_races;
 mod record_range;
 mod regressions;

@@ -2,9 +2,11 @@
 //! `Producer`, and a topic with one partition per log.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use taffrail::config::Durability;
+use taffrail::storage::FileStorage;
 use taffrail::{BatchBuilder, Log, Offset, Partition, PartitionConfig, Producer, ReadOptions, Record, TopicConfig};
 
 use super::Store;
@@ -36,7 +38,9 @@ impl<const USES_RANGE: bool> Store for PartitionStore<USES_RANGE> {
     fn open(directory: &Path, row: &Row) -> Result<Self> {
         let config = PartitionConfig::new();
         let config = if row.is_durable() { config } else { config.durability(Durability::Os) };
-        Ok(Self { partition: Partition::open(directory, config)?, batch: BatchBuilder::new() })
+        let storage = Arc::new(FileStorage::new().mapped_writes(row.maps_writes));
+        let partition = Partition::builder(directory).config(config).storage(storage).open()?;
+        Ok(Self { partition, batch: BatchBuilder::new() })
     }
 
     fn share(&self, _thread: usize) -> Result<Self> {
