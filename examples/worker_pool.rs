@@ -27,7 +27,7 @@ const CUSTOMERS: usize = 100;
 /// A production pool would allow minutes.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How a worker ends.
+/// The ways to stop a worker.
 #[derive(Clone, Copy)]
 pub(crate) enum Exit {
     /// It commits and leaves the group. Its partitions are reassigned immediately.

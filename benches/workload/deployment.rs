@@ -122,7 +122,7 @@ impl Deployment {
     }
 }
 
-/// Runs a node until its input ends, and answers each line with its CPU time.
+/// Runs a node until its input ends, and prints its CPU time for each input line.
 pub(crate) fn run_child_node(arguments: &[String]) -> BenchResult<()> {
     let [setup, id, addresses, root] = arguments else {
         return Err("expected SETUP ID ADDRESSES DIRECTORY".into());

@@ -58,7 +58,7 @@ pub(crate) struct Outcome {
     pub(crate) cores: f64,
 }
 
-/// What one group saw in the measured time.
+/// The records that one group received in the measured time.
 #[derive(Default)]
 struct Received {
     /// The number of events polled in that time.

@@ -92,7 +92,7 @@ pub(crate) struct RecoveryOptions {
     pub(crate) synced_offset: Offset,
 }
 
-#[cfg(any(test, feature = "internals"))]
+#[cfg(any(all(test, not(loom)), feature = "internals"))]
 impl RecoveryOptions {
     /// Returns options for verifying the entire active segment. Offset gaps are allowed.
     pub(crate) const fn active() -> Self {

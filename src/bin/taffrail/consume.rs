@@ -32,7 +32,7 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Arguments {
     /// The log's directory
     dir: PathBuf,
-    /// What to read: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET
+    /// The records to read: TOPIC, TOPIC:PARTITION or TOPIC:PARTITION@OFFSET
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<Source>,
     /// Where to start in the sources that have no offset

@@ -15,10 +15,10 @@ const UNLIMITED: &str = "-1";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Settings {
-    /// How long records are kept, such as 12h, 7d or unlimited (retention.ms)
+    /// The maximum age of records, such as 12h, 7d or unlimited (retention.ms)
     #[arg(long, value_name = "AGE", value_parser = parse_age, allow_negative_numbers = true)]
     retention: Option<String>,
-    /// How much each partition keeps, such as 500MiB or unlimited (retention.bytes)
+    /// The size that each partition keeps, such as 500MiB or unlimited (retention.bytes)
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     retention_size: Option<String>,
     /// Any setting by its Kafka name, such as cleanup.policy=compact; can be repeated

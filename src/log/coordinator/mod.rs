@@ -1,4 +1,4 @@
-//! What the group coordinator and the transaction coordinator share.
+//! The code that the group coordinator and the transaction coordinator share.
 
 pub(crate) mod runtime;
 pub(crate) mod shard_driver;

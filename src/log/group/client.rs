@@ -451,7 +451,7 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
     fn leaves_finished(&self) -> BoxFuture<'_, ()>;
 }
 
-/// How the requests on a [`CoordinatorRoute`] behave.
+/// The properties of the requests on a [`CoordinatorRoute`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RouteProperties {
     /// Whether concurrent requests reach the coordinator once each, in the order in which they were started.

@@ -1,4 +1,4 @@
-//! What a partition knows about idempotent and transactional producers (KIP-98).
+//! The state of a partition's idempotent and transactional producers (KIP-98).
 
 pub(super) mod append;
 pub(super) mod snapshot_codec;

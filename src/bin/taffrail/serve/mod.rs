@@ -58,7 +58,7 @@ pub(crate) struct Arguments {
     /// Disconnect a client that is idle for this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_timeout)]
     idle_timeout: Duration,
-    /// How long an empty group of the classic protocol waits for more members before its first rebalance
+    /// The time that an empty group of the classic protocol waits for more members before its first rebalance
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
     initial_rebalance_delay: Duration,
     /// Remove a member of a KIP-848 group after it has been silent for this long; classic members choose their own

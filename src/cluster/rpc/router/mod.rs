@@ -23,7 +23,7 @@
 //! with copies.
 
 mod envelope;
-#[cfg(any(test, feature = "internals"))]
+#[cfg(any(all(test, not(loom)), feature = "internals"))]
 pub(crate) mod fuzzing;
 mod inbound;
 mod outbound;
