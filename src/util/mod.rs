@@ -8,3 +8,12 @@ pub(crate) mod random;
 pub(crate) mod sort;
 pub(crate) mod sync;
 pub(crate) mod trace;
+
+/// Returns the distance between the cases that a slow test tries: `TAFFRAIL_FAULT_STRIDE`, or 1 to try all of them.
+#[cfg(test)]
+pub(crate) fn fault_stride() -> usize {
+    match std::env::var("TAFFRAIL_FAULT_STRIDE") {
+        Ok(text) => text.parse().unwrap(),
+        Err(_) => 1,
+    }
+}

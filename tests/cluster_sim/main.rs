@@ -198,7 +198,8 @@ fn same_seed_produces_same_trace() {
     if std::env::var_os("SIM_SEED").is_some() {
         return;
     }
-    for seed in 1_000_000..1_000_002 + env_count("SIM_SEEDS", 0) / 100 {
+    let count = support::scaled::<u64>(2) + env_count("SIM_SEEDS", 0) / 100;
+    for seed in 1_000_000..1_000_000 + count {
         let first = run(Plan::new(seed)).0.lines;
         let second = run(Plan::new(seed)).0.lines;
         let divergence = first.iter().zip(&second).find(|(first, second)| first != second);

@@ -19,7 +19,7 @@ use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, read_values, values_below};
 use crate::support::trees::{snapshot_directory, snapshot_storage};
-use crate::support::{env_count, fault_stride};
+use crate::support::{env_count, fault_stride, scaled};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
@@ -69,7 +69,7 @@ fn backups_under_transactional_load_restore_to_a_consistent_state() {
         }
     });
     let reader = Log::builder("data").storage(hooked.shared()).open_read_only().unwrap();
-    for _ in 0..env_count("TAFFRAIL_BACKUPS", 5) {
+    for _ in 0..env_count("TAFFRAIL_BACKUPS", scaled(5)) {
         let acknowledged = pipeline.lock().unwrap().count;
         reader.backup("backup").unwrap();
         assert!(check_restored(&restore(&storage).unwrap()) >= acknowledged);

@@ -127,7 +127,8 @@ fn same_seed_produces_same_trace() {
     if env_u64("SIM_SEED").is_some() {
         return;
     }
-    for seed in 1_000_000..1_000_004 {
+    let count = env_u64("SIM_SEEDS").unwrap_or(DEFAULT_SEED_COUNT).min(4);
+    for seed in 1_000_000..1_000_000 + count {
         let first = run(seed).unwrap();
         let second = run(seed).unwrap();
         let divergence = first.lines.iter().zip(&second.lines).find(|(first, second)| first != second);

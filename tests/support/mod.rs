@@ -73,3 +73,9 @@ pub(crate) fn seeds() -> Range<u64> {
 pub(crate) fn fault_stride() -> usize {
     usize::try_from(env_count("TAFFRAIL_FAULT_STRIDE", 1)).unwrap()
 }
+
+/// Divides the number of repetitions or the size of a slow test by [`fault_stride`], rounding up.
+pub(crate) fn scaled<T: TryFrom<usize>>(full_count: usize) -> T {
+    let count = full_count.div_ceil(fault_stride());
+    T::try_from(count).unwrap_or_else(|_| panic!("{count} is out of range"))
+}

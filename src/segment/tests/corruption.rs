@@ -174,7 +174,7 @@ fn bit_flip_affects_only_its_batch() {
     for target in [0, 3, 4, 5, 11] {
         let start: usize = batches[..target].iter().map(Vec::len).sum();
         let corrupt_range = BASE + target as u64 * 3..BASE + target as u64 * 3 + 3;
-        for byte_index in start..start + batches[target].len() {
+        for byte_index in (start..start + batches[target].len()).step_by(crate::util::fault_stride()) {
             for bit in 0..8 {
                 let mut bytes = original.clone();
                 bytes[byte_index] ^= 1 << bit;

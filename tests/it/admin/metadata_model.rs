@@ -1,8 +1,7 @@
 //! Runs random topic admin commands under power loss and I/O errors. Acknowledged commands must be durable, and failed
 //! commands must be atomic.
 //!
-//! By default a crash is injected at every third storage operation. Set `TAFFRAIL_CRASH_STRIDE=1` to inject one at
-//! every operation.
+//! Set `TAFFRAIL_CRASH_STRIDE=1` and `TAFFRAIL_FAULT_STRIDE=1` to inject a crash at every operation.
 //!
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it. `storage.snapshot()` copies the in-memory storage, and is unrelated to metadata snapshots.
@@ -23,7 +22,7 @@ use taffrail::{
     BatchBuilder, Error, ErrorKind, Log, Offset, Partition, ReadOptions, Record, Result, Timestamp, TopicConfig,
 };
 
-use crate::support::{env_count, seeds};
+use crate::support::{env_count, fault_stride, scaled, seeds};
 
 const TOPIC_NAMES: [&str; 4] = ["audit", "billing", "claims", "drafts"];
 
@@ -253,7 +252,7 @@ fn crash_at_each_operation(
     }
     let operations = baseline.operation_count();
     let stride = env_count("TAFFRAIL_CRASH_STRIDE", 3);
-    for operation in (seed % stride..operations).step_by(usize::try_from(stride).unwrap()) {
+    for operation in (seed % stride..operations).step_by(usize::try_from(stride).unwrap() * fault_stride()) {
         let crashed = base.snapshot();
         crashed.crash_at(operation);
         let models = match open(&crashed) {
@@ -333,7 +332,7 @@ fn metadata_snapshots_survive_power_loss() {
     let mut model = Model::new();
     let mut commands = 0;
     let mut snapshots = 0;
-    while commands < 2_500 || snapshots < 3 {
+    while commands < scaled::<u64>(2_500) || snapshots < scaled::<u64>(3) {
         let log = open(&storage).unwrap();
         let mut storage_before = storage.snapshot();
         let mut model_before = model.clone();

@@ -105,7 +105,7 @@ fn interrupted_deletion_resumes_on_open() {
     };
     let (reference, _, before) = run_deletion(None);
     let mut removed = 0;
-    for crash_point in 0..reference.operation_count() - before {
+    for crash_point in (0..reference.operation_count() - before).step_by(fault_stride()) {
         for seed in 0..4 {
             let survivor = run_deletion(Some(crash_point)).0.crash(seed);
             let log = open(&survivor, &clock);
@@ -212,7 +212,7 @@ fn check_recreated_topic(log: &Log, old_topic_id: TopicId) -> bool {
 #[test]
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
     let mut created = 0;
-    for fault_point in 0.. {
+    for fault_point in (0..).step_by(fault_stride()) {
         let (storage, clock, log, id) = setup_failed_deletion();
         storage.crash_at(storage.operation_count() + fault_point);
         let result = log.create_topic("orders", TopicConfig::new());
@@ -221,12 +221,12 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
         drop(log);
         let is_created = check_recreated_topic(&open(&survivor, &clock), id);
         assert!(is_created || result.is_err());
-        created += u32::from(is_created);
+        created += usize::from(is_created);
         if completed {
             break;
         }
     }
-    assert!(created > 3, "{created}");
+    assert!(created * fault_stride() > 3, "{created}");
 }
 
 /// Like the previous test, but with an I/O error and a retry instead of a crash.
@@ -234,12 +234,12 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
     for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::Io] {
         let mut failed = 0;
-        for fault_point in 0.. {
+        for fault_point in (0..).step_by(fault_stride()) {
             let (storage, clock, log, id) = setup_failed_deletion();
             let operation = storage.operation_count() + fault_point;
             storage.fail_at(operation, fault);
             let completed = log.create_topic("orders", TopicConfig::new()).is_ok();
-            failed += u32::from(!completed);
+            failed += usize::from(!completed);
             if completed && storage.operation_count() <= operation {
                 break;
             }
@@ -251,6 +251,6 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
             drop(log);
             assert!(check_recreated_topic(&open(&survivor, &clock), id));
         }
-        assert!(failed > 3, "{failed}");
+        assert!(failed * fault_stride() > 3, "{failed}");
     }
 }

@@ -19,6 +19,7 @@ use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
+use crate::support::fault_stride;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -347,7 +348,7 @@ fn returning_node_does_not_revive_deleted_topics() {
 
 #[test]
 fn recreated_topic_inherits_nothing_from_an_interrupted_deletion() {
-    for step in 0.. {
+    for step in (0..).step_by(fault_stride()) {
         let cluster = cluster_with_record(1, TopicConfig::new());
         let storage = cluster.storage(1);
         storage.crash_at(storage.operation_count() + step);

@@ -18,6 +18,7 @@ use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::fault_stride;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const SEGMENT: &str = "00000000000000000000.log";
@@ -121,7 +122,7 @@ fn producer_ids_of_imported_partitions_are_not_reused() {
 #[test]
 fn interrupted_conversion_can_be_repeated() {
     let original = standalone();
-    for step in 0.. {
+    for step in (0..).step_by(fault_stride()) {
         for failure in ["power loss", "kill", "error"] {
             let storage = original.snapshot();
             let operation = storage.operation_count() + step;
@@ -229,7 +230,7 @@ fn stray_copies(storage: &MemoryStorage, original: &MemoryStorage) -> usize {
 #[test]
 fn foreign_partition_is_moved_to_a_stray_directory_despite_a_power_loss() {
     let foreign = standalone();
-    for step in 0.. {
+    for step in (0..).step_by(fault_stride()) {
         let cluster = TestCluster::new(1);
         cluster.stop(1);
         copy_partition(&foreign, &cluster.storage(1));

@@ -17,6 +17,7 @@ use taffrail::types::NodeId;
 use taffrail::{Acks, Error, Log, Producer, Record, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster};
+use crate::support::fault_stride;
 
 const TOPIC: &str = "orders";
 /// Long enough for several round trips.
@@ -215,7 +216,7 @@ fn deposed_local_leader_resends_to_its_successor() {
 
 #[test]
 fn lossy_network_with_failovers_keeps_order_without_duplicates() {
-    for seed in 0..6 {
+    for seed in (0..6).step_by(fault_stride()) {
         let cluster = TestCluster::builder(3).seed(seed).faults(Faults::LOSSY).start();
         cluster.create_topic(TOPIC, TopicConfig::new().partitions(3).replication_factor(3));
         let producer = unbatched(&cluster, u32::from(seed % 2 == 0)).open().unwrap();

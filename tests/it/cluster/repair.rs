@@ -12,7 +12,7 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Record, Time
 
 use crate::support::cluster::TestCluster;
 use crate::support::damage::{Damage, files_in};
-use crate::support::wal;
+use crate::support::{fault_stride, wal};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The number of records in `t-0`. Each is in its own batch, and they fill three segments with four batches each.
@@ -310,7 +310,7 @@ fn repair_survives_the_loss_of_its_source() {
 
 #[test]
 fn power_loss_during_a_repair_loses_nothing() {
-    for operations in (0..60).step_by(4) {
+    for operations in (0..60).step_by(4 * fault_stride()) {
         let (cluster, [.., node]) = start(topic());
         replica(&cluster, node).sync().unwrap();
         corrupt(&cluster, node, 5);

@@ -15,6 +15,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
 
 use crate::support::cluster::{TestCluster, active_nodes};
+use crate::support::fault_stride;
 use crate::support::trees::copy_over;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -123,7 +124,8 @@ fn directory_restored_from_an_old_copy_erases_nothing() {
 #[test]
 fn snapshot_of_a_running_node_erases_nothing_in_any_start_order() {
     for damaged in 1..=3 {
-        for order in [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]] {
+        let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+        for order in orders.into_iter().step_by(fault_stride()) {
             let cluster = start(TopicConfig::new().durability(Durability::Sync));
             send(&cluster, 0..3);
             let snapshot = cluster.storage(damaged).snapshot();

@@ -23,7 +23,7 @@ use taffrail::{Offset, Partition, PartitionConfig, Timestamp};
 
 use crate::support::compacted::*;
 use crate::support::damage::assert_verifies;
-use crate::support::env_count;
+use crate::support::{env_count, fault_stride};
 
 /// Writes data that produces two kinds of segment group. Some groups have several segments, the last of which is fully
 /// superseded. Other groups have so much remaining data that compaction splits them into several segments.
@@ -110,7 +110,7 @@ fn segment_swap_is_atomic() {
         assert!(report.segments_after >= stages.len(), "expected a group to be split: {report}");
         let count = reference.storage.operation_count() - first_operation;
         let mut stage_hits = vec![0; stages.len()];
-        for crash_point in 0..=count {
+        for crash_point in (0..=count).step_by(fault_stride()) {
             for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 3) {
                 let fixture = setup(durability);
                 let first_operation = fixture.storage.operation_count();
@@ -146,7 +146,10 @@ fn segment_swap_is_atomic() {
                 assert_eq!(partition.log_end_offset(), end, "{context}");
             }
         }
-        assert!(stage_hits.iter().all(|count| *count > 10), "too few runs recovered to some stage: {stage_hits:?}");
+        assert!(
+            stage_hits.iter().all(|count| count * fault_stride() > 10),
+            "too few runs recovered to some stage: {stage_hits:?}"
+        );
     }
 }
 
@@ -221,7 +224,7 @@ fn segment_split_is_atomic() {
     assert!(uncommitted.len() == visible.len() + 1, "the aborted record should remain: {uncommitted:?}");
     let renames = storage.history().into_iter().filter(|operation| operation.kind == OperationKind::Rename);
     let first_operation = renames.map(|operation| operation.number).min().unwrap();
-    for crash_point in first_operation..=storage.operation_count() {
+    for crash_point in (first_operation..=storage.operation_count()).step_by(fault_stride()) {
         let (partition, storage, clock) = prepare();
         storage.crash_at(crash_point);
         // The crash may interrupt the round.

@@ -16,7 +16,7 @@ use taffrail::{Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Top
 
 use super::disk::{Disk, MIB, RECORD_BYTES, commit, send, send_until_full};
 use crate::support::consumers::committed_offset;
-use crate::support::wal;
+use crate::support::{scaled, wal};
 
 /// Runs each function on a simulated and on a mounted disk of 32 MiB.
 macro_rules! on_both_disks {
@@ -248,8 +248,9 @@ fn log_is_read_and_backed_up_on_a_read_only_mount() {
 
 fn assert_small_partitions_take_little_space(disk: &Disk) {
     let log = disk.open();
-    log.create_topic("t", TopicConfig::new().partitions(1_000)).unwrap();
-    for index in 0..1_000 {
+    let partitions = scaled(1_000);
+    log.create_topic("t", TopicConfig::new().partitions(partitions)).unwrap();
+    for index in 0..partitions {
         wal::append(&log.raw_partition("t", index).unwrap(), 1, "0123456789");
     }
     let while_open = disk.used_bytes();

@@ -18,6 +18,7 @@ use taffrail::types::{LeaderEpoch, NodeId, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Log, LogBuilder, Offset, Record, Result, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::fault_stride;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::kafka::{BOOTSTRAP_SNAPSHOT, FORMATTED_BROKER};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, values_below};
@@ -442,7 +443,7 @@ fn interrupted_export_cannot_start_and_can_be_repeated() {
     let operations = complete.operation_count() - first;
     let expected = files(&complete, BROKER);
 
-    for operation in 0..operations {
+    for operation in (0..operations).step_by(fault_stride()) {
         let storage = source.snapshot();
         storage.crash_at(storage.operation_count() + operation);
         // The crash interrupts the export.

@@ -24,12 +24,12 @@ use taffrail::{
 use crate::support::clients::ClientFixture;
 use crate::support::compacted::{self, append_marker, batch_layout, headers};
 use crate::support::damage::assert_verifies;
-use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{read_values, values_below};
 use crate::support::wal::{
     DIRECTORY, append_as_follower, config, far_future, leader_batch, open, read_all, read_from, try_open,
 };
+use crate::support::{env_count, fault_stride};
 
 fn batch(offsets: Range<u64>) -> BatchBuilder {
     push_records(BatchBuilder::new(), offsets)
@@ -145,7 +145,7 @@ fn interrupt_everywhere(
     for seed in seeds.clone() {
         assert_eq!(recover(&storage.crash(seed), "after completion"), final_end);
     }
-    for (step, interrupted) in (first..).zip(history) {
+    for (step, interrupted) in (first..).zip(history).step_by(fault_stride()) {
         let context = &format!("{interrupted:?}");
         let (storage, partition, _) = start();
         storage.crash_at(step);
@@ -408,7 +408,7 @@ fn read_only_logs_and_backups_never_miss_a_remaining_record() {
             expected.drain(60..65);
         }
         original.log.close().unwrap();
-        for step in 0.. {
+        for step in (0..).step_by(fault_stride()) {
             let writer = ClientFixture::standalone(original.storage.snapshot());
             writer.storage.kill_at(writer.storage.operation_count() + step);
             let is_complete = truncate(&writer.partition("t", 0), target).is_ok() && !writer.storage.is_killed();

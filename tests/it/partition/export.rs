@@ -13,6 +13,7 @@ use taffrail::storage::{Fault, FileStorage, MemoryStorage, OperationKind, Storag
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, ErrorKind, Offset, Partition, ReadOptions, Timestamp};
 
+use crate::support::fault_stride;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::wal::{append, append_as_follower, batch, config, open, read_all, try_open};
 
@@ -167,7 +168,8 @@ fn interrupted_export_cannot_be_opened() {
     };
     let mut rejected = 0;
     let mut complete = 0;
-    for crash_point in 0..operations + 2 {
+    // Start from the end, so that any stride includes a complete export.
+    for crash_point in (0..operations + 2).rev().step_by(fault_stride()) {
         for seed in 0..12 {
             let (storage, partition) = setup(seed);
             let expected = read_all(&partition).unwrap();
@@ -198,7 +200,7 @@ fn interrupted_export_cannot_be_opened() {
             }
         }
     }
-    assert!(rejected > 100 && complete > 0, "{rejected} rejected, {complete} complete");
+    assert!(rejected * fault_stride() > 100 && complete > 0, "{rejected} rejected, {complete} complete");
 }
 
 /// The partial export must be removed before the directory can be used again.

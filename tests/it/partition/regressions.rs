@@ -20,6 +20,7 @@ use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Error, Offset, Partition, ReadOptions, Result, Timestamp};
 
+use crate::support::fault_stride;
 use crate::support::oracle::read_content;
 use crate::support::wal::{self, DIRECTORY, append, batch, config, far_future, leader_batch, try_open};
 
@@ -502,7 +503,7 @@ fn appends_after_failed_operation_are_durable() {
     for (index, operation) in operations.into_iter().enumerate() {
         for (durability, rolled) in [(Durability::Sync, false), (Durability::Sync, true), (Durability::Os, true)] {
             for fault in [Fault::Io, Fault::NoSpace, Fault::SyncFailure] {
-                for fault_point in 0..25 {
+                for fault_point in (0..25).step_by(fault_stride()) {
                     let context =
                         format!("operation {index}, {durability:?}, {fault:?} at {fault_point}, rolled {rolled}");
                     let storage = MemoryStorage::new(1);

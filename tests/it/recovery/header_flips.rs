@@ -19,6 +19,7 @@ use taffrail::{
 };
 
 use crate::support::damage::files_in;
+use crate::support::fault_stride;
 use crate::support::kafka::FORMATTED_BROKER;
 
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -239,7 +240,7 @@ fn check_all_flips(intact: &MemoryStorage, directory: &str, is_selected: impl Fn
         let previous_end = batches[..index].last().map_or(0, |previous| previous.offsets.end);
         let next_start = batches.get(index + 1).map_or(batch.offsets.end, |next| next.offsets.start);
         let borders_gap = (previous_end..next_start) != batch.offsets;
-        for &(byte, bit) in &flips {
+        for &(byte, bit) in flips.iter().skip(index % fault_stride()).step_by(fault_stride()) {
             // Kafka's format cannot reveal that a batch has moved within the gap that compaction left around it.
             if byte == 7 && (previous_end..=next_start - 2).contains(&(batch.offsets.start ^ (1 << bit))) {
                 continue;

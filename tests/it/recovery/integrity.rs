@@ -18,7 +18,7 @@ use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{BatchBuilder, Error, Log, Offset, Partition, PartitionConfig, ReadOptions, Record, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};
-use crate::support::wal;
+use crate::support::{fault_stride, wal};
 
 /// The size of a one-record batch in these tests.
 const BATCH_BYTES: usize = 70;
@@ -182,7 +182,7 @@ fn crash_while_a_loss_is_recorded_or_acknowledged_does_not_make_its_record_look_
         let log = Log::builder("data").storage(storage.shared()).background_threads(false).open()?;
         log.partition(("t", 0))?.acknowledge_corruption()
     };
-    for operation in 0.. {
+    for operation in (0..).step_by(fault_stride()) {
         let storage = original.snapshot();
         storage.kill_at(operation);
         let result = run(&storage);
@@ -313,7 +313,7 @@ fn crash_during_compaction_truncation_or_retention_causes_no_false_report() {
             partition.advance_log_start_offset(Offset(7))?;
             partition.close()
         };
-        for operation in 0.. {
+        for operation in (0..).step_by(fault_stride()) {
             let storage = MemoryStorage::new(1);
             storage.kill_at(operation);
             if run(&storage).is_ok() {

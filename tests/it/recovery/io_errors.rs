@@ -19,6 +19,7 @@ use taffrail::{
     BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp,
 };
 
+use crate::support::fault_stride;
 use crate::support::oracle::{Oracle, read_content};
 
 const DIRECTORY: &str = "data/wal-0";
@@ -150,8 +151,8 @@ fn inject_at_every_operation(durability: Durability, fault: Fault) {
     };
     let (total, failures) = run(None);
     assert_eq!(failures, 0, "the workload failed without a fault");
-    let total_failures: u64 = (0..total).map(|operation| run(Some(operation)).1).sum();
-    assert!(total_failures > 10, "{fault:?} caused only {total_failures} failures");
+    let total_failures: u64 = (0..total).step_by(fault_stride()).map(|operation| run(Some(operation)).1).sum();
+    assert!(total_failures * fault_stride() as u64 > 10, "{fault:?} caused only {total_failures} failures");
 }
 
 #[test]

@@ -26,8 +26,8 @@ use taffrail::{
 };
 
 use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
-use crate::support::env_count;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::{env_count, fault_stride};
 
 const PARTITIONS: u32 = 4;
 /// The first of the journal's two files.
@@ -259,7 +259,7 @@ fn at_every_operation(inject: impl Fn(&MemoryStorage, u64), check: impl Fn(&Memo
     let from_start =
         operations.iter().filter(|operation| operation.kind == OperationKind::Write && operation.range.start == 0);
     assert!(from_start.filter(|operation| is_journal(&operation.path)).count() >= 4, "both files must be reused");
-    for operation in operations.iter().filter(|operation| operation.kind.is_mutating()) {
+    for operation in operations.iter().filter(|operation| operation.kind.is_mutating()).step_by(fault_stride()) {
         let storage = MemoryStorage::new(operation.number);
         let (log, mut model) = start(builder(&storage), 0);
         inject(&storage, operation.number);
@@ -294,7 +294,7 @@ fn io_error_at_every_operation_keeps_exactly_the_acknowledged_records() {
 #[test]
 fn replay_can_be_interrupted_at_every_operation() {
     let (storage, model) = only_in_journal();
-    for number in 0.. {
+    for number in (0..).step_by(fault_stride()) {
         let attempt = storage.snapshot();
         attempt.crash_at(number);
         let _log = builder(&attempt).open();

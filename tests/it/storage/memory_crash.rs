@@ -56,7 +56,7 @@ fn synced_bytes_survive_and_unsynced_bytes_may_tear() {
     file.sync().unwrap();
     write(&file, 3_000, &[2; 3_000]);
     let mut outcomes = BTreeSet::new();
-    for seed in seeds() {
+    for seed in crash_seeds() {
         let recovered = storage.crash(seed).contents("/log").unwrap();
         assert!(recovered.len() >= 3_000 && recovered.len() <= 6_000, "seed {seed}");
         assert!(recovered[..3_000].iter().all(|byte| *byte == 1), "seed {seed}: synced bytes were lost");
@@ -256,7 +256,7 @@ fn later_sync_does_not_repair_failed_sync() {
     let mut lost = 0;
     let mut kept = 0;
     let mut torn = 0;
-    for seed in seeds() {
+    for seed in crash_seeds() {
         let storage = MemoryStorage::new(seed);
         let file = create_log_file(&storage);
         write(&file, 0, b"synced");
@@ -488,4 +488,10 @@ proptest! {
             prop_assert!(written || grown || durable.get(position) == Some(byte), "byte {position} is {byte}");
         }
     }
+}
+
+/// Returns the configured seeds, extended if necessary so that every outcome of a crash occurs.
+fn crash_seeds() -> std::ops::Range<u64> {
+    let seeds = seeds();
+    seeds.start..seeds.end.max(seeds.start + 50)
 }

@@ -131,7 +131,7 @@ impl Model {
 
 #[test]
 fn clean_elections_never_lose_committed_records() {
-    for seed in 0..100 {
+    for seed in (0..100).step_by(crate::util::fault_stride()) {
         let mut model = Model::new(seed);
         for _ in 0..200 {
             let before = model.cluster.partition().clone();

@@ -379,7 +379,7 @@ fn decode_detects_truncation_and_never_panics() {
         }
         assert_eq!(MetadataImage::decode(&[&bytes[..], &[0]].concat()), Err("unexpected trailing bytes: 1".to_owned()));
         // Change each byte to each of its 255 other values.
-        for index in 0..bytes.len() * 255 {
+        for index in (0..bytes.len() * 255).step_by(crate::util::fault_stride()) {
             let mut flipped = bytes.clone();
             flipped[index / 255] ^= u8::try_from(index % 255 + 1).unwrap();
             if let Ok(other) = MetadataImage::decode(&flipped) {
