@@ -122,6 +122,32 @@ fn callback_receives_an_error_if_the_sync_on_its_thread_panics() {
     assert!(matches!(log.stats(), Err(Error::Internal { .. })));
 }
 
+#[test]
+fn next_tick_does_not_wait_for_a_compaction() {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let log = Log::builder("/log").storage(storage.shared()).background_threads(false).open().unwrap();
+    log.create_topic("t", TopicConfig::new().cleanup_policy(CleanupPolicy::Compact)).unwrap();
+    let producer = log.producer().open().unwrap();
+    for _ in 0..2 {
+        producer.send("t", Record::new("v").key("k")).unwrap().wait().unwrap();
+    }
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+
+    let (report, results) = channel();
+    let shared_log = log.clone();
+    storage.set_non_reentrant_hook(HookPoint::BeforeCreate, move |path| {
+        if path.extension().is_some_and(|extension| extension == "cleaned") {
+            let (sender, next_tick) = channel();
+            let log = shared_log.clone();
+            std::thread::spawn(move || sender.send(log.next_tick()));
+            report.send(next_tick.recv_timeout(WATCHDOG)).unwrap();
+        }
+    });
+    log.tick();
+    storage.clear_hooks();
+    results.try_recv().expect("the tick should compact").expect("next_tick should return meanwhile");
+}
+
 /// A log without threads. Its topic `t` has two sealed segments.
 struct Fixture {
     log: Log,

@@ -31,20 +31,16 @@ pub(crate) struct LogCleaner {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     config: CleanerConfig,
-    state: Mutex<CleanerState>,
-}
-
-#[derive(Debug)]
-struct CleanerState {
-    /// The topic id and index of the partition being compacted.
-    in_progress: Option<(TopicId, u32)>,
-    next_run: MonotonicTime,
+    /// The topic id and index of the partition being compacted. Locked for the duration of a step.
+    in_progress: Mutex<Option<(TopicId, u32)>>,
+    /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
+    next_run: Mutex<MonotonicTime>,
 }
 
 impl LogCleaner {
     pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, config: CleanerConfig) -> Self {
         let now = env.clock().monotonic();
-        Self { env, topics, config, state: Mutex::new(CleanerState { in_progress: None, next_run: now }) }
+        Self { env, topics, config, in_progress: Mutex::new(None), next_run: Mutex::new(now) }
     }
 
     pub(crate) const fn config(&self) -> CleanerConfig {
@@ -80,28 +76,28 @@ impl Worker for LogCleaner {
     }
 
     fn next_run(&self) -> MonotonicTime {
-        self.state.lock().next_run
+        *self.next_run.lock()
     }
 
     /// Runs one compaction step, unless the cleaner is throttled or backing off.
     fn run(&self, now: ClockReading) {
         // Skip the step if another thread is already compacting.
-        let Some(mut state) = self.state.try_lock() else { return };
-        if now.monotonic < state.next_run {
+        let Some(mut in_progress) = self.in_progress.try_lock() else { return };
+        if now.monotonic < self.next_run() {
             return;
         }
         let topics = self.topics.snapshot();
-        let in_progress = state.in_progress.take();
-        let resumed = in_progress.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
+        let previous = in_progress.take();
+        let resumed = previous.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
         let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
         let Some(SelectedPartition { topic, index, partition }) = selected else {
-            state.next_run = now.monotonic.after(self.config.backoff);
+            *self.next_run.lock() = now.monotonic.after(self.config.backoff);
             return;
         };
         match partition.compact_at(now, self.step_bytes()) {
             Ok(CompactionStatus::InProgress { bytes }) => {
-                state.in_progress = Some((topic.id, index));
-                state.next_run = self.throttled_until(now.monotonic, bytes);
+                *in_progress = Some((topic.id, index));
+                *self.next_run.lock() = self.throttled_until(now.monotonic, bytes);
             }
             // `next_run` is unchanged, so the next partition is selected without delay.
             Ok(CompactionStatus::Finished(report)) => report_compaction_metrics(&topic.name, &report),
