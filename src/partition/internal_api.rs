@@ -99,6 +99,11 @@ impl Partition {
         self.inner.flusher.poll_durable(ticket.end, ticket.generation)
     }
 
+    /// Returns whether the partition was reopened after the append, and recovery has kept the append.
+    pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
+        self.inner.flusher.state().was_recovered(ticket.end, ticket.generation)
+    }
+
     /// Returns whether the partition has state for this producer.
     pub(crate) fn has_producer(&self, id: ProducerId) -> bool {
         self.inner.producers.lock().contains(id)

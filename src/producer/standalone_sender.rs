@@ -213,6 +213,28 @@ impl StandaloneSender {
         Some(durable.map_err(|error| self.translate_sync_error(error)))
     }
 
+    /// Returns the latest append if it still needs a sync. A flush then no longer waits for it.
+    pub(super) fn take_unsynced_ticket(&self) -> Option<AppendTicket> {
+        let mut state = self.send_state.lock();
+        if self.try_wait_durable(state.last_ticket?).is_some() {
+            return None;
+        }
+        state.last_ticket.take()
+    }
+
+    /// Syncs an append, and returns `false` if it has been lost. Unlike [`Self::wait_durable`], this finds out what a
+    /// reopen has done with the append, and fails only while the outcome is still open.
+    pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<bool> {
+        let partition = self.leader.partition();
+        match partition.wait_durable(ticket) {
+            Ok(()) => return Ok(true),
+            Err(_) if self.is_topic_deleted() => {}
+            Err(Error::LogChanged { .. }) => partition.sync_log()?,
+            Err(error) => return Err(error),
+        }
+        Ok(partition.was_recovered(ticket))
+    }
+
     /// Blocks until all appends are durable, if `acks` requires it.
     ///
     /// A permanent failure is returned once. After a transient one, such as a full disk, the next call waits for the

@@ -9,6 +9,10 @@
 //! [`TransactionManager`] registers that partition with the coordinator. A commit flushes all batches, waits until they
 //! are durable, and asks the coordinator to end the transaction. The coordinator then writes the transaction
 //! markers, which the commit does not wait for.
+//!
+//! In a standalone log, a transaction that consists of one batch saves a sync: its batch is synced after the decision,
+//! together with the marker. A power loss in between keeps the whole batch or none of it, and the commit has not
+//! returned yet, so either outcome is valid.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -17,6 +21,7 @@ use std::time::Duration;
 
 use super::builder::ProducerBuilder;
 use super::delivery::{Delivery, RecordMetadata};
+use super::partition_queue::PartitionQueue;
 use super::partitioner::Partitioner;
 use super::transaction_manager::{TransactionManager, abortable_error};
 use super::{BufferFullPolicy, Producer};
@@ -26,6 +31,7 @@ use crate::error::{Error, GroupError, Result, TransactionError};
 use crate::log::group::state_machine::{TransactionOffsets, TxnOffsetsStatus};
 use crate::log::node::Node;
 use crate::log::state_machine::ProducerIdentity;
+use crate::partition::AppendTicket;
 use crate::record::builder::Record;
 use crate::record::control::TransactionResult;
 use crate::types::{Compression, ProducerEpoch, ProducerId};
@@ -139,6 +145,7 @@ impl TransactionalProducerBuilder {
             txn_manager,
             timeout,
             state: SessionState::Ready,
+            sole_batch: None,
             offset_statuses: Mutex::default(),
         })
     }
@@ -188,6 +195,8 @@ pub struct TransactionalProducer {
     pub(super) txn_manager: Arc<TransactionManager>,
     timeout: Duration,
     state: SessionState,
+    /// The only batch of the transaction that is being committed, if its sync was left until after the decision.
+    sole_batch: Option<(Arc<PartitionQueue>, AppendTicket)>,
     /// One handle for each successful `send_offsets` call in the open transaction. A commit uses them to tell the
     /// consumers that their offsets are committed.
     offset_statuses: Mutex<Vec<TxnOffsetsStatus>>,
@@ -247,6 +256,7 @@ impl TransactionalProducer {
             SessionState::Fenced(error) => return Err(error),
         };
         self.state = SessionState::Ready;
+        self.sole_batch = None;
         self.txn_manager.begin(identity);
         self.offset_statuses.lock().clear();
         Ok(self.open_transaction())
@@ -275,7 +285,12 @@ impl TransactionalProducer {
     fn end_transaction(&mut self, outcome: TransactionResult) -> Result<ProducerIdentity> {
         self.state = SessionState::EndInDoubt(outcome);
         let producer = self.txn_manager.producer();
-        let response = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome);
+        let mut response = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome);
+        if outcome == TransactionResult::Committed
+            && let Ok(identity) = response
+        {
+            response = self.sync_sole_batch().and(Ok(identity));
+        }
         self.state = match &response {
             Ok(_) => SessionState::Ready,
             Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
@@ -340,8 +355,37 @@ impl TransactionalProducer {
         self.txn_manager.add_partitions(self.node(), identity, &partitions)
     }
 
-    /// Writes the transaction's remaining records, and waits until all of them are durable.
-    fn flush(&self) -> Result<()> {
+    /// If the whole transaction is one unsent batch for a standalone log, appends it and leaves its sync to
+    /// [`Self::sync_sole_batch`].
+    fn append_sole_batch(&mut self) {
+        // List the batches first. One that another thread has completed by then has registered the transaction.
+        let queues = self.producer.accumulator.linger_queue.incomplete_queues();
+        let [queue] = queues.as_slice() else { return };
+        let Some(sender) = queue.standalone_sender() else { return };
+        if self.txn_manager.may_be_registered() {
+            return;
+        }
+        // The flush that follows reports a failure.
+        let _ = queue.flush_batch(None);
+        if let Some(ticket) = sender.take_unsynced_ticket() {
+            self.sole_batch = Some((Arc::clone(queue), ticket));
+        }
+    }
+
+    /// Completes a commit that the coordinator has accepted. A transaction that has lost its batch counts as aborted.
+    fn sync_sole_batch(&self) -> Result<()> {
+        let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
+        let Some(sender) = queue.standalone_sender() else { return Ok(()) };
+        match sender.sync_unless_lost(*ticket) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Error::Transaction(TransactionError::TransactionAborted)),
+            Err(error) => Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) }),
+        }
+    }
+
+    /// Writes the transaction's remaining records, and waits until all of them are durable, except for a sole batch.
+    fn flush(&mut self) -> Result<()> {
+        self.append_sole_batch();
         self.add_pending_partitions()?;
         self.producer.flush()
     }
@@ -608,10 +652,12 @@ impl Transaction<'_> {
     /// - [`Error::TransactionAbortable`] if a send failed.
     /// - [`TransactionError::TransactionTimedOut`] if the transaction exceeded its timeout.
     /// - [`Error::ProducerFenced`] if another producer acquired the transactional id.
-    /// - [`TransactionError::TransactionAborted`] if the coordinator aborted it and no longer knows the reason.
+    /// - [`TransactionError::TransactionAborted`] if the coordinator aborted it and no longer knows the reason, or
+    ///   if its only batch was lost before it was synced.
     ///
     /// The result is unknown after [`Error::CommitOutcomeUnknown`], which reports a storage failure or an unavailable
-    /// coordinator. The next [`begin`](TransactionalProducer::begin) retries the commit.
+    /// coordinator. The next [`begin`](TransactionalProducer::begin) retries the commit. If the failure has poisoned a
+    /// partition, reopen that first.
     #[doc(alias = "commitTransaction")]
     pub fn commit(mut self) -> Result<()> {
         // If the commit fails, `drop` cleans up.

@@ -24,6 +24,10 @@ impl StandaloneLeader {
         Some(Self(replica.partition().clone()))
     }
 
+    pub(crate) const fn partition(&self) -> &Partition {
+        &self.0
+    }
+
     pub(crate) fn limits(&self) -> BatchLimits {
         BatchLimits::of(&self.0)
     }

@@ -10,7 +10,7 @@ use crate::partition::published::PublishedState;
 use crate::partition::settings::AtomicSettings;
 use crate::segment::SegmentReader;
 use crate::types::Offset;
-use crate::util::sync::{GroupCommit, RwLock};
+use crate::util::sync::{GroupCommit, Mutex, RwLock};
 
 /// The sync progress of a partition, accessible without the writer lock.
 pub(crate) struct FlushState {
@@ -26,6 +26,8 @@ pub(crate) struct FlushState {
     /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
     reopen_count: AtomicU64,
+    /// For each reopen, the last generation before it and the log end offset that it recovered.
+    recovered_ends: Mutex<Vec<(u64, Offset)>>,
     clock: Arc<dyn Clock>,
     settings: Arc<AtomicSettings>,
     published: Arc<PublishedState>,
@@ -85,6 +87,7 @@ impl FlushState {
             segment_syncs: RwLock::new(()),
             dirty_flags: AtomicBool::new(false),
             reopen_count: AtomicU64::new(0),
+            recovered_ends: Mutex::new(Vec::new()),
             clock: Arc::clone(clock),
             settings: Arc::clone(settings),
             published: Arc::clone(published),
@@ -224,8 +227,24 @@ impl FlushState {
     /// that append was already synced.
     pub(crate) fn reset(&self, synced_offset: Offset, log_end: Offset) {
         self.clear_timer();
+        self.recovered_ends.lock().push((self.generation(), log_end));
         let retained_end = self.synced_offset().min(log_end);
         self.group_commit.reset(synced_offset.0, retained_end.0);
+    }
+
+    /// Returns whether the log was reopened since `generation`, and has recovered the offsets below `end` every time.
+    pub(crate) fn was_recovered(&self, end: Offset, generation: u64) -> bool {
+        let mut was_reopened = false;
+        for &(last_generation, recovered_end) in &*self.recovered_ends.lock() {
+            if last_generation < generation {
+                continue;
+            }
+            if recovered_end < end {
+                return false;
+            }
+            was_reopened = true;
+        }
+        was_reopened
     }
 
     /// Counts a reopen, once the recovered log has been published.

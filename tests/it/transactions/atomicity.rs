@@ -746,6 +746,77 @@ fn transactions_are_atomic_across_power_loss() {
     }
 }
 
+#[test]
+fn transaction_of_one_record_takes_three_syncs() {
+    let fixture = setup(Mode::Local, Durability::Sync);
+    let mut producer = open_producer(&fixture);
+    commit_one(&mut producer, "first");
+    fixture.storage.record_history();
+    for _ in 0..10 {
+        commit_one(&mut producer, "next");
+        let partition = fixture.partition("orders", 0);
+        assert_eq!(partition.last_stable_offset(), partition.log_end_offset(), "the marker must be synced too");
+    }
+    let history = fixture.storage.history();
+    assert_eq!(history.iter().filter(|operation| operation.kind == OperationKind::Sync).count(), 30);
+}
+
+#[test]
+fn transaction_of_one_batch_is_atomic_across_power_loss() {
+    for seed in 0.. {
+        let fixture = setup(Mode::Local, Durability::Sync);
+        let mut producer = open_producer(&fixture);
+        commit_one(&mut producer, "first");
+        fixture.storage.crash_at(fixture.storage.operation_count() + seed / 4);
+        let transaction = producer.begin().unwrap();
+        for value in ["a", "b"] {
+            transaction.send("orders", Record::new(value).partition(0)).unwrap();
+        }
+        let is_acknowledged = transaction.commit().is_ok();
+        let was_interrupted = fixture.storage.has_lost_power();
+        drop(producer);
+
+        let fixture = fixture.crash_and_reopen(seed);
+        commit_one(&mut open_producer(&fixture), "last");
+        let values = committed_values(&fixture, "orders");
+        if is_acknowledged || values != set(&["first", "last"]) {
+            assert_eq!(values, set(&["first", "a", "b", "last"]), "seed {seed}");
+        }
+        if !was_interrupted {
+            break;
+        }
+    }
+}
+
+#[test]
+fn begin_reports_whether_the_only_batch_survived_its_failed_sync() {
+    const SEGMENT: &str = "orders-0/00000000000000000000.log";
+    for is_lost in [false, true] {
+        let fixture = setup(Mode::Local, Durability::Sync);
+        let mut producer = open_producer(&fixture);
+        commit_one(&mut producer, "first");
+        let path = fixture.storage.paths().into_iter().find(|path| path.ends_with(SEGMENT)).unwrap();
+        let synced_bytes = fixture.storage.contents(&path).unwrap();
+        fixture.storage.fail_when(|operation| operation.path.ends_with(SEGMENT).then_some(Fault::SyncFailure));
+        let transaction = producer.begin().unwrap();
+        transaction.send("orders", Record::new("in doubt").partition(0)).unwrap();
+        assert!(matches!(transaction.commit(), Err(Error::CommitOutcomeUnknown { .. })));
+        fixture.storage.clear_faults();
+        assert!(matches!(producer.begin(), Err(Error::CommitOutcomeUnknown { .. })));
+
+        if is_lost {
+            fixture.storage.set_contents(&path, &synced_bytes).unwrap();
+        }
+        fixture.log.reopen_partition(("orders", 0)).unwrap();
+        if is_lost {
+            assert!(matches!(producer.begin(), Err(Error::Transaction(TransactionError::TransactionAborted))));
+        }
+        commit_one(&mut producer, "last");
+        let expected = if is_lost { set(&["first", "last"]) } else { set(&["first", "in doubt", "last"]) };
+        assert_eq!(committed_values(&fixture, "orders"), expected);
+    }
+}
+
 /// An xorshift random number generator.
 struct Random(u64);
 
