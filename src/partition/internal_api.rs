@@ -154,8 +154,8 @@ impl Partition {
     /// Requests the next periodic flush now instead of at its deadline. Called when a reader has run out of visible
     /// records. Does not block.
     pub(crate) fn expedite_flush(&self) {
-        if self.flush_deadline().is_some() {
-            self.request_flush();
+        if self.flush_deadline().is_some() && self.inner.flusher.needs_flush() && self.is_writable() {
+            self.inner.flusher.state().request_flush_for_reader();
         }
     }
 

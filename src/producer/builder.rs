@@ -62,6 +62,7 @@ pub(super) struct ProducerConfig {
     pub(super) delivery_timeout: Duration,
     pub(super) batch_size: usize,
     pub(super) buffer_memory: usize,
+    pub(super) max_unsynced_bytes: usize,
     pub(super) buffer_full_policy: BufferFullPolicy,
     /// `None` uses the topic's codec.
     pub(super) compression: Option<Compression>,
@@ -78,6 +79,7 @@ impl ProducerBuilder {
             delivery_timeout: Duration::from_secs(120),
             batch_size: 16 << 10,
             buffer_memory: 32 << 20,
+            max_unsynced_bytes: 2 << 20,
             buffer_full_policy: BufferFullPolicy::default(),
             compression: None,
             partitioner: Arc::new(DefaultPartitioner),
@@ -170,6 +172,20 @@ impl ProducerBuilder {
     #[doc(alias = "max.block.ms")]
     pub fn buffer_full_policy(mut self, policy: BufferFullPolicy) -> Self {
         self.config.buffer_full_policy = policy;
+        self
+    }
+
+    /// Sets how many bytes of batches, before compression, may be written to a standalone log but not yet synced.
+    /// Default: 2 MiB. Kafka has no equivalent.
+    ///
+    /// Above this limit, a send that opens a batch first waits for a sync, without a timeout. Consumers see only synced
+    /// records, so this bounds their delay if the producer is faster than the disk. A higher limit speeds up bulk loads
+    /// into many partitions, which then need fewer syncs and bypass the journal.
+    ///
+    /// The limit applies only with [`Acks::All`], and to topics that require syncs. It never blocks
+    /// [`Producer::try_send`] or a send with [`BufferFullPolicy::Fail`].
+    pub fn max_unsynced_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_unsynced_bytes = bytes;
         self
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::buffer_pool::BufferPool;
 use super::builder::ProducerConfig;
+use super::sync_backlog::SyncBacklog;
 use super::sync_thread::{SyncJob, SyncThread};
 use super::transaction_manager::TransactionManager;
 use crate::error::{CloseReason, Error, Result};
@@ -23,6 +24,7 @@ pub(super) struct ProducerContext {
     /// Set if the producer is idempotent but not transactional.
     pub(super) producer_id: Option<ProducerId>,
     pub(super) buffer_pool: Arc<BufferPool>,
+    pub(super) sync_backlog: SyncBacklog,
     /// Set if the producer is transactional.
     pub(super) txn_manager: Option<Arc<TransactionManager>>,
     /// `None` in a standalone log.
@@ -69,6 +71,7 @@ impl ProducerContext {
             node,
             txn_manager,
             buffer_pool: BufferPool::new(config.buffer_memory),
+            sync_backlog: SyncBacklog::default(),
             thread: OnceLock::new(),
             sync_thread: OnceLock::new(),
             linger_task: OnceLock::new(),

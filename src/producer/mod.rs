@@ -49,6 +49,7 @@ mod sequencer;
 mod settings;
 mod standalone_sender;
 mod sticky;
+mod sync_backlog;
 mod sync_thread;
 #[cfg(test)]
 mod tests;
@@ -180,6 +181,9 @@ impl Producer {
     /// A batch that is not full is appended when its linger time expires, or earlier by [`Delivery::wait`] or
     /// [`Self::flush`]. A record without a timestamp gets the current time.
     ///
+    /// In a standalone log, this call waits for a sync if the producer is too far
+    /// [ahead of the disk](ProducerBuilder::max_unsynced_bytes).
+    ///
     /// In a cluster, this call waits for the latest metadata before it reports an unknown topic or partition.
     ///
     /// # Errors
@@ -216,7 +220,7 @@ impl Producer {
         }
     }
 
-    /// Sends a record like [`Self::send`], but never waits for metadata or for buffer memory.
+    /// Sends a record like [`Self::send`], but never waits for metadata, buffer memory or unsynced batches.
     ///
     /// # Errors
     ///
@@ -418,6 +422,9 @@ impl Producer {
             if let Some(batch_id) = full_batch {
                 queue.flush_full_batch(batch_id);
             } else {
+                if policy != BufferFullPolicy::Fail && !context.sends_in_background() {
+                    context.sync_backlog.sync_excess(context.config.max_unsynced_bytes);
+                }
                 // The partition has no open batch. The next push opens one with this buffer.
                 let batch_size = queue.batch_size(route.compression);
                 let bytes = record.batch_size_bytes();

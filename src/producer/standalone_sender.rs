@@ -68,9 +68,19 @@ impl StandaloneSender {
     }
 
     pub(super) fn append(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
+        let ProducerContext { config, sync_backlog, txn_manager, .. } = &*self.context;
+        if self.context.is_async() {
+            // An async send cannot block. While its thread waits here, it runs out of buffer memory instead.
+            sync_backlog.sync_excess(config.max_unsynced_bytes);
+        }
         self.check_topic(state)?;
+        let bytes = builder.size_bytes();
         let appended = self.append_sequenced(state, builder).map_err(|error| self.translate_error(error))?;
         self.track_ticket(state, appended.ticket());
+        // An earlier sync would not make the records of a transaction visible any sooner.
+        if config.acks == Acks::All && txn_manager.is_none() {
+            sync_backlog.add(&self.leader, appended.ticket(), bytes);
+        }
         Ok(appended)
     }
 
@@ -225,14 +235,13 @@ impl StandaloneSender {
     /// Syncs an append, and returns `false` if it has been lost. Unlike [`Self::wait_durable`], this finds out what a
     /// reopen has done with the append, and fails only while the outcome is still open.
     pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<bool> {
-        let partition = self.leader.partition();
-        match partition.wait_durable(ticket) {
+        match self.leader.wait_durable(ticket) {
             Ok(()) => return Ok(true),
             Err(_) if self.is_topic_deleted() => {}
-            Err(Error::LogChanged { .. }) => partition.sync_log()?,
+            Err(Error::LogChanged { .. }) => self.leader.sync()?,
             Err(error) => return Err(error),
         }
-        Ok(partition.was_recovered(ticket))
+        Ok(self.leader.was_recovered(ticket))
     }
 
     /// Blocks until all appends are durable, if `acks` requires it.

@@ -1,4 +1,4 @@
-//! Memory maps and fork detection. This is the only module that uses `unsafe`.
+//! Memory maps, writeback and fork detection. This is the only module that uses `unsafe`.
 //!
 //! # Soundness
 //!
@@ -227,6 +227,16 @@ impl AsRef<[u8]> for MmapLease<FileMap> {
         // is neither truncated nor modified while `self` holds the map (rules 2, 3 and 4).
         unsafe { std::slice::from_raw_parts(map.as_ptr().add(start), len) }
     }
+}
+
+/// Starts to write the dirty pages of `file`, without waiting for them.
+#[cfg(target_os = "linux")]
+pub(super) fn start_writeback(file: &File) {
+    use std::os::fd::AsRawFd;
+
+    // Without a flag that waits, the call leaves any writeback error for the next sync to report.
+    // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
+    let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 /// Wraps a lease in `Bytes` without copying.

@@ -343,6 +343,12 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// another sync can make them durable.
     fn sync(&self) -> io::Result<()>;
 
+    /// Indicates that the file will be synced soon.
+    ///
+    /// An implementation may start to write the unsynced bytes to disk. This makes nothing durable, and the next
+    /// [`sync`](Self::sync) must report any failure. The default does nothing.
+    fn start_writeback(&self) {}
+
     /// Returns the file length in bytes. This includes preallocated zeros, so it does not indicate where the log data
     /// ends.
     ///

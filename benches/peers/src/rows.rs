@@ -11,6 +11,8 @@ pub struct Row {
     pub threads: usize,
     /// The number of logs. Each append divides its records evenly among them.
     pub logs: usize,
+    /// Whether the libraries that reuse files start with new ones, instead of in their steady state.
+    pub is_first_fill: bool,
     /// The number of records in one run.
     pub records: usize,
     /// Whether the log is closed and opened again before it is read.
@@ -36,7 +38,7 @@ pub enum Operation {
 
 use Operation::{Append, DurableAppend, Get, Iterate, Reverse};
 
-pub const ROWS: [Row; 17] = [
+pub const ROWS: [Row; 18] = [
     Row::new("append 100 B batch 1", Append, 100, 1, 64_000),
     Row::new("append 1 KiB batch 1", Append, 1024, 1, 48_000),
     Row::new("append 100 B batch 100", Append, 100, 100, 160_000),
@@ -47,6 +49,7 @@ pub const ROWS: [Row; 17] = [
     Row::new("durable 1 KiB batch 100", DurableAppend, 1024, 100, 24_000),
     Row { threads: 32, ..Row::new("durable 32 threads", DurableAppend, 1024, 1, 5_120) },
     Row { logs: 200, ..Row::new("durable 200 logs", DurableAppend, 1024, 1000, 96_000) },
+    Row { logs: 200, is_first_fill: true, ..Row::new("durable 200 new logs", DurableAppend, 1024, 1000, 96_000) },
     Row::new("iterate 100 B", Iterate, 100, 100, 160_000),
     Row::new("iterate 1 KiB", Iterate, 1024, 100, 48_000),
     Row::new("reverse 100 B batch 1", Reverse, 100, 1, 64_000),
@@ -71,6 +74,7 @@ impl Row {
             batch_records,
             threads: 1,
             logs: 1,
+            is_first_fill: false,
             records,
             reopens: false,
             maps_writes: false,

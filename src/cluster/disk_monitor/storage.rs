@@ -248,6 +248,10 @@ impl StorageFile for MonitoredFile {
         self.activity.track(|| self.inner.is_empty())
     }
 
+    fn start_writeback(&self) {
+        self.inner.start_writeback();
+    }
+
     fn release_range(&self, range: Range<u64>) {
         self.inner.release_range(range);
     }

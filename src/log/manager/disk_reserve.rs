@@ -390,6 +390,10 @@ impl StorageFile for ReservingFile {
         self.inner.read(range)
     }
 
+    fn start_writeback(&self) {
+        self.inner.start_writeback();
+    }
+
     fn release_range(&self, range: Range<u64>) {
         self.inner.release_range(range);
     }

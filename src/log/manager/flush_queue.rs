@@ -1,5 +1,9 @@
 //! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
 //! journal's checkpoints.
+//!
+//! The partitions that readers wait for are synced in *rounds*, with a pause after each. A reader that keeps up with a
+//! producer always waits for something, so it would otherwise keep the disk busy even at a low rate. Virtual disks
+//! limit their operations per period, and stall every sync for the rest of a period whose quota is used up.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -11,7 +15,10 @@ use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::Journal;
 use crate::partition::{FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, Signal};
+
+/// The pause after a round for readers is as long as the round, but at most this long.
+const MAX_ROUND_PAUSE: Duration = Duration::from_millis(1);
 
 /// The queue of partitions with unsynced data.
 #[derive(Debug)]
@@ -22,12 +29,27 @@ pub(crate) struct FlushQueue {
     pending: Mutex<PendingFlushes>,
     /// The number of [`FlushMessage::Request`]s in the channel, plus one during a checkpoint.
     request_count: Arc<AtomicUsize>,
+    next_round: Arc<Mutex<Round>>,
+}
+
+/// The partitions that readers wait for.
+#[derive(Debug, Default)]
+struct Round {
+    flushers: Vec<Weak<PartitionFlusher>>,
+    /// Whether a [`FlushMessage::Round`] is queued or being handled.
+    is_requested: bool,
 }
 
 impl FlushQueue {
     pub(crate) fn new() -> Self {
         let (sender, receiver) = unbounded();
-        Self { sender, receiver, pending: Mutex::new(PendingFlushes::default()), request_count: Arc::default() }
+        Self {
+            sender,
+            receiver,
+            pending: Mutex::new(PendingFlushes::default()),
+            request_count: Arc::default(),
+            next_round: Arc::default(),
+        }
     }
 
     /// Returns a function that queues a checkpoint of `journal`.
@@ -41,16 +63,40 @@ impl FlushQueue {
         })
     }
 
-    /// Syncs one partition for the journal's checkpoint. Returns `false` if the checkpoint is complete.
-    fn continue_checkpoint(&self, journal: &Weak<Journal>) -> bool {
-        let has_more = match journal.upgrade() {
-            Some(journal) => journal.checkpoint_one(),
-            None => false,
-        };
-        if !has_more {
-            self.request_count.fetch_sub(1, Ordering::AcqRel);
+    /// Runs the steps of the journal's checkpoint that are due.
+    fn continue_checkpoint(&self, journal: &Weak<Journal>) {
+        if let Some(journal) = journal.upgrade() {
+            while journal.checkpoint_step() {}
         }
-        has_more
+        self.request_count.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that one commit of
+    /// the journal can complete this one.
+    fn sync_round(&self) {
+        let flushers = std::mem::take(&mut self.next_round.lock().flushers);
+        let mut targets = Vec::new();
+        for flusher in &flushers {
+            let Some(flusher) = flusher.upgrade() else { continue };
+            // Clear the flag first, so that a reader can request the records that this round misses.
+            flusher.is_in_next_round.swap(false, Ordering::AcqRel);
+            if let Some(partition) = flusher.partition() {
+                targets.push((partition.log_end_ticket(), partition));
+            }
+        }
+        for (ticket, partition) in &targets {
+            // A failed sync poisons the partition or is retried at the flush deadline.
+            let _ = partition.wait_durable(*ticket);
+        }
+    }
+
+    /// Queues the next round if a reader is waiting for it.
+    fn finish_round(&self) {
+        let mut round = self.next_round.lock();
+        round.is_requested = !round.flushers.is_empty();
+        if round.is_requested {
+            self.send(FlushMessage::Round);
+        }
     }
 
     /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
@@ -60,12 +106,11 @@ impl FlushQueue {
                 match message {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
-                    FlushMessage::Checkpoint(journal) => {
-                        let has_more = self.continue_checkpoint(&journal);
-                        if has_more {
-                            self.send(FlushMessage::Checkpoint(journal));
-                        }
+                    FlushMessage::Round => {
+                        self.sync_round();
+                        self.finish_round();
                     }
+                    FlushMessage::Checkpoint(journal) => self.continue_checkpoint(&journal),
                     FlushMessage::Stop => break,
                 }
             }
@@ -79,7 +124,7 @@ impl FlushQueue {
     /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed, or a past time if a flush has
     /// been requested.
     pub(crate) fn next_deadline(&self) -> Option<MonotonicTime> {
-        if self.request_count.load(Ordering::Acquire) > 0 {
+        if self.request_count.load(Ordering::Acquire) > 0 || !self.next_round.lock().flushers.is_empty() {
             return Some(MonotonicTime(0));
         }
         self.pending.lock().next_deadline()
@@ -98,7 +143,6 @@ impl FlushQueue {
     /// Runs a flush thread until it is stopped.
     pub(crate) fn run(&self, clock: &dyn Clock) {
         let mut pending = PendingFlushes::default();
-        let mut checkpoint = None;
         loop {
             let now = clock.monotonic();
             while let Some(flusher) = pending.pop_expired(now) {
@@ -106,25 +150,34 @@ impl FlushQueue {
                     pending.schedule_at(flusher, deadline);
                 }
             }
-            // Leave new messages to the other thread until the checkpoint is complete. If it took turns with them, the
-            // journal could fill up first, and every partition would have to sync its own segment.
-            if let Some(journal) = checkpoint.take() {
-                let has_more = self.continue_checkpoint(&journal);
-                if has_more {
-                    checkpoint = Some(journal);
-                }
-                continue;
-            }
-            let message = match pending.next_deadline() {
+            let mut message = match pending.next_deadline() {
                 Some(deadline) => self.receiver.recv_timeout(deadline.since(clock.monotonic())).ok(),
                 None => self.receiver.recv().ok(),
             };
+            // Take these all at once. With a sync after each, the messages behind them would wait for too long.
+            while let Some(FlushMessage::Partition(flusher)) = message {
+                pending.schedule(flusher, clock.monotonic());
+                message = self.receiver.try_recv().ok();
+            }
             match message {
-                Some(FlushMessage::Partition(flusher)) => pending.schedule(flusher, clock.monotonic()),
                 Some(FlushMessage::Request(flusher)) => flusher.run_request(),
-                Some(FlushMessage::Checkpoint(journal)) => checkpoint = Some(journal),
+                Some(FlushMessage::Round) => {
+                    let started = clock.monotonic();
+                    self.sync_round();
+                    let pause = clock.monotonic().since(started);
+                    Signal::new().wait(pause.min(MAX_ROUND_PAUSE));
+                    self.finish_round();
+                }
+                Some(FlushMessage::Checkpoint(journal)) => {
+                    // Leave the flushes to the other thread. If the checkpoint took turns with them, the journal could
+                    // fill up first, and every partition would have to sync its own segment.
+                    while let Some((_, flusher)) = pending.by_deadline.pop_first() {
+                        self.send(FlushMessage::Partition(flusher));
+                    }
+                    self.continue_checkpoint(&journal);
+                }
                 Some(FlushMessage::Stop) => return,
-                None => {}
+                Some(FlushMessage::Partition(_)) | None => {}
             }
         }
     }
@@ -136,6 +189,8 @@ enum FlushMessage {
     Partition(Arc<PartitionFlusher>),
     /// A request to sync the partition immediately. At most one request per partition is queued.
     Request(Arc<PartitionFlusher>),
+    /// A request to sync the partitions that readers wait for. At most one is queued.
+    Round,
     /// A request to continue the journal's checkpoint. At most one is queued.
     Checkpoint(Weak<Journal>),
     Stop,
@@ -151,6 +206,8 @@ pub(crate) struct PartitionFlusher {
     partition: OnceLock<WeakPartition>,
     is_queued: AtomicBool,
     is_requested: AtomicBool,
+    is_in_next_round: AtomicBool,
+    next_round: Arc<Mutex<Round>>,
     queue: Sender<FlushMessage>,
     request_count: Arc<AtomicUsize>,
 }
@@ -162,6 +219,8 @@ impl PartitionFlusher {
             partition: OnceLock::new(),
             is_queued: AtomicBool::new(false),
             is_requested: AtomicBool::new(false),
+            is_in_next_round: AtomicBool::new(false),
+            next_round: Arc::clone(&queue.next_round),
             queue: queue.sender.clone(),
             request_count: Arc::clone(&queue.request_count),
         })
@@ -224,6 +283,21 @@ impl FlushListener for PartitionFlusher {
             self.request_count.fetch_add(1, Ordering::AcqRel);
             // The receiver lives as long as the node.
             let _ = self.queue.send(FlushMessage::Request(flusher));
+        }
+    }
+
+    fn on_reader_waiting(&self) {
+        let was_added = self.is_in_next_round.swap(true, Ordering::AcqRel);
+        if was_added {
+            return;
+        }
+        let mut round = self.next_round.lock();
+        round.flushers.push(Weak::clone(&self.weak_self));
+        if !round.is_requested {
+            round.is_requested = true;
+            drop(round);
+            // The receiver lives as long as the node.
+            let _ = self.queue.send(FlushMessage::Round);
         }
     }
 }

@@ -9,4 +9,4 @@ mod standalone;
 pub(crate) use sender::{
     Acknowledgement, BatchSender, ClosedBatch, PartitionSender, ProducerTransaction, SenderOptions,
 };
-pub(crate) use standalone::StandaloneLeader;
+pub(crate) use standalone::{StandaloneLeader, WeakLeader};

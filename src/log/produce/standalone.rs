@@ -5,7 +5,7 @@ use crate::error::Result;
 use crate::log::manager::local_topics::Route;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::TransactionClient;
-use crate::partition::{AppendInfo, AppendTicket, BatchLimits, Partition};
+use crate::partition::{AppendInfo, AppendTicket, BatchLimits, Partition, WeakPartition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::types::{Offset, ProducerId, TopicId};
@@ -24,8 +24,8 @@ impl StandaloneLeader {
         Some(Self(replica.partition().clone()))
     }
 
-    pub(crate) const fn partition(&self) -> &Partition {
-        &self.0
+    pub(crate) fn downgrade(&self) -> WeakLeader {
+        WeakLeader(self.0.downgrade())
     }
 
     pub(crate) fn limits(&self) -> BatchLimits {
@@ -64,11 +64,30 @@ impl StandaloneLeader {
         self.0.poll_durable(ticket)
     }
 
+    /// Blocks until everything appended so far is synced.
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.0.sync_log()
+    }
+
+    pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
+        self.0.was_recovered(ticket)
+    }
+
     pub(crate) fn has_producer(&self, id: ProducerId) -> bool {
         self.0.has_producer(id)
     }
 
     pub(crate) fn log_end_offset(&self) -> Offset {
         self.0.log_end_offset()
+    }
+}
+
+/// A [`StandaloneLeader`] that does not keep a deleted partition in memory.
+#[derive(Clone)]
+pub(crate) struct WeakLeader(WeakPartition);
+
+impl WeakLeader {
+    pub(crate) fn upgrade(&self) -> Option<StandaloneLeader> {
+        self.0.upgrade().map(StandaloneLeader)
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
 //! that have data in the full file. The full file can then be overwritten. (This is unrelated to Kafka's checkpoint
-//! files.)
+//! files.) The checkpoint advances in steps as the other file fills up, so that commits never queue behind all of it.
 //!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
@@ -65,6 +65,10 @@ const MAX_COMMIT_BYTES: u64 = 4 << 20;
 /// The maximum size of one write call. Larger writes make Linux cache the file in larger units, and a later small
 /// commit would have to write out a whole unit.
 const WRITE_BYTES: usize = 64 << 10;
+/// A large commit starts the writeback whenever it has written this many bytes, so that the disk works meanwhile.
+const WRITEBACK_BYTES: u64 = 256 << 10;
+/// The number of segments that one step of a checkpoint writes to disk together.
+const CHECKPOINT_STEP_SEGMENTS: usize = 8;
 
 /// A partition, as the journal sees it.
 pub(crate) trait JournalClient: Send + Sync {
@@ -77,6 +81,9 @@ pub(crate) trait JournalClient: Send + Sync {
 
     /// Reports whether the entry from [`Self::begin_commit`] has become durable.
     fn finish_commit(&self, end: Offset, generation: u64, is_durable: bool);
+
+    /// Starts to write the active segment to disk, which shortens the next [`Self::sync_segment`].
+    fn start_writeback(&self);
 
     /// Syncs the bytes that are durable only in the journal. Returns `false` if the partition still needs its entries.
     fn sync_segment(&self) -> bool;
@@ -135,7 +142,7 @@ pub(crate) struct Journal {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
     config: JournalConfig,
-    /// Asks another thread to call [`Self::checkpoint_one`] until it returns `false`. Must not block.
+    /// Asks another thread to call [`Self::checkpoint_step`] until it returns `false`. Must not block.
     request_checkpoint: Box<dyn Fn() + Send + Sync>,
     random: Mutex<Random>,
     state: Mutex<State>,
@@ -155,9 +162,20 @@ struct State {
     /// The dependents of the previous file whose sync failed. The file cannot be reused until each of these partitions
     /// has been reopened or deleted.
     failed: Dependents,
+    /// The length of `unsynced` when the checkpoint began.
+    checkpoint_len: u64,
+    /// How many of `unsynced` can wait until the current file is fuller.
+    postponed: u64,
+    /// Whether a thread has been asked to run steps of the checkpoint, and has not finished them.
     is_checkpointing: bool,
     /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
     error: Option<Error>,
+}
+
+impl State {
+    fn is_step_due(&self) -> bool {
+        self.unsynced.len() as u64 > self.postponed
+    }
 }
 
 #[derive(Default)]
@@ -173,6 +191,11 @@ struct FileWriter {
 }
 
 impl FileWriter {
+    /// Returns the size to which the current file may grow for its present dependents.
+    fn allowed_bytes(&self) -> u64 {
+        FILE_BYTES_PER_PARTITION * self.dependents.len() as u64
+    }
+
     /// Continues at the start of the other file.
     const fn switch_file(&mut self) {
         self.current = 1 - self.current;
@@ -267,16 +290,30 @@ impl Journal {
         if self.is_full(&writer) {
             let has_switched = self.switch_files(&mut writer);
             if !has_switched {
+                self.advance_checkpoint(&writer);
                 return;
             }
         }
         self.commit_waiting(&mut writer, key);
+        self.advance_checkpoint(&writer);
+    }
+
+    /// Requests the steps of the checkpoint that are due. All are due once the current file is three quarters full.
+    fn advance_checkpoint(&self, writer: &FileWriter) {
+        let end = writer.allowed_bytes().min(self.file_bytes()) / 4 * 3;
+        let remaining_bytes = if self.is_full(writer) { 0 } else { end.saturating_sub(writer.position) };
+        let mut state = self.state.lock();
+        state.postponed = state.checkpoint_len * remaining_bytes / end.max(1);
+        if state.is_step_due() && !state.is_checkpointing {
+            state.is_checkpointing = true;
+            drop(state);
+            (self.request_checkpoint)();
+        }
     }
 
     /// Returns whether the current file must not receive another commit.
     fn is_full(&self, writer: &FileWriter) -> bool {
-        let allowed_bytes = FILE_BYTES_PER_PARTITION * writer.dependents.len() as u64;
-        writer.position > allowed_bytes || !self.fits_entry(self.file_bytes() - writer.position)
+        writer.position > writer.allowed_bytes() || !self.fits_entry(self.file_bytes() - writer.position)
     }
 
     /// Returns whether `free_bytes` is enough for an entry of the maximum size.
@@ -377,16 +414,19 @@ impl Journal {
         for chunk in bytes.chunks(WRITE_BYTES) {
             file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
             position += chunk.len() as u64;
+            if (position - writer.position).is_multiple_of(WRITEBACK_BYTES) {
+                file.start_writeback();
+            }
         }
         file.sync().map_err(|error| Error::io("sync", &path, error))
     }
 
     /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching if
     /// the other file is still needed, because its checkpoint is running or has failed. In the latter case, also
-    /// requests a retry for the partitions that failed.
+    /// begins a retry for the partitions that failed.
     fn switch_files(&self, writer: &mut FileWriter) -> bool {
         let mut state = self.state.lock();
-        if state.is_checkpointing {
+        if !state.unsynced.is_empty() {
             return false;
         }
         let is_other_file_free = state.failed.is_empty();
@@ -397,27 +437,35 @@ impl Journal {
             // The other file is still needed, so retry its checkpoint.
             state.unsynced = std::mem::take(&mut state.failed);
         }
-        state.is_checkpointing = true;
-        drop(state);
-        (self.request_checkpoint)();
+        state.checkpoint_len = state.unsynced.len() as u64;
         is_other_file_free
     }
 
-    /// Syncs one partition that depends on the previous file. Returns `false` if the checkpoint is complete. Only one
-    /// thread at a time may call this.
-    pub(crate) fn checkpoint_one(&self) -> bool {
+    /// Syncs a few partitions that depend on the previous file. Returns `false` if no step is due. Only one thread at a
+    /// time may call this.
+    pub(crate) fn checkpoint_step(&self) -> bool {
         let mut state = self.state.lock();
-        let Some(dependent) = state.unsynced.values().next().cloned() else {
+        if !state.is_step_due() {
             state.is_checkpointing = false;
             return false;
-        };
+        }
+        let mut step = Vec::new();
+        for dependent in state.unsynced.values().take(CHECKPOINT_STEP_SEGMENTS) {
+            step.push(dependent.clone());
+        }
         drop(state);
-        let is_released = self.try_release(&dependent);
-        let token_id = dependent.token.id;
-        let mut state = self.state.lock();
-        state.unsynced.remove(&token_id);
-        if !is_released {
-            state.failed.insert(token_id, dependent);
+        for dependent in &step {
+            if let Some(client) = dependent.client.upgrade() {
+                client.start_writeback();
+            }
+        }
+        for dependent in &step {
+            let is_released = self.try_release(dependent);
+            let mut state = self.state.lock();
+            state.unsynced.remove(&dependent.token.id);
+            if !is_released {
+                state.failed.insert(dependent.token.id, dependent.clone());
+            }
         }
         true
     }

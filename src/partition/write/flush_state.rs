@@ -49,6 +49,11 @@ pub(crate) trait FlushListener: Send + Sync + fmt::Debug {
 
     /// Called to have the partition synced now instead of at its flush deadline. Must not block.
     fn on_flush_requested(&self);
+
+    /// Like [`Self::on_flush_requested`], but only a reader waits for the sync, so it may be delayed a little.
+    fn on_reader_waiting(&self) {
+        self.on_flush_requested();
+    }
 }
 
 /// The files that one sync must cover.
@@ -152,6 +157,12 @@ impl FlushState {
     pub(crate) fn request_flush(&self) {
         if let Some(listener) = &self.listener {
             listener.on_flush_requested();
+        }
+    }
+
+    pub(crate) fn request_flush_for_reader(&self) {
+        if let Some(listener) = &self.listener {
+            listener.on_reader_waiting();
         }
     }
 

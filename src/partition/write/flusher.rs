@@ -327,6 +327,12 @@ impl JournalClient for Flusher {
         }
     }
 
+    fn start_writeback(&self) {
+        if let Some(active) = self.published.view().segments.last() {
+            active.log_file().start_writeback();
+        }
+    }
+
     fn sync_segment(&self) -> bool {
         let needs_sync = self.writer.lock().has_journal_only_records();
         if !needs_sync {

@@ -685,6 +685,13 @@ impl StorageFile for FileHandle {
         Ok(())
     }
 
+    #[cfg(target_os = "linux")]
+    fn start_writeback(&self) {
+        // A closed file has no unsynced bytes.
+        let Some(file) = self.file.read().clone() else { return };
+        crate::storage::mmap::start_writeback(&file);
+    }
+
     fn len(&self) -> io::Result<u64> {
         Ok(self.mmap_slot.length())
     }

@@ -320,6 +320,57 @@ fn partitions_share_one_fsync() {
     assert_eq!(synced_paths(&storage), [FIRST_FILE]);
 }
 
+#[test]
+fn round_for_readers_leaves_later_appends_to_the_next() {
+    let memory = MemoryStorage::new(1);
+    let storage = HookedStorage::new(memory.shared());
+    let (log, _) = start(builder(&memory).storage(storage.shared()), 1);
+    let mut reader = log.reader().topics(["t"]).open().unwrap();
+    while !reader.poll(std::time::Duration::ZERO).unwrap().is_empty() {}
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
+    for partition in &partitions {
+        append(partition, "awaited").unwrap();
+    }
+    let mut late_partitions = partitions.clone();
+    storage.set_non_reentrant_hook(HookPoint::AfterSync, move |_| {
+        for partition in late_partitions.drain(..) {
+            append(&partition, "late").unwrap();
+        }
+    });
+    memory.record_history();
+    reader.poll(std::time::Duration::ZERO).unwrap();
+    log.tick();
+    assert_eq!(synced_paths(&memory), [FIRST_FILE]);
+    assert!(partitions.iter().all(|partition| partition.synced_offset() == Offset(2)));
+}
+
+#[test]
+fn checkpoint_advances_in_steps_and_ends_before_its_file_is_reused() {
+    const COUNT: u32 = 24;
+    let storage = MemoryStorage::new(1);
+    // Each file holds about ten rounds.
+    let log = builder(&storage).journal(JournalConfig::new().max_bytes(66_000)).open().unwrap();
+    log.create_topic("t", TopicConfig::new().partitions(COUNT)).unwrap();
+    let partitions: Vec<_> = (0..COUNT).map(|index| log.raw_partition("t", index).unwrap()).collect();
+    let segment_syncs = || synced_paths(&storage).iter().filter(|path| is_segment(path.as_ref())).count();
+    storage.record_history();
+    for round in 1..=25 {
+        let before = segment_syncs();
+        for partition in &partitions {
+            append(partition, "v").unwrap();
+        }
+        Partition::sync_many(&partitions).unwrap();
+        log.tick();
+        assert!(segment_syncs() - before < COUNT as usize / 2, "round {round}");
+    }
+    assert!(segment_syncs() > COUNT as usize, "the second checkpoint must have begun");
+
+    let log = builder(&lose_unsynced_records(&storage)).open().unwrap();
+    for index in 0..COUNT {
+        assert_eq!(records(&log.raw_partition("t", index).unwrap()).unwrap().len(), 25);
+    }
+}
+
 /// After a failed writeback, a read can return other bytes than were written. Only the segment's sync reports that.
 #[test]
 fn corrupt_tail_is_not_copied_to_the_journal() {

@@ -258,7 +258,9 @@ fn prepared_transaction_completes_after_crash(mode: Mode) {
     let fixture = setup(mode, Durability::Sync);
     let mut producer = open_producer(&fixture);
     for value in ["a", "b", "c"] {
-        commit_one(&mut producer, value);
+        let transaction = producer.begin().unwrap();
+        send_and_wait(&transaction, "orders", value);
+        transaction.commit().unwrap();
     }
     // The last transaction's marker is unsynced, so the crash may lose it.
     drop(producer);

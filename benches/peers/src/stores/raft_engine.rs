@@ -101,7 +101,8 @@ impl Store for RaftEngineStore {
         let dir = directory.to_str().context("the directory name is not UTF-8")?.to_owned();
         // The records are random, so compressing them would only take time.
         let config = Config { dir, batch_compression_threshold: ReadableSize(0), ..Config::default() };
-        let engine = if row.is_durable() { open_with_recycled_files(config, row)? } else { Engine::open(config)? };
+        let recycles = row.is_durable() && !row.is_first_fill;
+        let engine = if recycles { open_with_recycled_files(config, row)? } else { Engine::open(config)? };
         Ok(Self::new(Arc::new(engine), 0, *row))
     }
 

@@ -14,6 +14,8 @@ use crate::measure::{self, Sample, Tally};
 use crate::rows::{Operation, Row};
 
 const TOPIC: &str = "events";
+/// The default size limit of the journal.
+const JOURNAL_BYTES: usize = 128 << 20;
 
 pub fn measure(directory: &Path, row: &Row) -> Result<Sample> {
     if row.logs > 1 {
@@ -97,7 +99,15 @@ impl Store for TopicStore {
     fn open(directory: &Path, row: &Row) -> Result<Self> {
         let log = Log::open(directory)?;
         log.create_topic(TOPIC, TopicConfig::new().partitions(row.logs.try_into()?))?;
-        Ok(Self { producer: log.producer().open()?, partitions: row.logs, _log: log })
+        let mut store = Self { producer: log.producer().open()?, partitions: row.logs, _log: log };
+        if !row.is_first_fill {
+            // Reach the state of long use, in which the journal overwrites its files while a checkpoint is under way.
+            let mut records = vec![vec![1; row.record_bytes]; row.batch_records];
+            for _ in 0..JOURNAL_BYTES / (row.record_bytes * row.batch_records) {
+                store.append(&mut records)?;
+            }
+        }
+        Ok(store)
     }
 
     fn append(&mut self, records: &mut [Vec<u8>]) -> Result<()> {
