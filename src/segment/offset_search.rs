@@ -64,7 +64,7 @@ impl OffsetSearch<'_> {
             return Ok(SegmentBatches { next_offset: from, ..SegmentBatches::default() });
         }
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
-        let entry = self.indexes.offset_index(self.log, &validator)?.lookup(from);
+        let entry = self.indexes.lookup(self.log, &validator, from)?;
         let (expected, indexed_offset) = match entry.position {
             0 => (validator.expected_at_start(), None),
             _ => (validator.expected_anywhere(), Some(entry.offset)),

@@ -198,13 +198,13 @@ impl SegmentReader {
     /// Returns [`Error::Io`] if the `.log` file cannot be read.
     pub fn largest_timestamp(&self) -> Result<Option<Timestamp>> {
         let validator = BatchValidator::new(self.log.base_offset);
-        let time_index = self.time_index(&validator)?;
+        let time_index = self.indexes.time_index_from(&self.log, &validator, Timestamp(i64::MAX))?;
         let indexed = time_index.last().map(|entry| entry.timestamp);
         if indexed.is_none() && !time_index.is_empty() {
             // The last entry could not be read. Callers cache the result, so it must not be too low.
             return self.scan_largest_timestamp();
         }
-        let position = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
+        let position = self.indexed_position(Offset::MAX)?;
         let scanned = self.log.largest_timestamp_from(position)?;
         Ok(indexed.max(scanned))
     }
@@ -307,21 +307,20 @@ impl SegmentReader {
         if offset <= self.log.base_offset {
             return Ok(0);
         }
-        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
-        Ok(index.lookup(offset).position)
+        let entry = self.indexes.lookup(&self.log, &BatchValidator::new(self.log.base_offset), offset)?;
+        Ok(entry.position)
     }
 
     /// Returns a lower bound on the byte position of the batch that contains `offset`. It is off by at most one index
     /// interval plus one batch.
     pub(crate) fn approximate_position(&self, offset: Offset) -> Result<u64> {
-        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
-        Ok(index.lookup(offset).position.min(self.size()))
+        Ok(self.indexed_position(offset)?.min(self.size()))
     }
 
     /// Returns the first offset of a batch that starts roughly `bytes` before the batch that contains `offset`. The
     /// result comes from the index, so it is only a hint.
     pub(crate) fn offset_before(&self, offset: Offset, bytes: u64) -> Result<Offset> {
-        let index = self.offset_index(&BatchValidator::new(self.log.base_offset))?;
+        let index = self.indexes.offset_index_from(&self.log, &BatchValidator::new(self.log.base_offset), offset)?;
         let position = index.lookup(offset).position.saturating_sub(bytes);
         match index.last_before_position(position + 1) {
             Some(entry) => Ok(entry.offset.plus(1)),
@@ -373,7 +372,7 @@ impl SegmentReader {
     /// lead exactly to the end of the file.
     pub(super) fn clean_end_offset(&self) -> Result<Option<Offset>> {
         let validator = BatchValidator::new(self.base_offset());
-        let start = self.offset_index(&validator)?.last().map_or(0, |entry| entry.position);
+        let start = self.indexed_position(Offset::MAX)?;
         let size = self.size();
         let mut scan = self.log.scan(start..size, &validator);
         while let Some(header) = scan.peek_header().map_err(|e| self.log.read_error(e))? {

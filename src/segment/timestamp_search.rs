@@ -59,10 +59,10 @@ impl TimestampSearch<'_> {
     /// indexes if the entry does not match the log.
     fn search_start_offset(&self, timestamp: Timestamp, validator: &BatchValidator<'_>) -> Result<Offset> {
         loop {
-            let Some(entry) = self.indexes.time_index(self.log, validator)?.lookup(timestamp) else {
+            let Some(entry) = self.indexes.time_index_from(self.log, validator, timestamp)?.lookup(timestamp) else {
                 return Ok(self.log.base_offset);
             };
-            let position = self.indexes.offset_index(self.log, validator)?.lookup(entry.offset).position;
+            let position = self.indexes.lookup(self.log, validator, entry.offset)?.position;
             let batch = self.log.find_header(position, validator, |header| header.last_offset() >= entry.offset)?;
             if let HeaderSearch::Found(header) = batch
                 && header.last_offset() == entry.offset
@@ -85,7 +85,7 @@ impl TimestampSearch<'_> {
         from: Offset,
         validator: &BatchValidator<'_>,
     ) -> Result<Option<Offset>> {
-        let position = self.indexes.offset_index(self.log, validator)?.lookup(from).position;
+        let position = self.indexes.lookup(self.log, validator, from)?.position;
         let is_candidate = |header: &BatchHeader| {
             header.last_offset() >= from && header.max_timestamp().is_some_and(|max| max >= timestamp)
         };

@@ -69,9 +69,8 @@ pub(crate) fn repair_partition(
     }
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
-        // Using an index rebuilds it if it is missing.
-        segment.indexed_position(Offset::MAX)?;
-        segment.largest_timestamp()?;
+        // Loading the indexes rebuilds them if they are missing.
+        segment.index_sizes()?;
     }
     // Write the rebuilt leader epochs here, because recovery writes them only if it starts or removes an epoch.
     partition.inner.dir.write_epochs(&partition.inner.published.view().epochs)?;

@@ -1,7 +1,10 @@
 //! Loads, rebuilds and replaces the offset index and the time index of a segment.
 //!
-//! Indexes are loaded on first use and checked against the batch headers (see `index_check.rs`). Missing or invalid
+//! Indexes are loaded on first use and checked against the batch headers (see `check.rs`). Missing or invalid
 //! ones are rebuilt from the log. An index that cannot be written stays in memory.
+//!
+//! As long as all lookups are for recent records, only the warm end of a large index is read and checked. The first
+//! lookup of an older record loads the index again, and checks all of it.
 //!
 //! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a
 //! pointer swap.
@@ -11,12 +14,13 @@ use std::sync::Arc;
 
 use super::check::{offset_index_matches_log, time_index_matches_log};
 use super::indexer::{build_from_headers, build_skipping_corruption};
-use super::offset_index::OffsetIndex;
+use super::offset_index::{IndexEntry, OffsetIndex};
 use super::sparse_index::SparseIndex;
 use super::time_index::TimeIndex;
 use crate::error::Result;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
+use crate::types::{Offset, Timestamp};
 use crate::util::sync::atomic::{AtomicBool, Ordering};
 use crate::util::sync::{self, ArcCell, Mutex};
 
@@ -41,6 +45,18 @@ pub(crate) struct LoadedIndexes {
     pub(crate) rebuilt: bool,
 }
 
+impl LoadedIndexes {
+    fn offset_index_from(&self, from: Offset) -> Option<&Arc<OffsetIndex>> {
+        let index = self.offset_index.as_ref()?;
+        if index.0.is_checked_from(from) { Some(index) } else { None }
+    }
+
+    fn time_index_from(&self, from: Timestamp) -> Option<&Arc<TimeIndex>> {
+        let index = self.time_index.as_ref()?;
+        if index.0.is_checked_from(from) { Some(index) } else { None }
+    }
+}
+
 impl IndexCache {
     pub(crate) fn new(indexes: LoadedIndexes) -> Self {
         Self {
@@ -52,12 +68,22 @@ impl IndexCache {
 
     /// Returns the offset index, loading or rebuilding it on first use.
     pub(crate) fn offset_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
-        if let Some(offset_index) = &self.indexes.load().offset_index {
+        self.offset_index_from(log, validator, Offset::ZERO)
+    }
+
+    /// Like [`Self::offset_index`], for looking up only `from` and later offsets.
+    pub(crate) fn offset_index_from(
+        &self,
+        log: &LogFile,
+        validator: &BatchValidator<'_>,
+        from: Offset,
+    ) -> Result<Arc<OffsetIndex>> {
+        if let Some(offset_index) = self.indexes.load().offset_index_from(from) {
             return Ok(Arc::clone(offset_index));
         }
         let loaded = self.load_or_build(log, validator, |indexes| {
-            if indexes.offset_index.is_none() {
-                indexes.offset_index = load_offset_index(log)?;
+            if indexes.offset_index_from(from).is_none() {
+                indexes.offset_index = load_offset_index(log, from)?;
             }
             Ok(indexes.offset_index.is_some())
         })?;
@@ -67,15 +93,32 @@ impl IndexCache {
         }
     }
 
+    /// Returns the offset index entry from which to scan for `offset`.
+    pub(crate) fn lookup(&self, log: &LogFile, validator: &BatchValidator<'_>, offset: Offset) -> Result<IndexEntry> {
+        Ok(self.offset_index_from(log, validator, offset)?.lookup(offset))
+    }
+
     /// Returns the time index, loading or rebuilding it on first use.
     pub(crate) fn time_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
-        if let Some(time_index) = &self.indexes.load().time_index {
+        // Checking the offset index later could rebuild both indexes, and leave the caller with an outdated one.
+        self.offset_index(log, validator)?;
+        self.time_index_from(log, validator, Timestamp(i64::MIN))
+    }
+
+    /// Like [`Self::time_index`], for looking up only `from` and later timestamps.
+    pub(crate) fn time_index_from(
+        &self,
+        log: &LogFile,
+        validator: &BatchValidator<'_>,
+        from: Timestamp,
+    ) -> Result<Arc<TimeIndex>> {
+        if let Some(time_index) = self.indexes.load().time_index_from(from) {
             return Ok(Arc::clone(time_index));
         }
-        let offset_index = self.offset_index(log, validator)?;
+        let offset_index = self.offset_index_from(log, validator, Offset::MAX)?;
         let loaded = self.load_or_build(log, validator, |indexes| {
-            if indexes.time_index.is_none() {
-                indexes.time_index = load_time_index(log, &offset_index)?;
+            if indexes.time_index_from(from).is_none() {
+                indexes.time_index = load_time_index(log, &offset_index, from)?;
             }
             Ok(indexes.time_index.is_some())
         })?;
@@ -124,8 +167,8 @@ impl IndexCache {
 }
 
 /// Loads the offset index, or returns `None` if its file is missing, malformed or does not match the log.
-fn load_offset_index(log: &LogFile) -> io::Result<Option<Arc<OffsetIndex>>> {
-    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+fn load_offset_index(log: &LogFile, from: Offset) -> io::Result<Option<Arc<OffsetIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files, from)? else { return Ok(None) };
     let index = OffsetIndex(entries);
     if !offset_index_matches_log(log, &index)? {
         return Ok(None);
@@ -134,8 +177,8 @@ fn load_offset_index(log: &LogFile) -> io::Result<Option<Arc<OffsetIndex>>> {
 }
 
 /// Loads the time index, or returns `None` if its file is missing, malformed or does not match the log.
-fn load_time_index(log: &LogFile, offset_index: &OffsetIndex) -> io::Result<Option<Arc<TimeIndex>>> {
-    let Some(entries) = SparseIndex::load(log.base_offset, &log.files)? else { return Ok(None) };
+fn load_time_index(log: &LogFile, offset_index: &OffsetIndex, from: Timestamp) -> io::Result<Option<Arc<TimeIndex>>> {
+    let Some(entries) = SparseIndex::load(log.base_offset, &log.files, from)? else { return Ok(None) };
     let index = TimeIndex(entries);
     if !time_index_matches_log(log, &index, offset_index)? {
         return Ok(None);

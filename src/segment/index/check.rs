@@ -6,6 +6,8 @@
 //! multi-batch append. The index must also be complete: no batch after its last entry may be one that should have been
 //! indexed.
 //!
+//! The first entry is left out while only the warm end of the index is in use.
+//!
 //! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
 //! used.
 
@@ -18,17 +20,20 @@ use crate::segment::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
 
 pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io::Result<bool> {
-    let last_indexed = match (index.first(), index.last()) {
-        (Some(first), Some(last)) if !index.is_empty() => {
-            if !offset_entry_matches_log(log, first)? || !offset_entry_matches_log(log, last)? {
+    let mut last_indexed = 0;
+    if !index.is_empty() {
+        if index.0.is_fully_checked() {
+            let Some(first) = index.first() else { return Ok(false) };
+            if !offset_entry_matches_log(log, first)? {
                 return Ok(false);
             }
-            last.position
         }
-        (None, None) if index.is_empty() => 0,
-        // The index has entries, but the first or last one cannot be read.
-        _ => return Ok(false),
-    };
+        let Some(last) = index.last() else { return Ok(false) };
+        if !offset_entry_matches_log(log, last)? {
+            return Ok(false);
+        }
+        last_indexed = last.position;
+    }
     let is_entry_missing = is_entry_missing_after(log, last_indexed)?;
     Ok(!is_entry_missing)
 }
@@ -55,21 +60,19 @@ fn is_entry_missing_after(log: &LogFile, last_indexed: u64) -> io::Result<bool> 
 
 /// Returns `true` if the first and last entries match the log, and no later batch has a larger timestamp.
 pub(crate) fn time_index_matches_log(log: &LogFile, index: &TimeIndex, offset_index: &OffsetIndex) -> io::Result<bool> {
-    match (index.first(), index.last()) {
-        (Some(first), Some(last)) if !index.is_empty() => {
-            if !time_entry_matches_log(log, first, offset_index, /* is_last */ false)? {
-                return Ok(false);
-            }
-            time_entry_matches_log(log, last, offset_index, /* is_last */ true)
-        }
-        (None, None) if index.is_empty() => {
-            // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
-            let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
-            time_entry_matches_log(log, sentinel, offset_index, /* is_last */ true)
-        }
-        // The index has entries, but the first or last one cannot be read.
-        _ => Ok(false),
+    if index.is_empty() {
+        // An empty index is valid only if no batch has a timestamp, that is, none has one larger than -1.
+        let sentinel = TimeIndexEntry { timestamp: Timestamp(-1), offset: log.base_offset };
+        return time_entry_matches_log(log, sentinel, offset_index, /* is_last */ true);
     }
+    if index.0.is_fully_checked() {
+        let Some(first) = index.first() else { return Ok(false) };
+        if !time_entry_matches_log(log, first, offset_index, /* is_last */ false)? {
+            return Ok(false);
+        }
+    }
+    let Some(last) = index.last() else { return Ok(false) };
+    time_entry_matches_log(log, last, offset_index, /* is_last */ true)
 }
 
 /// Returns `true` if the batch that ends at the entry's offset has the entry's timestamp. With `is_last`, also requires
@@ -84,7 +87,8 @@ fn time_entry_matches_log(
 ) -> io::Result<bool> {
     // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
     let mut matched = entry.timestamp.0 < 0;
-    let start = if matched { 0 } else { offset_index.lookup(entry.offset).position };
+    // The first entry is at or before the first indexed batch that has a timestamp, so it needs no lookup.
+    let start = if matched || !is_last { 0 } else { offset_index.lookup(entry.offset).position };
     let mut scan = log.scan(start..log.size(), &BatchValidator::new(log.base_offset));
     while !scan.is_at_end() {
         let Some(header) = scan.peek_header()? else { return Ok(true) };

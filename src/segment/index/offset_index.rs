@@ -107,6 +107,7 @@ impl TableEntry for RawEntry {
 
 impl RelativeEntry for RawEntry {
     type Absolute = IndexEntry;
+    type Key = Offset;
     const KIND: FileKind = FileKind::OffsetIndex;
     const NAME: &'static str = "offset index";
     const LOWER_BOUND: Self = Self { offset: -1, position: -1 };
@@ -120,6 +121,10 @@ impl RelativeEntry for RawEntry {
             offset: relative_offset(entry.offset, base_offset)?,
             position: i32::try_from(entry.position).ok()?,
         })
+    }
+
+    fn key(self, base_offset: Offset) -> Offset {
+        absolute_offset(self.offset, base_offset)
     }
 
     fn to_absolute(self, base_offset: Offset) -> IndexEntry {
@@ -173,7 +178,7 @@ impl OffsetIndex {
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
         let base_offset = self.0.base_offset();
-        let entry = self.0.find_last(|entry| absolute_offset(entry.offset, base_offset) <= offset);
+        let entry = self.0.find_last(|entry| entry.key(base_offset) <= offset);
         entry.unwrap_or(IndexEntry { offset: base_offset, position: 0 })
     }
 

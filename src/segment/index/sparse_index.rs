@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::file::{read_index, trim_padding};
-use super::table::{IndexTable, TableEntry};
+use super::table::{IndexTable, TableEntry, WARM_BYTES};
 use crate::error::{Corruption, Error};
 use crate::segment::files::{FileKind, SegmentFiles};
 use crate::types::Offset;
@@ -19,6 +19,8 @@ use crate::util::trace;
 pub(crate) trait RelativeEntry: TableEntry {
     /// The same entry with an absolute offset.
     type Absolute;
+    /// The value by which entries are looked up.
+    type Key: Copy + Ord;
     /// The file that stores these entries.
     const KIND: FileKind;
     /// The name of the index in error messages.
@@ -30,6 +32,7 @@ pub(crate) trait RelativeEntry: TableEntry {
     /// Converts to the stored form, or returns `None` if a field is out of range.
     fn from_absolute(absolute: Self::Absolute, base_offset: Offset) -> Option<Self>;
     fn to_absolute(self, base_offset: Offset) -> Self::Absolute;
+    fn key(self, base_offset: Offset) -> Self::Key;
 }
 
 /// A sorted index over one segment. Each entry takes `WORDS` 64-bit words in memory.
@@ -37,30 +40,61 @@ pub(crate) trait RelativeEntry: TableEntry {
 pub(crate) struct SparseIndex<E, const WORDS: usize> {
     base_offset: Offset,
     table: IndexTable<E, WORDS>,
+    /// The first entry of the warm end, if the entries before it have not been checked.
+    first_checked: Option<E>,
 }
 
 impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Creates an empty in-memory index.
     pub(crate) fn new(base_offset: Offset) -> Self {
-        Self { base_offset, table: IndexTable::new(None) }
+        Self { base_offset, table: IndexTable::new(None), first_checked: None }
     }
 
     /// Creates an empty index that writes its entries to the segment's index file.
     pub(crate) fn file_backed(base_offset: Offset, files: &Arc<SegmentFiles>) -> Self {
-        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))) }
+        Self { base_offset, table: IndexTable::new(Some((Arc::clone(files), E::KIND))), first_checked: None }
     }
 
     /// Loads the index file, or returns `None` if it is missing or malformed.
-    pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>) -> io::Result<Option<Self>> {
+    ///
+    /// Reads and checks only the warm end if that is enough to search for `min_key` and larger keys.
+    pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>, min_key: E::Key) -> io::Result<Option<Self>> {
         let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
         let len = file.len()?;
         // The file may be corrupt, so check its length before allocating.
         if len > files.max_index_entries()? * E::BYTES as u64 {
             return Ok(None);
         }
-        let bytes = file.read(0..len)?;
-        let Ok(entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
-        Ok(Some(Self { base_offset, table: IndexTable::from_file(files, E::KIND, entries.len()) }))
+        if !len.is_multiple_of(E::BYTES as u64) {
+            return Ok(None);
+        }
+        let Ok(count) = usize::try_from(len / E::BYTES as u64) else { return Ok(None) };
+        let mut index = Self { base_offset, table: IndexTable::from_file(files, E::KIND, count), first_checked: None };
+        // Start one entry before the warm end, so that each warm entry is compared with its predecessor.
+        let skipped = count.saturating_sub(WARM_BYTES / E::BYTES + 1);
+        if skipped > 0 {
+            let bytes = index.table.read_bytes(skipped, count - skipped)?;
+            let Ok(mut entries) = parse_entries::<E>(&bytes) else { return Ok(None) };
+            index.first_checked = entries.nth(1);
+            if index.is_checked_from(min_key) {
+                return Ok(Some(index));
+            }
+            index.first_checked = None;
+        }
+        let bytes = index.table.read_bytes(0, count)?;
+        if parse_entries::<E>(&bytes).is_ok() { Ok(Some(index)) } else { Ok(None) }
+    }
+
+    /// Returns whether searches for `min_key` and larger keys read only entries that are known to be in order.
+    pub(crate) fn is_checked_from(&self, min_key: E::Key) -> bool {
+        match self.first_checked {
+            Some(entry) => entry.key(self.base_offset) <= min_key,
+            None => true,
+        }
+    }
+
+    pub(crate) fn is_fully_checked(&self) -> bool {
+        self.first_checked.is_none()
     }
 
     /// Reads the file at `path` into an in-memory index.
@@ -130,7 +164,7 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
     /// Returns an index with the leading entries that satisfy `keep`, and truncates the file to match.
     pub(crate) fn truncated(&self, keep: impl Fn(&E::Absolute) -> bool) -> Self {
         let count = self.entries().partition_point(keep);
-        Self { base_offset: self.base_offset, table: self.table.truncated(count) }
+        Self { table: self.table.truncated(count), ..*self }
     }
 
     /// Writes the unwritten entries that fill whole blocks. A failure is only logged.
@@ -147,7 +181,7 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
             return None;
         }
         let table = self.table.to_file_only()?;
-        Some(Self { base_offset: self.base_offset, table })
+        Some(Self { table, ..*self })
     }
 
     /// Logs a failed write. This is not an error: the entries stay in memory, and the file is rebuilt later.

@@ -33,6 +33,9 @@ pub(crate) trait TableEntry: Copy + PartialEq + std::fmt::Debug {
 
 /// Entries are written in blocks of up to this size.
 const BLOCK_BYTES: usize = 4096;
+/// The size of the *warm end* of a file, as in Kafka's `AbstractIndex`. Most lookups are for recent entries, and read
+/// only these bytes, which therefore stay in the page cache.
+pub(super) const WARM_BYTES: usize = 8192;
 
 /// The entries of one index. Only the first `WORDS` words of [`TableEntry::to_words`] are stored.
 #[derive(Debug)]
@@ -95,11 +98,12 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     }
 
     fn find_last_on_disk(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        let entries_per_block = BLOCK_BYTES / E::BYTES;
+        let warm_entries = WARM_BYTES / E::BYTES;
         let mut low = 0;
         let mut high = self.on_disk;
-        while high - low > entries_per_block {
-            let middle = usize::midpoint(low, high);
+        while high - low > warm_entries {
+            // The first step decides between the warm end and the rest.
+            let middle = if high == self.on_disk { high - warm_entries } else { usize::midpoint(low, high) };
             let entry = E::parse(&self.read_bytes(middle, 1)?);
             if predicate(&entry) {
                 low = middle;
@@ -130,7 +134,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     }
 
     /// Like [`Self::read`], without parsing the entries.
-    fn read_bytes(&self, first: usize, count: usize) -> io::Result<Bytes> {
+    pub(super) fn read_bytes(&self, first: usize, count: usize) -> io::Result<Bytes> {
         if count == 0 {
             return Ok(Bytes::new());
         }

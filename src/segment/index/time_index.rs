@@ -83,6 +83,7 @@ impl TableEntry for RawEntry {
 
 impl RelativeEntry for RawEntry {
     type Absolute = TimeIndexEntry;
+    type Key = Timestamp;
     const KIND: FileKind = FileKind::TimeIndex;
     const NAME: &'static str = "time index";
     const LOWER_BOUND: Self = Self { timestamp: -1, offset: 0 };
@@ -93,6 +94,10 @@ impl RelativeEntry for RawEntry {
 
     fn from_absolute(entry: TimeIndexEntry, base_offset: Offset) -> Option<Self> {
         Some(Self { timestamp: entry.timestamp.0, offset: relative_offset(entry.offset, base_offset)? })
+    }
+
+    fn key(self, _base_offset: Offset) -> Timestamp {
+        Timestamp(self.timestamp)
     }
 
     fn to_absolute(self, base_offset: Offset) -> TimeIndexEntry {

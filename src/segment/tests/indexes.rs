@@ -2,10 +2,12 @@
 
 use proptest::prelude::*;
 
-use super::support::{all_backends, append, batch, config, header, memory_dir, read_all};
+use super::support::{all_backends, append, batch, config, header, memory_dir, read_all, root_dir};
 use crate::segment::{
-    AbortedTransaction, IndexEntry, OffsetIndex, ReadBounds, RecoveryOptions, TimeIndex, TimeIndexEntry, TxnIndex,
+    AbortedTransaction, IndexEntry, OffsetIndex, ReadBounds, RecoveryOptions, SegmentReader, TimeIndex, TimeIndexEntry,
+    TxnIndex,
 };
+use crate::storage::{MemoryStorage, OperationKind};
 use crate::types::{Offset, ProducerId, Timestamp};
 
 const T0: i64 = 1_700_000_000_000;
@@ -173,6 +175,65 @@ fn lookup_spans_disk_and_memory() {
         for timestamp in T0 - 1..T0 + 1301 {
             let expected = time_entries.iter().rfind(|e| e.timestamp.0 <= timestamp).copied();
             assert_eq!(time_index.lookup(Timestamp(timestamp)), expected, "{} {timestamp}", dir.name);
+        }
+    }
+}
+
+/// Returns a storage with a sealed segment at offset 0, which has 3,000 batches of one record and indexes them all.
+fn storage_with_large_indexes() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let mut segment = root_dir(&storage).create_segment(0, &config(0));
+    for offset in 0..3000 {
+        append(&mut segment, &batch(offset, 1, 70, T0 + offset as i64));
+    }
+    segment.seal().unwrap();
+    storage
+}
+
+fn assert_finds_record(reader: &SegmentReader, offset: u64) {
+    let bounds = ReadBounds::default();
+    assert_eq!(reader.read(Offset(offset), 1, &bounds).unwrap().next_offset, Offset(offset + 1));
+    let found = reader.offset_for_timestamp(Timestamp(T0 + offset as i64), Offset(0), &bounds).unwrap();
+    assert_eq!(found.unwrap().1, Offset(offset));
+}
+
+#[test]
+fn lookups_at_the_tail_read_only_the_warm_end() {
+    let storage = storage_with_large_indexes();
+    let dir = root_dir(&storage);
+    storage.record_history();
+    let segment = dir.load_segment(0, &config(0));
+    assert_eq!(segment.end_offset().unwrap(), Offset(3000));
+    assert_eq!(segment.reader().largest_timestamp().unwrap(), Some(Timestamp(T0 + 2999)));
+    for offset in [2999, 2400] {
+        assert_finds_record(segment.reader(), offset);
+    }
+    for (extension, entry_bytes) in [("index", 8), ("timeindex", 12)] {
+        let mut reads = storage.history();
+        reads.retain(|operation| operation.kind == OperationKind::Read && operation.path == dir.path(0, extension));
+        let lowest = reads.iter().map(|read| read.range.start).min().unwrap();
+        assert!(2999 * entry_bytes - lowest <= 8192 + entry_bytes, "read byte {lowest} of the {extension}");
+    }
+}
+
+#[test]
+fn corruption_before_the_warm_end_is_repaired_by_an_older_lookup_or_an_append() {
+    let storage = storage_with_large_indexes();
+    for extension in ["index", "timeindex"] {
+        for appends in [false, true] {
+            let dir = root_dir(&storage.snapshot());
+            let original = dir.read_file(0, extension).unwrap();
+            let mut corrupt = original.clone();
+            corrupt[4096..8192].fill(0);
+            dir.write_file(0, extension, &corrupt);
+            let mut segment = dir.load_segment(0, &config(0));
+            assert_finds_record(segment.reader(), 2999);
+            assert_eq!(dir.read_file(0, extension).unwrap(), corrupt);
+            if appends {
+                append(&mut segment, &batch(3000, 1, 70, T0));
+            }
+            assert_finds_record(segment.reader(), 600);
+            assert_eq!(dir.read_file(0, extension).unwrap(), original);
         }
     }
 }
