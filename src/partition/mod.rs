@@ -61,6 +61,7 @@ use compaction::Cleaner;
 use handles::Handles;
 use health::{Health, Status};
 use metadata::partition_dir::PartitionDir;
+use metadata::timestamp_cache;
 use metadata::user_metadata::UserMetadata;
 use published::PublishedState;
 use read::offset_location::AppendCounter;
@@ -424,6 +425,9 @@ impl Components {
             Ok(()) => writer.shut_down(),
             Err(error) => Err(error),
         };
+        if result.is_ok() {
+            timestamp_cache::save(&self.dir, &self.published.view().segments);
+        }
         self.health.mark_closed(reason);
         writer.set_quota(None);
         // Handles to the partition may outlive its files, and must not keep their space in use.

@@ -45,7 +45,7 @@ struct Entry {
     cache: Cache,
 }
 
-/// Values that take I/O to compute, and are set by the first search that needs them.
+/// Values that take I/O to compute. Unless they are known earlier, the first search that needs them sets them.
 #[derive(Clone, Debug, Default)]
 struct Cache {
     largest_timestamp: OnceLock<Option<Timestamp>>,
@@ -162,6 +162,11 @@ impl SegmentList {
             if segment.is_incomplete() { Ok(Some(Timestamp(i64::MAX))) } else { segment.largest_timestamp() }
         };
         self.skip_below(start, Some(timestamp), |cache| &cache.largest_timestamp, largest)
+    }
+
+    /// Returns the cell that caches the largest timestamp of the segment at `index`, if that segment is sealed.
+    pub(super) fn timestamp_cell(&self, index: usize) -> Option<&OnceLock<Option<Timestamp>>> {
+        Some(&self.entry(index)?.cache.largest_timestamp)
     }
 
     /// Returns the index of the first segment from `start` onwards that is not sealed or has aborted transactions.
@@ -348,7 +353,13 @@ impl Block {
 
 impl Entry {
     fn new(reader: Arc<SegmentReader>) -> Self {
-        Self { base_offset: reader.base_offset(), bytes: reader.size(), reader, cache: Cache::default() }
+        let mut cache = Cache::default();
+        if let Some(timestamp) = reader.sealed_timestamp()
+            && !reader.is_incomplete()
+        {
+            cache.largest_timestamp = OnceLock::from(Some(timestamp));
+        }
+        Self { base_offset: reader.base_offset(), bytes: reader.size(), reader, cache }
     }
 }
 

@@ -209,6 +209,11 @@ impl SegmentReader {
         Ok(indexed.max(scanned))
     }
 
+    /// Returns the largest timestamp without any I/O, if this process has written the whole segment and sealed it.
+    pub(crate) fn sealed_timestamp(&self) -> Option<Timestamp> {
+        self.indexes.sealed_timestamp()
+    }
+
     /// Returns the largest timestamp in the segment by scanning every batch header. Invalid headers are skipped.
     ///
     /// # Errors

@@ -608,6 +608,7 @@ impl Segment {
             offset_index: Some(Arc::new(offset_index)),
             time_index: Some(Arc::new(time_index)),
             rebuilt: false,
+            sealed_timestamp: None,
         };
         let reader = SegmentReader::new(self.reader.log.with_size(size), indexes);
         reader.log.files.mark_txn_index_dirty();

@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::timestamp_cache;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::{Findings, read_offset};
 use crate::segment::SegmentReader;
@@ -256,13 +257,14 @@ impl ManifestWriter {
 
     /// Rewrites and syncs the file before data is removed or skipped on purpose. The new file lists only `segments`. Those that
     /// are also in `replaced` get size 0, so that recovery accepts any size for them. Removes the file if it cannot be
-    /// written.
+    /// written. Also removes the cached timestamps, which the change may outdate.
     pub(crate) fn retract(
         &self,
         segments: Vec<(Offset, u64)>,
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
+        timestamp_cache::remove(&*self.storage, &self.directory)?;
         let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
             if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
@@ -327,8 +329,9 @@ impl ManifestWriter {
         *self.file.lock() = None;
     }
 
-    /// Durably removes the file. This needs no free space.
+    /// Durably removes the file and the cached timestamps. This needs no free space.
     pub(crate) fn invalidate(&self) -> Result<()> {
+        timestamp_cache::remove(&*self.storage, &self.directory)?;
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = Offset::ZERO;
         self.remove().map_err(|error| Error::io("remove", self.path(), error))?;

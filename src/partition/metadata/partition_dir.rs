@@ -17,6 +17,7 @@
 //!     history.taffrail            partition flags
 //!     aborted.taffrail            transaction index checksums
 //!     segments.taffrail           segment sizes and the synced offset
+//!     timestamps.taffrail         largest timestamp of each sealed segment
 //!     corruption.taffrail         present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply

@@ -35,6 +35,7 @@ use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
 use crate::partition::metadata::store::LogMetadata;
+use crate::partition::metadata::timestamp_cache;
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::producers::state::ProducerState;
 use crate::partition::producers::state_manager::ProducerFiles;
@@ -780,6 +781,7 @@ impl LogLoader<'_> {
             ..
         } = state;
         let readers = SegmentList::from(readers_of(&segments));
+        timestamp_cache::load(self.dir, &readers);
         snapshots.prune(self.dir, &readers);
         if flags.has_transactions && !report.clean_shutdown {
             txn_checksums.record_active(self.dir, &readers);

@@ -25,6 +25,8 @@ pub(crate) struct ActiveIndexes {
     /// The max timestamp of the first batch.
     pub(crate) first_timestamp: Option<Timestamp>,
     indexer: Indexer,
+    /// Whether `indexer` has seen every batch, instead of being restored from the files.
+    has_seen_all_batches: bool,
 }
 
 impl ActiveIndexes {
@@ -35,6 +37,7 @@ impl ActiveIndexes {
             time_index: Arc::new(TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files))),
             first_timestamp: None,
             indexer: Indexer::new(log.config.index_interval_bytes),
+            has_seen_all_batches: true,
         };
         indexes.publish(cache);
         indexes
@@ -61,7 +64,7 @@ impl ActiveIndexes {
         indexer.max_time_entry = time_index.last();
         scan_tail_timestamps(log, &mut indexer, &validator)?;
         let first_timestamp = log.first_timestamp()?;
-        let restored = Self { offset_index, time_index, first_timestamp, indexer };
+        let restored = Self { offset_index, time_index, first_timestamp, indexer, has_seen_all_batches: false };
         restored.publish(cache);
         Ok(restored)
     }
@@ -72,6 +75,7 @@ impl ActiveIndexes {
             offset_index: Some(Arc::clone(&self.offset_index)),
             time_index: Some(Arc::clone(&self.time_index)),
             rebuilt: false,
+            sealed_timestamp: None,
         };
         cache.replace(indexes, /* is_active */ true);
     }
@@ -96,7 +100,12 @@ impl ActiveIndexes {
     /// Adds the final time index entry, and moves the indexes from memory to disk.
     pub(crate) fn seal(self, cache: &IndexCache) {
         self.indexer.append_time_entry(&self.time_index);
-        let indexes = spill_indexes(self.offset_index, self.time_index, /* rebuilt */ false);
+        let mut indexes = spill_indexes(self.offset_index, self.time_index, /* rebuilt */ false);
+        if self.has_seen_all_batches
+            && let Some(entry) = self.indexer.max_time_entry
+        {
+            indexes.sealed_timestamp = Some(entry.timestamp);
+        }
         cache.replace(indexes, /* is_active */ false);
     }
 

@@ -43,6 +43,8 @@ pub(crate) struct LoadedIndexes {
     /// Whether the indexes were rebuilt from the log. If so, an entry that does not match the log means that the log is
     /// corrupt, and another rebuild would not help.
     pub(crate) rebuilt: bool,
+    /// The largest timestamp, if this process has written the whole segment and sealed it.
+    pub(crate) sealed_timestamp: Option<Timestamp>,
 }
 
 impl LoadedIndexes {
@@ -126,6 +128,10 @@ impl IndexCache {
             Some(time_index) => Ok(Arc::clone(time_index)),
             None => Ok(Arc::new(TimeIndex::new(log.base_offset))),
         }
+    }
+
+    pub(crate) fn sealed_timestamp(&self) -> Option<Timestamp> {
+        self.indexes.load().sealed_timestamp
     }
 
     /// Lets `load` add an index to the loaded ones, and publishes the result. If `load` fails, or returns `false` for a
@@ -218,5 +224,5 @@ pub(crate) fn spill_indexes(
     if let Some(spilled) = time_index.0.spill() {
         time_index = Arc::new(TimeIndex(spilled));
     }
-    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt }
+    LoadedIndexes { offset_index: Some(offset_index), time_index: Some(time_index), rebuilt, sealed_timestamp: None }
 }

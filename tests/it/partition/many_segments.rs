@@ -59,6 +59,72 @@ fn timestamp_lookup_finds_records_appended_after_a_truncation() {
     assert_eq!(partition.offset_for_timestamp(Timestamp(100)).unwrap().unwrap().offset, Offset(5));
 }
 
+const TIMESTAMP_CACHE: &str = "wal-0/timestamps.taffrail";
+
+/// Returns a storage with a closed partition that has enough segments to cache their timestamps.
+fn storage_with_timestamp_cache() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    partition_with_segments(&storage, 40, CleanupPolicy::Delete).close().unwrap();
+    storage
+}
+
+fn find_offset(partition: &Partition, timestamp: i64) -> Option<u64> {
+    partition.offset_for_timestamp(Timestamp(timestamp)).unwrap().map(|found| found.offset.0)
+}
+
+/// Opens the partition, looks up its last record and closes it. Returns whether that read the files of segment 20.
+fn first_lookup_reads_an_older_segment(storage: &MemoryStorage) -> bool {
+    let look_up = || assert_eq!(find_offset(&wal::open(storage, wal::config()), 39), Some(39));
+    operations_of(storage, look_up).iter().any(|operation| {
+        operation.kind == OperationKind::Read && operation.path.file_stem().unwrap() == "00000000000000000020"
+    })
+}
+
+#[test]
+fn first_timestamp_lookup_skips_older_segments_after_a_close_or_a_kill() {
+    let storage = storage_with_timestamp_cache();
+    assert!(!first_lookup_reads_an_older_segment(&storage));
+    let _partition = wal::open(&storage, wal::config());
+    assert!(!first_lookup_reads_an_older_segment(&storage.kill()));
+}
+
+#[test]
+fn missing_or_corrupt_timestamp_cache_is_rebuilt() {
+    let storage = storage_with_timestamp_cache();
+    storage.shared().remove(TIMESTAMP_CACHE.as_ref()).unwrap();
+    assert!(first_lookup_reads_an_older_segment(&storage));
+    // Lower the timestamp of the last segment.
+    let last_byte = storage.contents(TIMESTAMP_CACHE).unwrap().len() as u64 - 1;
+    storage.flip_bit(TIMESTAMP_CACHE, last_byte, 0).unwrap();
+    assert!(first_lookup_reads_an_older_segment(&storage));
+    assert!(!first_lookup_reads_an_older_segment(&storage));
+}
+
+#[test]
+fn outdated_timestamp_cache_does_not_hide_a_rewritten_segment() {
+    const SEGMENT: &str = "wal-0/00000000000000000039.log";
+    let storage = storage_with_timestamp_cache();
+    let outdated = storage.contents(TIMESTAMP_CACHE).unwrap();
+    let size = storage.contents(SEGMENT).unwrap().len();
+    let partition = wal::open(&storage, wal::config());
+    partition.truncate_to(Offset(39), TruncateMode::Force).unwrap();
+    partition.roll().unwrap();
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("value").key(&[0; 8]).timestamp(Timestamp(100))).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    partition.roll().unwrap();
+    assert_eq!(storage.contents(SEGMENT).unwrap().len(), size);
+
+    // The storage's clock has not advanced, so the modification time is the same too.
+    let storage = storage.kill();
+    assert_eq!(find_offset(&wal::open(&storage, wal::config()), 100), Some(39));
+
+    // Another program would have left the cache in place.
+    storage.set_contents(TIMESTAMP_CACHE, &outdated).unwrap();
+    storage.set_modified(SEGMENT, Timestamp(5)).unwrap();
+    assert_eq!(find_offset(&wal::open(&storage, wal::config()), 100), Some(39));
+}
+
 #[test]
 fn compaction_lists_the_directory_once() {
     let storage = MemoryStorage::new(1);
