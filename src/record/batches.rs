@@ -15,7 +15,7 @@ use crate::error::DataError;
 use crate::error::{Corruption, Error, Result};
 use crate::record::control::ControlRecord;
 use crate::record::decode::{self, Records};
-use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c, verify_checksum};
 use crate::record::owned::{OwnedRecord, OwnedRecords};
 use crate::record::{BatchError, compression};
 use crate::types::{Compression, Offset};
@@ -103,6 +103,25 @@ impl Batches {
         Ok(())
     }
 
+    /// Adds a batch like [`push`](Self::push) if it is a valid, uncompressed data batch. Otherwise returns `false`.
+    #[inline]
+    pub(crate) fn push_uncompressed(&mut self, start: usize, header: BatchHeader) -> bool {
+        if header.compression() != Compression::None || header.is_control() {
+            return false;
+        }
+        let Ok(batch) = batch_slice(&self.bytes, start, &header) else { return false };
+        // Storing the header before the checks saves a copy of it.
+        let entry = self.entries.push_mut(BatchEntry { header, start, decompressed: None });
+        let is_valid = crc32c(&batch[CRC_DATA_START..]) == header.checksum
+            && decode::validate(&entry.header, &batch[HEADER_BYTES..]).is_ok();
+        if is_valid {
+            self.size_bytes += batch.len();
+        } else {
+            self.entries.pop();
+        }
+        is_valid
+    }
+
     /// Adds a batch like [`push`](Self::push), but verifies only its checksum. Its records must not be read.
     pub(crate) fn push_undecoded(&mut self, start: usize, header: BatchHeader) -> std::result::Result<(), Corruption> {
         let batch = batch_slice(&self.bytes, start, &header)?;
@@ -174,6 +193,7 @@ impl Batches {
 
     /// Returns `true` if there are no batches.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -319,7 +339,7 @@ impl<'a> Batch<'a> {
             }
             let next = end - records.remaining_bytes();
             if record.offset() >= offsets.start {
-                visit(OwnedRecord::new(buffer.slice(start..next), record.resolved()));
+                visit(OwnedRecord::new(buffer.slice(start..next), &record));
             }
             start = next;
         }
@@ -347,7 +367,10 @@ impl fmt::Debug for Batch<'_> {
 fn batch_slice<'a>(bytes: &'a Bytes, start: usize, header: &BatchHeader) -> std::result::Result<&'a [u8], Corruption> {
     let rest = bytes.get(start..).unwrap_or_default();
     let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-    rest.get(..size).ok_or(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 })
+    match rest.get(..size) {
+        Some(batch) => Ok(batch),
+        None => Err(Corruption::Truncated { needed: header.size(), available: rest.len() as u64 }),
+    }
 }
 
 /// Validates the bytes after the header. Returns the decompressed records if the batch is compressed.

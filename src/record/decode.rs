@@ -28,7 +28,7 @@ use std::iter::FusedIterator;
 use crate::config::TimestampType;
 use crate::error::Corruption;
 use crate::record::header::BatchHeader;
-use crate::record::varint::{self, read_i32, read_i64};
+use crate::record::varint::{self, read_i32, read_i64, read_short};
 use crate::types::{Offset, Sequence, Timestamp};
 
 /// An iterator over the records of a batch. It cannot fail, because the batch has already been validated.
@@ -70,6 +70,7 @@ impl Records<'_> {
     }
 
     /// Returns the encoded size of the records that have not been returned yet.
+    #[inline]
     pub(super) const fn remaining_bytes(&self) -> usize {
         self.rest.len()
     }
@@ -317,29 +318,32 @@ impl<'a> RawRecord<'a> {
     #[expect(clippy::inline_always, reason = "a call per record would double the decoding time")]
     #[inline(always)]
     fn read(rest: &mut &'a [u8]) -> Result<Self, &'static str> {
-        let body = read_body(rest)?;
-        match Self::parse_fast(body) {
-            Some(raw) => Ok(raw),
-            None => Self::parse_slow(body),
+        if let Some((raw, tail)) = Self::parse_fast(rest) {
+            *rest = tail;
+            return Ok(raw);
         }
+        // Moving the result field by field lets the fast path keep its own in registers.
+        let (Self { key, value, headers, header_count, offset_delta, timestamp_delta }, tail) = Self::parse_slow(rest)?;
+        *rest = tail;
+        Ok(Self { key, value, headers, header_count, offset_delta, timestamp_delta })
     }
 
-    /// Parses the common case in which every varint is at most two bytes long, and returns `None` otherwise. The first
-    /// three varints are decoded from a single 64-bit load.
+    /// Parses the common case in which every varint is at most two bytes long, and returns `None` otherwise. Also
+    /// returns the bytes after the record.
     #[expect(clippy::inline_always, reason = "part of the per-record hot path")]
     #[inline(always)]
-    fn parse_fast(body: &'a [u8]) -> Option<Self> {
-        let window = u64::from_le_bytes(*body.first_chunk()?) >> 8; // Skip the attributes byte.
-        let (timestamp, timestamp_bits) = varint::decode_short(window)?;
-        let (offset, offset_bits) = varint::decode_short(window >> timestamp_bits)?;
-        let bits = timestamp_bits + offset_bits;
-        let (key_length, key_bits) = varint::decode_short(window >> bits)?;
-        let key_start = 1 + (bits + key_bits) as usize / 8;
-        let (key, rest) = split_nullable(body.get(key_start..)?, key_length)?;
-        let value_window = u64::from(u16::from_le_bytes(*rest.first_chunk()?));
-        let (value_length, value_bits) = varint::decode_short(value_window)?;
-        let value_start = value_bits as usize / 8;
-        let (value, rest) = split_nullable(rest.get(value_start..)?, value_length)?;
+    fn parse_fast(mut bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let length = read_short(&mut bytes)?;
+        let (Some(body), tail) = split_nullable(bytes, length)? else { return None };
+        // One bounds check covers the attributes byte and the first three varints.
+        let prefix: &[u8; 8] = body.first_chunk()?;
+        let mut unread = &prefix[1..];
+        let timestamp = read_short(&mut unread)?;
+        let offset = read_short(&mut unread)?;
+        let key_length = read_short(&mut unread)?;
+        let (key, mut rest) = split_nullable(body.get(prefix.len() - unread.len()..)?, key_length)?;
+        let value_length = read_short(&mut rest)?;
+        let (value, rest) = split_nullable(rest, value_length)?;
         let (&header_count, headers) = rest.split_first()?;
         // Leave these cases to the slow path: a negative offset delta or header count (bit 0 of a zigzag value), a
         // header count of more than one byte (bit 7), and trailing bytes in a record without headers.
@@ -348,11 +352,13 @@ impl<'a> RawRecord<'a> {
         }
         let timestamp_delta = i64::from(varint::unzigzag32(timestamp));
         let header_count = u32::from(header_count >> 1);
-        Some(Self { key, value, headers, header_count, offset_delta: offset >> 1, timestamp_delta })
+        Some((Self { key, value, headers, header_count, offset_delta: offset >> 1, timestamp_delta }, tail))
     }
 
+    #[cold]
     #[inline(never)]
-    fn parse_slow(body: &'a [u8]) -> Result<Self, &'static str> {
+    fn parse_slow(mut bytes: &'a [u8]) -> Result<(Self, &'a [u8]), &'static str> {
+        let body = read_nullable_bytes(&mut bytes, "truncated record")?.ok_or("negative record length")?;
         let [_attributes, rest @ ..] = body else { return Err("record length is zero") };
         let mut rest = rest;
         let timestamp_delta = read_i64(&mut rest).ok_or("truncated timestamp delta")?;
@@ -365,24 +371,8 @@ impl<'a> RawRecord<'a> {
         if header_count == 0 && !rest.is_empty() {
             return Err("trailing bytes after the header count");
         }
-        Ok(Self { key, value, headers: rest, header_count, offset_delta, timestamp_delta })
+        Ok((Self { key, value, headers: rest, header_count, offset_delta, timestamp_delta }, bytes))
     }
-}
-
-/// Reads a length-prefixed record body and advances `rest`. The processor cannot start on the next record until it
-/// knows this length, so the fast path decodes the length with one load and few instructions.
-#[expect(clippy::inline_always, reason = "part of the per-record hot path")]
-#[inline(always)]
-fn read_body<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], &'static str> {
-    if let Some(prefix) = rest.first_chunk()
-        && let Some((length, bits)) = varint::decode_short(u64::from(u16::from_le_bytes(*prefix)))
-        && length & 1 == 0
-        && let Some((body, tail)) = rest[bits as usize / 8..].split_at_checked((length >> 1) as usize)
-    {
-        *rest = tail;
-        return Ok(body);
-    }
-    read_nullable_bytes(rest, "truncated record")?.ok_or("negative record length")
 }
 
 /// Splits off a field with the given zigzag-encoded length. A negative length means null.
@@ -429,7 +419,7 @@ pub(super) fn validate(header: &BatchHeader, records: &[u8]) -> Result<(), Corru
 #[inline]
 fn validate_record(header: &BatchHeader, raw: &RawRecord<'_>, min_delta: u32) -> Result<u32, &'static str> {
     if raw.header_count != 0 {
-        validate_headers(raw)?;
+        validate_headers(raw.headers, raw.header_count)?;
     }
     match raw.offset_delta {
         delta if delta < min_delta => Err("offset is not greater than the previous record's"),
@@ -438,9 +428,9 @@ fn validate_record(header: &BatchHeader, raw: &RawRecord<'_>, min_delta: u32) ->
     }
 }
 
-fn validate_headers(raw: &RawRecord<'_>) -> Result<(), &'static str> {
-    let mut rest = raw.headers;
-    for _ in 0..raw.header_count {
+#[inline(never)]
+fn validate_headers(mut rest: &[u8], count: u32) -> Result<(), &'static str> {
+    for _ in 0..count {
         Header::read(&mut rest)?;
     }
     if rest.is_empty() { Ok(()) } else { Err("trailing bytes after the last header") }

@@ -109,10 +109,28 @@ impl BatchHeader {
         let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
             return Err(Corruption::Truncated { needed: HEADER_BYTES as u64, available: bytes.len() as u64 });
         };
+        let parsed = Self::read_fields(header);
+        if parsed.is_valid() { Ok(parsed) } else { Err(parsed.invalid_field_error()) }
+    }
+
+    /// Parses like [`Self::parse`]. Without an error to describe, the header can stay in registers.
+    #[expect(clippy::inline_always, reason = "part of the per-batch hot path")]
+    #[inline(always)]
+    pub(crate) fn parse_if_valid(bytes: &[u8]) -> Option<Self> {
+        let header = bytes.first_chunk::<HEADER_BYTES>()?;
+        let parsed = Self::read_fields(header);
+        // Byte 16 is the magic byte.
+        let is_framed = header[16] == 2 && parsed.length.cast_signed() >= MIN_LENGTH;
+        if is_framed && parsed.is_valid() { Some(parsed) } else { None }
+    }
+
+    #[expect(clippy::inline_always, reason = "part of the per-batch hot path")]
+    #[inline(always)]
+    fn read_fields(header: &[u8; HEADER_BYTES]) -> Self {
         let base_offset = i64::from_be_bytes(read_field(header, 0));
         let last_offset_delta = i32::from_be_bytes(read_field(header, 23));
         let record_count = i32::from_be_bytes(read_field(header, 57));
-        let parsed = Self {
+        Self {
             base_offset: base_offset.cast_unsigned(),
             base_timestamp: i64::from_be_bytes(read_field(header, 27)),
             max_timestamp: i64::from_be_bytes(read_field(header, 35)),
@@ -125,8 +143,7 @@ impl BatchHeader {
             record_count: record_count.cast_unsigned(),
             attributes: i16::from_be_bytes(read_field(header, 21)),
             producer_epoch: i16::from_be_bytes(read_field(header, 51)),
-        };
-        if parsed.is_valid() { Ok(parsed) } else { Err(parsed.invalid_field_error()) }
+        }
     }
 
     /// Returns the first offset of the batch. Compaction preserves it even if it removes the first record.
@@ -527,6 +544,18 @@ pub(crate) fn set_max_timestamp(batch: &mut [u8], header: &mut BatchHeader, time
 mod tests {
     use super::*;
     use crate::record::{BatchBuilder, Record};
+
+    #[test]
+    fn both_parsers_accept_the_same_headers() {
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new("a")).unwrap();
+        let valid = builder.encode().unwrap().to_vec();
+        for bit in 0..HEADER_BYTES * 8 {
+            let mut bytes = valid.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(BatchHeader::parse_if_valid(&bytes), BatchHeader::parse(&bytes).ok(), "bit {bit}");
+        }
+    }
 
     #[test]
     fn skipping_stops_at_the_target_and_before_any_unconfirmed_batch() {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::iter::FusedIterator;
+use std::num::NonZeroU32;
 
 use bytes::{Buf, Bytes};
 
@@ -30,16 +31,27 @@ use crate::types::{Offset, Timestamp};
 /// ```
 #[derive(Clone)]
 pub struct OwnedRecord {
-    /// The encoded record, which has been validated. It is parsed on access.
+    /// The encoded record, which has been validated. Its key and headers are parsed on access.
     encoded: Bytes,
     resolved: ResolvedFields,
+    /// The position of the value in `encoded`, or `None` for a tombstone.
+    value_start: Option<NonZeroU32>,
+    value_len: u32,
 }
 
 impl OwnedRecord {
-    /// Creates a record from its validated encoding.
+    /// Creates an owned handle for `record`, which must have been parsed from `encoded` itself and not from a copy.
+    #[expect(clippy::cast_possible_truncation, reason = "the length of a record is an i32")]
     #[inline]
-    pub(super) const fn new(encoded: Bytes, resolved: ResolvedFields) -> Self {
-        Self { encoded, resolved }
+    pub(super) fn new(encoded: Bytes, record: &RecordView<'_>) -> Self {
+        let mut value_start = None;
+        let mut value_len = 0;
+        if let Some(value) = record.value() {
+            let position = value.as_ptr().addr() - encoded.as_ptr().addr();
+            value_start = NonZeroU32::new(position as u32);
+            value_len = value.len() as u32;
+        }
+        Self { encoded, resolved: record.resolved(), value_start, value_len }
     }
 
     /// Borrows the record as a [`RecordView`], so that the same code can process owned and borrowed records.
@@ -74,7 +86,8 @@ impl OwnedRecord {
     #[inline]
     #[must_use]
     pub fn value(&self) -> Option<&[u8]> {
-        self.view().value()
+        let start = self.value_start?.get() as usize;
+        self.encoded.get(start..start + self.value_len as usize)
     }
 
     /// Returns the key as a string, or `None` if it is null or not valid UTF-8.
@@ -150,12 +163,12 @@ impl OwnedRecords {
         while self.remaining > 0 {
             self.remaining -= 1;
             let start = self.rest.len() - records.remaining_bytes();
-            let resolved = records.next()?.resolved();
-            if resolved.offset >= offset {
+            let record = records.next()?;
+            if record.offset() >= offset {
                 let end = self.rest.len() - records.remaining_bytes();
-                let mut encoded = self.rest.split_to(end);
-                encoded.advance(start);
-                return Some(OwnedRecord { encoded, resolved });
+                let owned = OwnedRecord::new(self.rest.slice(start..end), &record);
+                self.rest.advance(end);
+                return Some(owned);
             }
         }
         None

@@ -68,58 +68,43 @@ const fn low_byte(value: u64) -> u8 {
     value.to_le_bytes()[0]
 }
 
-/// Decodes a one- or two-byte varint from the low end of `window`. Returns the zigzag-encoded value and the number of
-/// bits consumed, or `None` if the varint is longer.
+/// Reads a one- or two-byte varint and advances `bytes`. Returns the zigzag-encoded value, or `None` if the varint is
+/// longer or truncated.
 #[inline]
-pub(crate) const fn decode_short(window: u64) -> Option<(u32, u32)> {
-    let [a, b, ..] = window.to_le_bytes();
-    if a < 0x80 {
-        Some((a as u32, 8))
-    } else if b < 0x80 {
-        Some(((a & 0x7f) as u32 | (b as u32) << 7, 16))
-    } else {
-        None
+pub(crate) fn read_short(bytes: &mut &[u8]) -> Option<u32> {
+    match *bytes {
+        [a, rest @ ..] if *a < 0x80 => {
+            *bytes = rest;
+            Some(u32::from(*a))
+        }
+        [a, b, rest @ ..] if *b < 0x80 => {
+            *bytes = rest;
+            Some(u32::from(*a) - 0x80 + (u32::from(*b) << 7))
+        }
+        _ => None,
     }
 }
 
 /// Reads a varint and advances `bytes`. Returns `None` if it is truncated or too long.
 #[inline]
 pub(crate) fn read_i32(bytes: &mut &[u8]) -> Option<i32> {
-    match *bytes {
-        [a, rest @ ..] if *a < 0x80 => {
-            *bytes = rest;
-            Some(unzigzag32(u32::from(*a)))
-        }
-        [a, b, rest @ ..] if *b < 0x80 => {
-            *bytes = rest;
-            Some(unzigzag32(u32::from(*a & 0x7f) | u32::from(*b) << 7))
-        }
-        _ => {
-            let (value, rest) = read_slow::<MAX_VARINT_BYTES>(bytes)?;
-            *bytes = rest;
-            Some(unzigzag32(low_u32(value)))
-        }
+    if let Some(value) = read_short(bytes) {
+        return Some(unzigzag32(value));
     }
+    let (value, rest) = read_slow::<MAX_VARINT_BYTES>(bytes)?;
+    *bytes = rest;
+    Some(unzigzag32(low_u32(value)))
 }
 
 /// Reads a varlong and advances `bytes`. Returns `None` if it is truncated or too long.
 #[inline]
 pub(crate) fn read_i64(bytes: &mut &[u8]) -> Option<i64> {
-    match *bytes {
-        [a, rest @ ..] if *a < 0x80 => {
-            *bytes = rest;
-            Some(unzigzag64(u64::from(*a)))
-        }
-        [a, b, rest @ ..] if *b < 0x80 => {
-            *bytes = rest;
-            Some(unzigzag64(u64::from(*a & 0x7f) | u64::from(*b) << 7))
-        }
-        _ => {
-            let (value, rest) = read_slow::<MAX_VARLONG_BYTES>(bytes)?;
-            *bytes = rest;
-            Some(unzigzag64(value))
-        }
+    if let Some(value) = read_short(bytes) {
+        return Some(unzigzag64(value.into()));
     }
+    let (value, rest) = read_slow::<MAX_VARLONG_BYTES>(bytes)?;
+    *bytes = rest;
+    Some(unzigzag64(value))
 }
 
 /// Decodes the unsigned varint at the start of `bytes`, which has no zigzag encoding. Returns `None` if it exceeds 32

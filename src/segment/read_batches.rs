@@ -22,9 +22,11 @@ use crate::types::Offset;
 const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
-const CACHE_LINE_BYTES: u64 = 64;
+const CACHE_LINE_BYTES: usize = 64;
+/// The default index interval, and the start of the batch after it.
+const MAX_PREFETCH_BYTES: usize = 6 << 10;
 /// For larger batches, only the expected positions of their headers are prefetched.
-const MAX_PREFETCHED_BATCH_BYTES: u64 = 512;
+const MAX_PREFETCHED_BATCH_BYTES: usize = 512;
 /// The distance between two calls to `release_range`. It is the range of one page table on most systems.
 const RELEASE_INTERVAL_BYTES: u64 = 2 << 20;
 /// The number of bytes that each of these calls releases. It covers the previous read, unless that was unusually large.
@@ -150,25 +152,30 @@ impl BatchCollector<'_> {
             self.check_gap(None)?;
             return Err(StopReason::EndOfSegment);
         }
+        if self.is_full() {
+            return Err(StopReason::LimitReached);
+        }
         self.fill(HEADER_BYTES as u64)?;
         let header = self.parse_header()?;
         self.check_index_entry(&header)?;
         let is_skipped = header.last_offset() < self.request.from;
         if is_skipped {
             self.skipped_position = Some(self.position);
-            if self.position == self.chunk_start {
-                self.prefetch_skipped_batches(&header);
-            }
         } else {
             self.check_gap(Some(header.base_offset()))?;
             self.add_batch(header)?;
         }
         self.expected = self.request.validator.expected_after(&header);
         self.position += header.size();
-        if is_skipped && self.expected.exact && self.indexed_offset.is_none() {
+        if !self.expected.exact || self.indexed_offset.is_some() {
+            return Ok(());
+        }
+        if is_skipped {
             let (bytes, offset) = skip_consecutive_batches(self.buffered(), self.expected.offset, self.request.from);
             self.position += bytes as u64;
             self.expected.offset = offset;
+        } else if self.request.decoding == Decoding::Records && !self.is_full() {
+            self.add_consecutive_batches();
         }
         Ok(())
     }
@@ -195,20 +202,58 @@ impl BatchCollector<'_> {
         }
     }
 
-    /// Loads the batches up to the requested one into the CPU cache, assuming that they resemble `first`.
+    /// Adds the buffered batches that directly follow the collected ones, up to the first that needs [`Self::step`].
+    #[inline(never)]
+    fn add_consecutive_batches(&mut self) {
+        let ReadRequest { validator, max_bytes, up_to, .. } = *self.request;
+        let mut start = self.batches.size_bytes();
+        let mut rest = &self.chunk[self.chunk.len() - self.buffered().len()..];
+        let mut expected = self.expected;
+        while let Some(header) = BatchHeader::parse_if_valid(rest) {
+            let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
+            let Some(following) = rest.get(size..) else { break };
+            let is_wanted = start + size <= max_bytes && header.next_offset() <= up_to;
+            if !is_wanted || validator.validate(&header, rest, expected).is_err() {
+                break;
+            }
+            let is_added = self.batches.push_uncompressed(start, header);
+            if !is_added {
+                break;
+            }
+            start += size;
+            rest = following;
+            expected.offset = header.next_offset();
+        }
+        self.position = self.batches_start + start as u64;
+        self.expected = expected;
+        self.next_offset = expected.offset;
+    }
+
+    /// Loads the batches from the index entry at `indexed_offset` to the requested one into the CPU cache, assuming that
+    /// their records have the segment's average size.
     ///
     /// The position of each header depends on the previous one, so skipping small batches would wait for one cache miss
     /// after another. These loads are independent, so their misses overlap.
-    fn prefetch_skipped_batches(&self, first: &BatchHeader) {
-        let stride = if first.size() > MAX_PREFETCHED_BATCH_BYTES { first.size() } else { CACHE_LINE_BYTES };
-        let offsets_per_batch = first.next_offset().0 - first.base_offset().0;
-        let batches = (self.request.from.0 - first.base_offset().0) / offsets_per_batch + 1;
-        let count = batches.saturating_mul(first.size()).min(READ_AHEAD_BYTES) / stride + 1;
-        let stride = usize::try_from(stride).unwrap_or(usize::MAX);
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        // Load one byte per stride. `black_box` keeps the compiler from removing the loads.
-        let sampled_bytes = self.buffered().iter().step_by(stride).take(count);
-        black_box(sampled_bytes.fold(0, |combined, byte| combined ^ byte));
+    fn prefetch(&self, indexed_offset: Offset) {
+        let record_bytes = self.position / (indexed_offset.0 - self.log.base_offset.0).max(1);
+        let record_bytes = usize::try_from(record_bytes).unwrap_or(usize::MAX);
+        let skipped_records = usize::try_from(self.request.from.0 - indexed_offset.0).unwrap_or(usize::MAX);
+        let target = record_bytes.saturating_mul(skipped_records);
+        let end = target.saturating_add(record_bytes).min(MAX_PREFETCH_BYTES) + CACHE_LINE_BYTES;
+        let bytes = self.chunk.get(..end).unwrap_or(&self.chunk);
+        let stride = if record_bytes > MAX_PREFETCHED_BATCH_BYTES { record_bytes } else { CACHE_LINE_BYTES };
+        let mut combined = 0;
+        let mut position = 0;
+        while position < target.min(bytes.len()) {
+            combined ^= bytes[position];
+            position += stride;
+        }
+        while position < bytes.len() {
+            combined ^= bytes[position];
+            position += CACHE_LINE_BYTES;
+        }
+        // This keeps the compiler from removing the loads.
+        black_box(combined);
     }
 
     /// Buffers the next `len` bytes, or the rest of the segment. All collected batches must share one chunk, so once
@@ -221,12 +266,21 @@ impl BatchCollector<'_> {
         if !self.batches.is_empty() {
             return Err(StopReason::LimitReached);
         }
+        self.read_chunk(len)
+    }
+
+    /// Replaces the chunk with one that starts at the current position and has at least `len` bytes, if they exist.
+    #[inline(never)]
+    fn read_chunk(&mut self, len: u64) -> std::result::Result<(), StopReason> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
         let result = self.log.file().read(self.position..read_end);
         self.chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;
         self.chunk_start = self.position;
+        if let Some(indexed_offset) = self.indexed_offset {
+            self.prefetch(indexed_offset);
+        }
         Ok(())
     }
 
@@ -316,12 +370,19 @@ impl BatchCollector<'_> {
         StopReason::LimitReached
     }
 
-    /// Returns `true` if the batch fits the limits on result size and decompressed memory. The first batch always fits.
+    /// Returns `true` if the batch fits the limit on the result size. The first batch always fits.
     #[inline]
     fn fits(&self, header: &BatchHeader) -> bool {
         let bytes = self.batches.size_bytes() as u64 + header.size();
-        let within_memory_limit = self.batches.decompressed_bytes() < self.log.max_decompressed_bytes();
-        self.batches.is_empty() || (bytes <= self.request.max_bytes as u64 && within_memory_limit)
+        self.batches.is_empty() || bytes <= self.request.max_bytes as u64
+    }
+
+    /// Returns `true` if the result has a batch, and has reached the limit on its size or its decompressed memory.
+    #[inline]
+    fn is_full(&self) -> bool {
+        let is_at_limit = self.batches.size_bytes() >= self.request.max_bytes
+            || self.batches.decompressed_bytes() >= self.log.max_decompressed_bytes();
+        is_at_limit && !self.batches.is_empty()
     }
 
     /// Returns `true` if the following batches show that this batch has a wrong base offset. This only applies if the

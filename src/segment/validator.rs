@@ -59,7 +59,8 @@ impl<'a> BatchValidator<'a> {
     }
 
     /// Validates the offsets and leader epoch of `header`, which was parsed from the start of `bytes`.
-    #[inline]
+    #[expect(clippy::inline_always, reason = "part of the per-batch hot path")]
+    #[inline(always)]
     pub(super) fn validate(
         &self,
         header: &BatchHeader,
@@ -76,7 +77,8 @@ impl<'a> BatchValidator<'a> {
         self.validate_epoch(header, bytes)
     }
 
-    #[inline]
+    #[expect(clippy::inline_always, reason = "part of the per-batch hot path")]
+    #[inline(always)]
     fn validate_epoch(&self, header: &BatchHeader, bytes: &[u8]) -> Result<(), Corruption> {
         let Some(epoch) = header.leader_epoch() else { return validate_absent_epoch(bytes) };
         let Some(epochs) = self.leader_epochs else { return Ok(()) };

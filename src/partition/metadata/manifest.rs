@@ -32,7 +32,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::timestamp_cache;
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::{Findings, read_offset};
 use crate::segment::SegmentReader;
@@ -45,6 +44,8 @@ use crate::util::sync::Mutex;
 use crate::util::trace;
 
 const FILE_NAME: &str = "segments.taffrail";
+/// The file of `timestamp_cache`, which is valid only until the next retraction.
+pub(super) const TIMESTAMPS_FILE: &str = "timestamps.taffrail";
 const VERSION: u16 = 1;
 const FIRST_FRAME_BYTES: usize = framed::HEADER_BYTES + 8;
 /// Enough for four million segments.
@@ -264,7 +265,7 @@ impl ManifestWriter {
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
-        timestamp_cache::remove(&*self.storage, &self.directory)?;
+        self.remove_cached_timestamps()?;
         let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
             if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
@@ -331,7 +332,7 @@ impl ManifestWriter {
 
     /// Durably removes the file and the cached timestamps. This needs no free space.
     pub(crate) fn invalidate(&self) -> Result<()> {
-        timestamp_cache::remove(&*self.storage, &self.directory)?;
+        self.remove_cached_timestamps()?;
         let mut synced_offset = self.synced_offset.lock();
         *synced_offset = Offset::ZERO;
         self.remove().map_err(|error| Error::io("remove", self.path(), error))?;
@@ -370,6 +371,15 @@ impl ManifestWriter {
         match self.storage.remove(&self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
+        }
+    }
+
+    /// The caller must sync the directory.
+    fn remove_cached_timestamps(&self) -> Result<()> {
+        let path = self.directory.join(TIMESTAMPS_FILE);
+        match self.storage.remove(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
+            _ => Ok(()),
         }
     }
 

@@ -13,20 +13,18 @@
 //! manifest, which precedes any change to a sealed segment. Other programs do not remove it, so an entry also applies
 //! only to a `.log` file with the same size and modification time.
 
-use std::io::{self, IoSlice};
-use std::path::Path;
+use std::io::IoSlice;
 
 use bytes::{Buf, BufMut};
 
+use super::manifest::TIMESTAMPS_FILE;
 use super::partition_dir::PartitionDir;
 use crate::error::{Error, Result};
 use crate::partition::segment_list::SegmentList;
-use crate::storage::Storage;
 use crate::storage::checkpoint::framed;
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
 
-const FILE_NAME: &str = "timestamps.taffrail";
 const VERSION: u16 = 1;
 const ENTRY_BYTES: usize = 32;
 /// Enough for two million segments.
@@ -54,22 +52,13 @@ pub(in crate::partition) fn save(dir: &PartitionDir, segments: &SegmentList) {
     }
 }
 
-/// Removes the file, if it exists, without syncing the directory.
-pub(super) fn remove(storage: &dyn Storage, directory: &Path) -> Result<()> {
-    let path = directory.join(FILE_NAME);
-    match storage.remove(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("remove", path, error)),
-        _ => Ok(()),
-    }
-}
-
 fn is_enabled(dir: &PartitionDir, segments: &SegmentList) -> bool {
     // Without a manifest there are no retractions. And a lookup must not skip a segment that has lost data.
     segments.len() >= MIN_SEGMENTS && dir.manifest.is_some() && dir.corruption.findings().ranges.is_empty()
 }
 
 fn read(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
-    let content = framed::read_framed(&*dir.storage, &dir.join(FILE_NAME), VERSION, MAX_FILE_BYTES)?;
+    let content = framed::read_framed(&*dir.storage, &dir.join(TIMESTAMPS_FILE), VERSION, MAX_FILE_BYTES)?;
     for mut entry in content.unwrap_or_default().chunks_exact(ENTRY_BYTES) {
         let base_offset = Offset(entry.get_u64());
         let size = entry.get_u64();
@@ -101,8 +90,8 @@ fn write(dir: &PartitionDir, segments: &SegmentList) -> Result<()> {
         }
     }
     // The checksum detects a torn write, so the file needs no sync.
-    dir.remove(FILE_NAME)?;
-    let path = dir.join(FILE_NAME);
+    dir.remove(TIMESTAMPS_FILE)?;
+    let path = dir.join(TIMESTAMPS_FILE);
     let file = dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
     file.write(0, &[IoSlice::new(&framed::frame(VERSION, &content))]).map_err(|error| Error::io("write", &path, error))
 }

@@ -216,6 +216,11 @@ impl FetchData {
         self.batches.iter().zip(aborted).filter(|(_, is_aborted)| !is_aborted).map(|(batch, _)| batch)
     }
 
+    /// Returns the batches that [`Self::records`] reads.
+    pub(super) fn visible_batches(&self) -> VisibleBatches<'_> {
+        VisibleBatches { batches: self.batches.iter(), aborted: self.aborted.iter() }
+    }
+
     /// Iterates over [`Self::records`].
     pub fn iter(&self) -> FetchedRecords<'_> {
         self.records()
@@ -224,8 +229,7 @@ impl FetchData {
     /// Iterates over the records from the requested offset onwards. Skips control records and, under
     /// [`IsolationLevel::ReadCommitted`], aborted records.
     pub fn records(&self) -> FetchedRecords<'_> {
-        let visible = VisibleBatches { batches: self.batches.iter(), aborted: self.aborted.iter() };
-        FetchedRecords { visible, current: Records::empty(), fetch_offset: self.fetch_offset }
+        FetchedRecords { visible: self.visible_batches(), current: Records::empty(), fetch_offset: self.fetch_offset }
     }
 }
 
@@ -332,13 +336,14 @@ impl FetchSplitter {
 }
 
 #[derive(Clone, Debug)]
-struct VisibleBatches<'a> {
+pub(super) struct VisibleBatches<'a> {
     batches: BatchIter<'a>,
     aborted: std::slice::Iter<'a, bool>,
 }
 
 impl<'a> VisibleBatches<'a> {
-    fn next(&mut self) -> Option<Batch<'a>> {
+    #[inline]
+    pub(super) fn next(&mut self) -> Option<Batch<'a>> {
         loop {
             let batch = self.batches.next()?;
             let aborted = self.aborted.next().copied().unwrap_or_default();

@@ -8,7 +8,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use super::fetch::{FetchData, ReadOptions, read_view};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
-use crate::partition::published::{LogOffsets, LogSegments};
+use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
 use crate::record::OwnedRecord;
 use crate::types::Offset;
 
@@ -45,19 +45,18 @@ impl Partition {
     /// mistaken for one that was never written. Fails like [`Partition::read`] if the batch is unreadable or the
     /// partition can no longer be used.
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
-        let fetched = self.with_view(|view, offsets| {
+        self.with_view(|view, offsets| {
             // During `reset_to`, the log end offset can be below the log start offset.
             let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
             if is_beyond_log {
                 return Ok(None);
             }
-            let fetched = self.read_below(view, offsets, offset..offsets.log_end, 0)?;
-            Ok(Some(fetched))
-        })?;
-        let Some(fetched) = fetched else { return Ok(None) };
-        let mut found = None;
-        for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
-        Ok(found)
+            let options = ReadOptions::new().max_bytes(0).up_to(ReadLimit::LogEnd);
+            let fetched = read_view(self.name(), view, offsets, offset, options)?;
+            let mut found = None;
+            for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
+            Ok(found)
+        })
     }
 
     /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
@@ -172,10 +171,9 @@ impl Partition {
 
 /// Passes the visible records of `fetched` whose offsets are in `range` to `visit`.
 fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl FnMut(OwnedRecord)) {
-    for batch in fetched.non_aborted_batches() {
-        if !batch.header().is_control() {
-            batch.for_each_owned_record(range, &mut visit);
-        }
+    let mut batches = fetched.visible_batches();
+    while let Some(batch) = batches.next() {
+        batch.for_each_owned_record(range, &mut visit);
     }
 }
 

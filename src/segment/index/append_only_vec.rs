@@ -56,15 +56,39 @@ impl<const WORDS: usize> AppendOnlyVec<WORDS> {
             return None;
         }
         let (chunk, index_in_chunk) = locate(index);
-        let words = self.chunks.get(chunk)?.get()?;
-        let first_word = index_in_chunk * WORDS;
-        Some(std::array::from_fn(|i| words[first_word + i].load(Ordering::Relaxed)))
+        Some(load(&self.chunk_entries(chunk)?[index_in_chunk]))
+    }
+
+    /// Returns the last published entry that satisfies `predicate`, which must hold for a prefix of the entries.
+    pub(crate) fn find_last(&self, predicate: impl Fn([u64; WORDS]) -> bool) -> Option<[u64; WORDS]> {
+        let (last_chunk, last_index) = locate(self.len().checked_sub(1)?);
+        for chunk in (0..=last_chunk).rev() {
+            let mut entries = self.chunk_entries(chunk)?;
+            if chunk == last_chunk {
+                entries = &entries[..=last_index];
+            }
+            if predicate(load(&entries[0])) {
+                let count = entries.partition_point(|entry| predicate(load(entry)));
+                return entries[..count].last().map(load);
+            }
+        }
+        None
+    }
+
+    fn chunk_entries(&self, chunk: usize) -> Option<&[[AtomicU64; WORDS]]> {
+        let (entries, _) = self.chunks.get(chunk)?.get()?.as_chunks();
+        Some(entries)
     }
 
     fn allocate_chunk(chunk: usize) -> Box<[AtomicU64]> {
         let entries = FIRST_CHUNK_LEN << chunk;
         (0..entries * WORDS).map(|_| AtomicU64::new(0)).collect()
     }
+}
+
+#[inline]
+fn load<const WORDS: usize>(entry: &[AtomicU64; WORDS]) -> [u64; WORDS] {
+    std::array::from_fn(|i| entry[i].load(Ordering::Relaxed))
 }
 
 /// Returns the chunk that holds entry `index`, and the entry's index within that chunk.

@@ -97,6 +97,9 @@ impl IndexCache {
 
     /// Returns the offset index entry from which to scan for `offset`.
     pub(crate) fn lookup(&self, log: &LogFile, validator: &BatchValidator<'_>, offset: Offset) -> Result<IndexEntry> {
+        if let Some(offset_index) = self.indexes.load().offset_index_from(offset) {
+            return Ok(offset_index.lookup(offset));
+        }
         Ok(self.offset_index_from(log, validator, offset)?.lookup(offset))
     }
 

@@ -89,6 +89,7 @@ impl TableEntry for RawEntry {
         out.extend_from_slice(&self.position.to_be_bytes());
     }
 
+    #[inline]
     fn parse(bytes: &[u8]) -> Self {
         Self { offset: i32::from_be_bytes(read_field(bytes, 0)), position: i32::from_be_bytes(read_field(bytes, 4)) }
     }
@@ -178,8 +179,9 @@ impl OffsetIndex {
     #[must_use]
     pub fn lookup(&self, offset: Offset) -> IndexEntry {
         let base_offset = self.0.base_offset();
-        let entry = self.0.find_last(|entry| entry.key(base_offset) <= offset);
-        entry.unwrap_or(IndexEntry { offset: base_offset, position: 0 })
+        let start = IndexEntry { offset: base_offset, position: 0 };
+        let Some(distance) = offset.0.checked_sub(base_offset.0) else { return start };
+        self.0.find_last(|entry| u64::from(entry.offset.cast_unsigned()) <= distance).unwrap_or(start)
     }
 
     pub(crate) fn first_after_position(&self, position: u64) -> Option<IndexEntry> {

@@ -8,6 +8,7 @@
 //! A single writer appends entries and writes them in 4 KiB blocks, without syncing. Readers search without locking.
 //! Once all entries are written, [`IndexTable::to_file_only`] gives a replacement that holds none in memory.
 
+use std::hint::select_unpredictable;
 use std::io::{self, IoSlice};
 use std::marker::PhantomData;
 use std::path::PathBuf;
@@ -91,8 +92,8 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
 
     /// Binary-searches for the last entry that satisfies `predicate`, which must hold for a prefix of the entries.
     pub(crate) fn find_last(&self, predicate: impl Fn(&E) -> bool) -> io::Result<Option<E>> {
-        match search(self.memory.len(), |i| self.get_in_memory(i), &predicate) {
-            Some(entry) => Ok(Some(entry)),
+        match self.memory.find_last(|words| predicate(&Self::decode_words(words))) {
+            Some(words) => Ok(Some(Self::decode_words(words))),
             None => self.find_last_on_disk(predicate),
         }
     }
@@ -113,7 +114,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         }
         // Parsing the whole block would take longer than reading the batch that the caller is looking for.
         let block = self.read_bytes(low, high - low)?;
-        let entry_at = |i| block.chunks_exact(E::BYTES).nth(i).map(E::parse);
+        let entry_at = |i: usize| E::parse(&block[i * E::BYTES..][..E::BYTES]);
         Ok(search(high - low, entry_at, predicate))
     }
 
@@ -228,22 +229,26 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
     }
 }
 
-/// Returns the `N` bytes of an encoded entry that start at byte `start`. Missing bytes read as zero.
+/// Returns the `N` bytes of an encoded entry that start at byte `start`. A missing field reads as zero.
 #[inline]
 pub(crate) fn read_field<const N: usize>(entry: &[u8], start: usize) -> [u8; N] {
-    std::array::from_fn(|i| entry.get(start + i).copied().unwrap_or(0))
+    match entry.get(start..).unwrap_or_default().first_chunk() {
+        Some(field) => *field,
+        None => [0; N],
+    }
 }
 
 /// Returns the last of `len` sorted entries that satisfies `predicate`.
-fn search<E>(len: usize, entry_at: impl Fn(usize) -> Option<E>, predicate: impl Fn(&E) -> bool) -> Option<E> {
-    let mut low = 0;
-    let mut high = len;
-    while low < high {
-        let middle = usize::midpoint(low, high);
-        match entry_at(middle) {
-            Some(entry) if predicate(&entry) => low = middle + 1,
-            _ => high = middle,
-        }
+fn search<E>(mut len: usize, entry_at: impl Fn(usize) -> E, predicate: impl Fn(&E) -> bool) -> Option<E> {
+    if len == 0 {
+        return None;
     }
-    entry_at(low.checked_sub(1)?)
+    let mut low = 0;
+    while len > 1 {
+        let middle = low + len / 2;
+        low = select_unpredictable(predicate(&entry_at(middle)), middle, low);
+        len -= len / 2;
+    }
+    let entry = entry_at(low);
+    if predicate(&entry) { Some(entry) } else { None }
 }

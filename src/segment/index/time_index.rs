@@ -67,6 +67,7 @@ impl TableEntry for RawEntry {
         out.extend_from_slice(&self.offset.to_be_bytes());
     }
 
+    #[inline]
     fn parse(bytes: &[u8]) -> Self {
         Self { timestamp: i64::from_be_bytes(read_field(bytes, 0)), offset: i32::from_be_bytes(read_field(bytes, 8)) }
     }

@@ -59,7 +59,7 @@ fn timestamp_lookup_finds_records_appended_after_a_truncation() {
     assert_eq!(partition.offset_for_timestamp(Timestamp(100)).unwrap().unwrap().offset, Offset(5));
 }
 
-const TIMESTAMP_CACHE: &str = "wal-0/timestamps.taffrail";
+const TIMESTAMP_CACHE: &str = "data/wal-0/timestamps.taffrail";
 
 /// Returns a storage with a closed partition that has enough segments to cache their timestamps.
 fn storage_with_timestamp_cache() -> MemoryStorage {
@@ -102,7 +102,7 @@ fn missing_or_corrupt_timestamp_cache_is_rebuilt() {
 
 #[test]
 fn outdated_timestamp_cache_does_not_hide_a_rewritten_segment() {
-    const SEGMENT: &str = "wal-0/00000000000000000039.log";
+    const SEGMENT: &str = "data/wal-0/00000000000000000039.log";
     let storage = storage_with_timestamp_cache();
     let outdated = storage.contents(TIMESTAMP_CACHE).unwrap();
     let size = storage.contents(SEGMENT).unwrap().len();
