@@ -5,6 +5,7 @@
 #[cfg(feature = "async")]
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::buffer_pool::{Buffer, Reservation};
 use super::builder::BufferFullPolicy;
@@ -19,6 +20,10 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::util::sync::{self, Signal};
 
+/// In a cluster, the longest time that an open batch waits for the batches in flight. Kafka's producers always wait this
+/// long by default.
+const BUSY_LINGER: Duration = Duration::from_millis(5);
+
 pub(super) struct RecordAccumulator {
     pub(super) context: Arc<ProducerContext>,
     pub(super) linger_queue: Arc<LingerQueue<PartitionQueue>>,
@@ -29,7 +34,8 @@ pub(super) struct RecordAccumulator {
 
 impl RecordAccumulator {
     pub(super) fn new(context: &Arc<ProducerContext>) -> Arc<Self> {
-        let linger_queue = Arc::new(LingerQueue::new(context.config.linger));
+        let busy_linger = if context.sends_in_background() { BUSY_LINGER } else { Duration::ZERO };
+        let linger_queue = Arc::new(LingerQueue::new(context.config.linger, busy_linger));
         let accumulator = Arc::new(Self {
             context: Arc::clone(context),
             linger_queue,
@@ -164,6 +170,22 @@ impl RecordAccumulator {
         }
     }
 
+    fn flush_expired(&self, now: ClockReading) {
+        for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
+            // An async producer appends on its own thread, because the timer thread must stay free to time out sends
+            // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
+            if self.context.is_async() {
+                self.linger_queue.mark_in_flight(batch_id);
+            }
+            self.context.run_blocking(move || {
+                if let Err(error) = queue.flush_expired(batch_id) {
+                    queue.log_failure(&error);
+                }
+            });
+        }
+        self.linger_queue.refresh_deadline();
+    }
+
     /// Appends all open batches without waiting for a sync.
     pub(super) fn flush_open_batches(&self) {
         for queue in self.linger_queue.open_queues() {
@@ -233,19 +255,12 @@ impl ScheduledTask for RecordAccumulator {
     }
 
     fn run(&self, now: ClockReading) {
-        for (batch_id, queue) in self.linger_queue.expired(now.monotonic) {
-            // An async producer appends on its own thread, because the timer thread must stay free to time out sends
-            // that wait for memory. Mark the batch now, so that it does not expire again meanwhile.
-            if self.context.is_async() {
-                self.linger_queue.mark_in_flight(batch_id);
-            }
-            self.context.run_blocking(move || {
-                if let Err(error) = queue.flush_expired(batch_id) {
-                    queue.log_failure(&error);
-                }
-            });
+        if self.context.sends_in_background() {
+            // Otherwise, another thread could send a request as soon as it has its first batch.
+            self.context.node.scheduler().executor().call_then_poll_tasks(|| self.flush_expired(now));
+        } else {
+            self.flush_expired(now);
         }
-        self.linger_queue.refresh_deadline();
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {

@@ -74,7 +74,6 @@ impl BufferPool {
     }
 
     /// Returns the total capacity of the buffers in use.
-    #[cfg(any(test, feature = "async"))]
     pub(super) fn used(&self) -> usize {
         self.state.lock().used
     }

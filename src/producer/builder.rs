@@ -61,6 +61,8 @@ pub(super) struct ProducerConfig {
     pub(super) linger: Duration,
     pub(super) delivery_timeout: Duration,
     pub(super) batch_size: usize,
+    /// Whether the application has chosen `batch_size`. Batches then never grow beyond it.
+    pub(super) is_batch_size_fixed: bool,
     pub(super) buffer_memory: usize,
     pub(super) max_unsynced_bytes: usize,
     pub(super) buffer_full_policy: BufferFullPolicy,
@@ -78,6 +80,7 @@ impl ProducerBuilder {
             linger: Duration::ZERO,
             delivery_timeout: Duration::from_secs(120),
             batch_size: 16 << 10,
+            is_batch_size_fixed: false,
             buffer_memory: 32 << 20,
             max_unsynced_bytes: 2 << 20,
             buffer_full_policy: BufferFullPolicy::default(),
@@ -122,8 +125,11 @@ impl ProducerBuilder {
     ///
     /// With 0, a batch collects records until the log's background thread is free to append it. If
     /// [`LogBuilder::background_threads`](crate::LogBuilder::background_threads) is disabled, the next
-    /// [`Log::tick`](crate::Log::tick) appends it. In a cluster, a batch also stays open while an earlier one for its
-    /// partition is waiting to be sent.
+    /// [`Log::tick`](crate::Log::tick) appends it.
+    ///
+    /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
+    /// with the load. It also stays open while an earlier one for its partition is waiting to be sent, or is
+    /// unacknowledged while more than half of the buffer memory is in use.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
@@ -142,11 +148,15 @@ impl ProducerBuilder {
 
     /// Sets the maximum uncompressed batch size in bytes, including the header (Kafka: `batch.size`). Default: 16,384.
     ///
+    /// In a cluster, the default adapts to the load. A partition's batch size doubles while its batches fill up, to at
+    /// most 256 KiB or half its share of the [buffer memory](Self::buffer_memory). Setting a size turns that off.
+    ///
     /// A larger record gets a batch of its own. The topic's limits on batch size and decompressed size take precedence
     /// if they are lower.
     #[doc(alias = "batch.size")]
     pub fn batch_size(mut self, bytes: usize) -> Self {
         self.config.batch_size = bytes;
+        self.config.is_batch_size_fixed = true;
         self
     }
 

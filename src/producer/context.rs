@@ -81,6 +81,13 @@ impl ProducerContext {
         })
     }
 
+    /// Tells the scheduler that the deadline of the linger queue has become earlier.
+    pub(super) fn activate_linger_task(&self) {
+        if let Some(task) = self.linger_task.get() {
+            self.node.scheduler().activate(task);
+        }
+    }
+
     /// Returns the thread that appends an async producer's batches, or `None` if the producer is not async.
     #[inline]
     pub(super) fn append_thread(&self) -> Option<&ClientThread<()>> {

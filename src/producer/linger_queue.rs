@@ -4,12 +4,15 @@
 //! result. Closing the producer flushes open batches and waits for those in flight. All batches have the same linger
 //! time, so the oldest expires first.
 //!
+//! In a cluster, a request costs much more than a batch. While batches are in flight, the deadline is therefore postponed
+//! to the *busy linger time*, so that the batches that are opened meanwhile share their requests.
+//!
 //! Invariants:
 //!
 //! - No batch is inserted after the queue is closed.
 //! - A batch stays in the queue until it has a result.
-//! - [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may be earlier until
-//!   [`LingerQueue::refresh_deadline`] runs, because removing a batch does not notify the scheduler.
+//! - Unless it is postponed, [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may be
+//!   earlier until [`LingerQueue::refresh_deadline`] runs.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ pub(super) struct BatchId {
 #[derive(Debug)]
 pub(super) struct LingerQueue<Q> {
     linger: Duration,
+    busy_linger: Duration,
     /// The next linger expiry in [`MonotonicTime`] nanoseconds, or [`NO_DEADLINE`].
     deadline: AtomicU64,
     is_closed: AtomicBool,
@@ -47,10 +51,11 @@ struct State<Q> {
 }
 
 impl<Q> LingerQueue<Q> {
-    pub(super) fn new(linger: Duration) -> Self {
+    pub(super) fn new(linger: Duration, busy_linger: Duration) -> Self {
         let state = State { open: SortedMap::new(), in_flight: SortedMap::new(), next_id: 0 };
         Self {
             linger,
+            busy_linger: busy_linger.max(linger),
             deadline: AtomicU64::new(NO_DEADLINE),
             is_closed: AtomicBool::new(false),
             state: Mutex::new(state),
@@ -79,12 +84,24 @@ impl<Q> LingerQueue<Q> {
         let batch_id = BatchId { opened_at: now, counter: state.next_id };
         state.next_id += 1;
         state.open.insert(batch_id, Arc::clone(queue));
-        let deadline = self.expiry(batch_id).0;
+        let is_earlier = self.lower_deadline(&state);
+        Some((batch_id, is_earlier))
+    }
+
+    /// Updates the deadline if it has become earlier, and returns `true` in that case.
+    fn lower_deadline(&self, state: &State<Q>) -> bool {
+        let deadline = self.compute_deadline(state);
         let is_earlier = deadline < self.deadline.load(Ordering::Relaxed);
         if is_earlier {
             self.deadline.store(deadline, Ordering::Release);
         }
-        Some((batch_id, is_earlier))
+        is_earlier
+    }
+
+    fn compute_deadline(&self, state: &State<Q>) -> u64 {
+        let Some((oldest, _)) = state.open.first_key_value() else { return NO_DEADLINE };
+        let linger = if state.in_flight.is_empty() { self.linger } else { self.busy_linger };
+        oldest.opened_at.after(linger).0
     }
 
     /// Returns the time at which a batch's linger time expires.
@@ -100,16 +117,18 @@ impl<Q> LingerQueue<Q> {
         }
     }
 
-    /// Removes a batch that has completed or stayed empty.
-    pub(super) fn remove(&self, batch_id: BatchId) {
+    /// Removes a batch that has completed or stayed empty. Returns whether the deadline moved earlier.
+    pub(super) fn remove(&self, batch_id: BatchId) -> bool {
         let mut state = self.state.lock();
         let mut removed = state.in_flight.remove(&batch_id);
         if removed.is_none() {
             removed = state.open.remove(&batch_id);
         }
+        let is_earlier = self.lower_deadline(&state);
         // This may be the last reference to the partition queue, so drop it outside the lock.
         drop(state);
         drop(removed);
+        is_earlier
     }
 
     /// Returns the oldest open batch, skipping those up to and including `after`.
@@ -146,11 +165,7 @@ impl<Q> LingerQueue<Q> {
     /// Recomputes the deadline from the oldest open batch.
     pub(super) fn refresh_deadline(&self) {
         let state = self.state.lock();
-        let deadline = match state.open.first_key_value() {
-            Some((oldest, _)) => self.expiry(*oldest).0,
-            None => NO_DEADLINE,
-        };
-        self.deadline.store(deadline, Ordering::Release);
+        self.deadline.store(self.compute_deadline(&state), Ordering::Release);
     }
 
     /// Rejects further batches, and returns the partition queues that have an open or in-flight batch.

@@ -37,6 +37,7 @@ mod accumulator;
 mod async_producer;
 #[cfg(feature = "async")]
 mod async_transaction;
+mod batch_size;
 mod buffer_pool;
 mod builder;
 mod context;
@@ -426,7 +427,11 @@ impl Producer {
                     context.sync_backlog.sync_excess(context.config.max_unsynced_bytes);
                 }
                 // The partition has no open batch. The next push opens one with this buffer.
-                let batch_size = queue.batch_size(route.compression);
+                let mut batch_size = queue.batch_size(route.compression);
+                if reservation.is_some() {
+                    // A reservation covers only the initial batch size.
+                    batch_size = batch_size.min(context.config.batch_size);
+                }
                 let bytes = record.batch_size_bytes();
                 let new_buffer = accumulator.allocate_buffer(bytes, batch_size, policy, reservation.take())?;
                 buffer = Some(new_buffer);

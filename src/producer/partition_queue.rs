@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::batch_size::BatchSize;
 use super::buffer_pool::Buffer;
 use super::context::ProducerContext;
 use super::linger_queue::{BatchId, LingerQueue};
@@ -50,6 +51,7 @@ pub(super) struct PartitionQueue {
     topic: Arc<str>,
     index: u32,
     limits: BatchLimits,
+    batch_size: BatchSize,
     batches: Mutex<UnsentBatches>,
     sender: Sender,
 }
@@ -66,8 +68,8 @@ enum Sender {
     Standalone(StandaloneSender),
     Cluster {
         sender: Arc<dyn PartitionSender>,
-        /// The send lock. It holds the task of a *deferred flush*, if any, which flushes an expired open batch once no
-        /// earlier batch is waiting to be sent.
+        /// The send lock. It holds the task of a *deferred flush*, if any, which flushes an expired open batch once the
+        /// partition is no longer congested.
         send_lock: Mutex<Option<Task<()>>>,
     },
 }
@@ -126,6 +128,7 @@ impl PartitionQueue {
             topic: Arc::clone(&topic.name),
             index,
             limits,
+            batch_size: BatchSize::new(&context.config, topic.partition_count()),
             batches: Mutex::default(),
             sender,
         })
@@ -147,7 +150,7 @@ impl PartitionQueue {
             limit = limit.min(self.max_compressible_bytes());
         }
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        self.context.config.batch_size.min(limit)
+        self.batch_size.get().min(limit)
     }
 
     /// Returns the uncompressed size of the largest batch that readers will decompress.
@@ -239,8 +242,8 @@ impl PartitionQueue {
         let Some((id, is_earliest_deadline)) = self.linger_queue.insert(now, self) else {
             return Err(self.context.closed_error());
         };
-        if is_earliest_deadline && let Some(task) = self.context.linger_task.get() {
-            self.context.node.scheduler().activate(task);
+        if is_earliest_deadline {
+            self.context.activate_linger_task();
         }
         // Threads waiting for memory can flush the new batch to reclaim its buffer.
         self.context.buffer_pool.notify();
@@ -322,12 +325,12 @@ impl PartitionQueue {
         Some(result)
     }
 
-    /// Flushes a batch whose linger time has expired. While earlier batches are waiting to be sent, the batch stays
+    /// Flushes a batch whose linger time has expired. While the partition is congested, the batch stays
     /// open instead, so that the buffer memory does not fill up with nearly empty batches.
     pub(super) fn flush_expired(self: &Arc<Self>, batch_id: BatchId) -> Result<()> {
         let Sender::Cluster { sender, send_lock } = &self.sender else { return self.flush_batch(Some(batch_id)) };
         let mut deferred_flush = send_lock.lock();
-        let should_defer = sender.has_backlog() && self.batches.lock().is_only_open_batch(batch_id);
+        let should_defer = self.is_congested(&**sender) && self.batches.lock().is_only_open_batch(batch_id);
         let result = if should_defer {
             self.linger_queue.mark_in_flight(batch_id);
             *deferred_flush = Some(self.spawn_deferred_flush(sender, batch_id));
@@ -340,12 +343,21 @@ impl PartitionQueue {
         result
     }
 
-    /// Spawns a task that flushes a batch once no earlier batch is waiting to be sent.
+    /// Returns `true` if earlier batches are waiting to be sent, or are in flight while memory is running out.
+    fn is_congested(&self, sender: &dyn PartitionSender) -> bool {
+        if sender.is_idle() {
+            return false;
+        }
+        let pool = &self.context.buffer_pool;
+        sender.has_backlog() || pool.used() > pool.limit() / 2
+    }
+
+    /// Spawns a task that flushes a batch once the partition is no longer congested.
     fn spawn_deferred_flush(self: &Arc<Self>, sender: &Arc<dyn PartitionSender>, batch_id: BatchId) -> Task<()> {
         let queue = Arc::clone(self);
         let sender = Arc::clone(sender);
         self.context.node.scheduler().executor().spawn(async move {
-            sender.progressed().until_true(|| !sender.has_backlog()).await;
+            sender.progressed().until_true(|| !queue.is_congested(&*sender)).await;
             // A failure is reported through the batch's deliveries.
             let _ = queue.flush_batch(Some(batch_id));
         })
@@ -425,6 +437,7 @@ impl PartitionQueue {
     fn send_batch(&self, sender: &Arc<dyn PartitionSender>, batch: ProducerBatch) -> Result<()> {
         let ProducerBatch { mut buffer, completion, compression, filled_by_one_record } = batch;
         self.linger_queue.mark_in_flight(completion.id);
+        self.batch_size.adapt(buffer.builder.size_bytes());
         if compression != Compression::None {
             buffer.attach_compression_buffer();
             let size_check = self
@@ -603,7 +616,10 @@ impl BatchCompletion {
         if self.queue.context.thread.get().is_some() && !self.callbacks.lock().is_empty() {
             self.submit_callbacks();
         }
-        self.queue.linger_queue.remove(self.id);
+        let is_deadline_earlier = self.queue.linger_queue.remove(self.id);
+        if is_deadline_earlier {
+            self.queue.context.activate_linger_task();
+        }
     }
 
     /// Completes the batch with the final result from the cluster sender.

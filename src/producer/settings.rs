@@ -17,6 +17,7 @@ const SETTERS: &[Setter<ProducerConfig>] = &[
     ("linger.ms", |config, text| set(&mut config.linger, parse_duration(text))),
     ("delivery.timeout.ms", |config, text| set(&mut config.delivery_timeout, parse_duration(text))),
     ("batch.size", |config, text| {
+        config.is_batch_size_fixed = true;
         // In Kafka, 0 puts every record in a batch of its own. Here 0 is invalid, but 1 has the same effect.
         set(&mut config.batch_size, parse_number(text, "bytes").map(|bytes: usize| bytes.max(1)))
     }),

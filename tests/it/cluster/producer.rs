@@ -352,7 +352,8 @@ fn memory_is_bounded_while_the_leader_is_down() {
     cluster.kill(leader);
     let value = "v".repeat(100);
     let send_slowly = |_| {
-        cluster.run_for(Duration::from_millis(2));
+        // This is longer than a batch waits for the batches in flight.
+        cluster.run_for(Duration::from_millis(6));
         producer.try_send(TOPIC, Record::new(&value)).ok()
     };
     let deliveries: Vec<_> = (0..200).map_while(send_slowly).collect();
@@ -363,6 +364,43 @@ fn memory_is_bounded_while_the_leader_is_down() {
     cluster.run_until("all are acknowledged", || deliveries.iter().all(|delivery| delivery.try_wait().is_some()));
     assert_eq!(offsets(deliveries), (0..66).collect::<Vec<_>>());
     assert_eq!(produce(&producer, &"v".repeat(3000)), (66..3066).collect::<Vec<_>>());
+}
+
+#[test]
+fn open_batch_waits_only_briefly_for_a_stalled_batch() {
+    let (cluster, [leader, follower, _]) = start();
+    let producer = cluster.log(leader).producer().open().unwrap();
+    produce(&producer, "a");
+    cluster.pause(follower);
+    let stored_after = |millis| {
+        cluster.run_for(Duration::from_millis(millis));
+        cluster.values(leader, TOPIC, 0).concat()
+    };
+    send(&producer, "b");
+    assert_eq!(stored_after(1), "ab");
+    send(&producer, "c");
+    assert_eq!(stored_after(4), "ab");
+    assert_eq!(stored_after(2), "abc");
+}
+
+#[test]
+fn only_the_default_batch_size_grows() {
+    let value = "v".repeat(5000);
+    // The first five batches of 16, 32, 64, 128 and 256 KiB hold 3, 6, 13, 26 and 52 records.
+    for (is_default, records_in_flight) in [(true, 100), (false, 15)] {
+        let (cluster, [leader, follower, _]) = start();
+        let mut builder = cluster.log(leader).producer();
+        if !is_default {
+            builder = builder.batch_size(16 << 10);
+        }
+        let producer = builder.open().unwrap();
+        produce(&producer, "a");
+        cluster.pause(follower);
+        for _ in 0..120 {
+            send(&producer, &value);
+        }
+        assert_eq!(cluster.values(leader, TOPIC, 0).len(), 1 + records_in_flight);
+    }
 }
 
 #[test]
