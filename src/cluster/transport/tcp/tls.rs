@@ -1,7 +1,7 @@
 //! Mutual TLS, with the node id in the certificate.
 
 use std::fmt;
-use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
@@ -13,6 +13,9 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
 use crate::types::NodeId;
+
+/// The most encrypted bytes that one system call reads or writes.
+const SOCKET_BUFFER_BYTES: usize = 128 << 10;
 
 /// The certificates and private key of one node, for [`TcpTransportBuilder::tls`](super::TcpTransportBuilder::tls).
 ///
@@ -97,14 +100,16 @@ impl TlsConfig {
 
     /// Starts a session as the client of `destination`, or as the server if that is `None`.
     pub(super) fn wrap(&self, socket: Arc<TcpStream>, destination: Option<NodeId>) -> io::Result<TlsStream> {
-        let session = if let Some(node) = destination {
+        let mut session = if let Some(node) = destination {
             let client = ClientConnection::new(Arc::clone(&self.client), name_of(node)?);
             rustls::Connection::Client(client.map_err(io::Error::other)?)
         } else {
             let server = ServerConnection::new(Arc::clone(&self.server));
             rustls::Connection::Server(server.map_err(io::Error::other)?)
         };
-        Ok(TlsStream { session, socket })
+        session.set_buffer_limit(Some(SOCKET_BUFFER_BYTES));
+        let input = BufReader::with_capacity(SOCKET_BUFFER_BYTES, SharedSocket(Arc::clone(&socket)));
+        Ok(TlsStream { session, socket, input })
     }
 }
 
@@ -121,6 +126,16 @@ impl fmt::Debug for TlsConfig {
 pub(super) struct TlsStream {
     session: rustls::Connection,
     socket: Arc<TcpStream>,
+    /// The session reads only 4 KiB at a time, which would each take a system call.
+    input: BufReader<SharedSocket>,
+}
+
+struct SharedSocket(Arc<TcpStream>);
+
+impl Read for SharedSocket {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.as_ref().read(buffer)
+    }
 }
 
 impl TlsStream {
@@ -134,7 +149,7 @@ impl TlsStream {
 impl Read for TlsStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.session.wants_read() {
-            let received = self.session.read_tls(&mut &*self.socket)?;
+            let received = self.session.read_tls(&mut self.input)?;
             if received == 0 {
                 return Ok(0);
             }
