@@ -14,7 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["error"],
     &["util"],
     &["config", "clock"],
-    &["record", "storage", "log::runtime::spinner"],
+    &["record", "storage"],
     &["cluster::transport", "protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
     &["partition::journal"],
     &[

@@ -90,8 +90,14 @@ impl<'a> Decoder<'a> {
 
     /// Reads the next `N` bytes.
     pub(super) fn fixed<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let contiguous = self.input.take(N)?;
+        if let Some(bytes) = contiguous.first_chunk() {
+            return Ok(*bytes);
+        }
         let mut bytes = [0; N];
-        self.input.copy_to(&mut bytes)?;
+        let (head, rest) = bytes.split_at_mut(contiguous.len());
+        head.copy_from_slice(contiguous);
+        self.input.copy_to(rest)?;
         Ok(bytes)
     }
 

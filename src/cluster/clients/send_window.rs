@@ -170,6 +170,9 @@ impl SendWindow {
             batch.poll(cx);
         }
         self.process_ready_batches(now);
+        if self.batches.is_empty() {
+            return;
+        }
 
         let leader = match self.find_leader() {
             Ok(leader) => leader,

@@ -1,19 +1,18 @@
 //! Drives the [`SendWindow`] of one partition of a cluster.
 //!
 //! The thread that closes a batch sends it immediately if the window allows it. A background task handles responses,
-//! retries and queued batches. The task exists only while there are batches, and continues after the producer is
-//! dropped.
+//! retries and queued batches. The task starts with the first batch, and ends when the sender is dropped. Unfinished
+//! batches keep the sender alive, even after the producer is dropped.
 
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use super::send_window::{SendContext, SendWindow};
 use crate::clock::MonotonicTime;
 use crate::error::Error;
 use crate::log::produce::{BatchSender, ClosedBatch, PartitionSender};
-use crate::log::runtime::executor::{BoxFuture, current_waker};
+use crate::log::runtime::executor::{BoxFuture, LazyTimer, Task, current_waker};
 use crate::types::{TopicId, TopicPartition};
 use crate::util::sync::{Mutex, Notify};
 
@@ -25,15 +24,15 @@ struct ClusterSender {
 
 struct State {
     window: SendWindow,
-    /// The waker of the background task, or `None` if there is no task. Until the task is first polled, this holds a
-    /// no-op waker.
-    task_waker: Option<Waker>,
+    task: Option<Task<()>>,
+    /// Does nothing until the task is first polled.
+    task_waker: Waker,
 }
 
 impl BatchSender for SendContext {
     fn for_partition(self: Arc<Self>, topic_id: TopicId, partition: TopicPartition) -> Arc<dyn PartitionSender> {
         let window = SendWindow::new(&self, topic_id, partition);
-        let state = Mutex::new(State { window, task_waker: None });
+        let state = Mutex::new(State { window, task: None, task_waker: Waker::noop().clone() });
         Arc::new(ClusterSender { context: self, state, progressed: Notify::default() })
     }
 }
@@ -41,28 +40,22 @@ impl BatchSender for SendContext {
 impl PartitionSender for ClusterSender {
     fn send(self: Arc<Self>, batch: Box<dyn ClosedBatch>, deadline: MonotonicTime) {
         let mut state = self.state.lock();
-        let State { window, task_waker } = &mut *state;
+        let State { window, task, task_waker } = &mut *state;
         let previous_deadline = window.deadline();
         window.push(batch, deadline);
-        self.poll_window(window, task_waker.as_ref().unwrap_or(Waker::noop()));
-        if let Some(waker) = task_waker {
+        self.poll_window(window, task_waker);
+        if task.is_none() {
+            let run = Self::run(Arc::downgrade(&self), Arc::clone(&self.context));
+            *task = Some(self.context.executor.spawn(run));
+        } else if window.deadline() != previous_deadline {
             // The task must reset its timer.
-            if window.deadline() != previous_deadline {
-                waker.wake_by_ref();
-            }
-        } else if window.deadline().is_some() {
-            *task_waker = Some(Waker::noop().clone());
-            let task = Arc::clone(&self).run();
-            self.context.executor.spawn(task).detach();
+            task_waker.wake_by_ref();
         }
     }
 
     fn fail_all(&self, error: &Error) {
         let mut state = self.state.lock();
         state.window.fail_all(error);
-        if let Some(waker) = &state.task_waker {
-            waker.wake_by_ref();
-        }
         self.progressed.notify();
     }
 
@@ -89,24 +82,17 @@ impl ClusterSender {
         self.state.lock().window.completed_count()
     }
 
-    /// The background task. Polls the window until it has no batches left.
-    async fn run(self: Arc<Self>) {
-        let waker = current_waker().await;
-        let _subscription = self.context.topics.changed().subscribe(waker.clone());
-        self.state.lock().task_waker = Some(waker);
-        let mut timer = None;
+    /// The background task.
+    async fn run(sender: Weak<Self>, context: Arc<SendContext>) {
+        let _subscription = context.topics.changed().subscribe(current_waker().await);
+        let mut timer = LazyTimer::new(&context.executor);
         poll_fn(|cx| {
-            let mut state = self.state.lock();
-            self.poll_window(&mut state.window, cx.waker());
-            let Some(deadline) = state.window.deadline() else {
-                state.task_waker = None;
-                return Poll::Ready(());
-            };
-            // The timer is stored outside the closure, because it must outlive this poll to wake the task.
-            let sleep = timer.insert(self.context.executor.sleep_until(deadline));
-            let is_deadline_reached = Pin::new(sleep).poll(cx).is_ready();
-            if is_deadline_reached {
-                cx.waker().wake_by_ref();
+            let Some(sender) = sender.upgrade() else { return Poll::Ready(()) };
+            let mut state = sender.state.lock();
+            state.task_waker.clone_from(cx.waker());
+            sender.poll_window(&mut state.window, cx.waker());
+            if let Some(deadline) = state.window.deadline() {
+                timer.wake_by(deadline, cx);
             }
             Poll::Pending
         })

@@ -11,7 +11,6 @@ use std::any::Any;
 use std::future::poll_fn;
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -26,7 +25,7 @@ use crate::cluster::replication::{ActiveNodes, FetchDecision, IsrChange, IsrOutc
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
-use crate::log::runtime::executor::{Executor, current_waker};
+use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::sort::sort_by_key;
@@ -161,13 +160,10 @@ impl ClusterReplica {
         let waker = current_waker().await;
         self.waker.get_or_init(|| waker.clone());
         self.partition.set_observer(Box::new(move || waker.wake_by_ref()));
-        let mut timer = None;
+        let mut timer = LazyTimer::new(&self.executor);
         poll_fn(|context| {
-            timer = self.poll().map(|deadline| self.executor.sleep_until(deadline));
-            if let Some(timer) = &mut timer
-                && Pin::new(timer).poll(context).is_ready()
-            {
-                self.wake();
+            if let Some(deadline) = self.poll() {
+                timer.wake_by(deadline, context);
             }
             Poll::<()>::Pending
         })

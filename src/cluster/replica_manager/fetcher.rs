@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::fetch_sessions::MAX_RESPONSE_BYTES;
 use super::messages::{decode_response, encode_fetch, next_session_epoch};
+use super::partition_map::PartitionMap;
 use super::registry::Registry;
 use super::time_slice::TimeSlice;
-use crate::cluster::replica::{PartitionFetch, PartitionId, WorkQueue};
+use crate::cluster::replica::{PartitionFetch, WorkQueue};
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
 use crate::error::Result;
@@ -16,7 +17,6 @@ use crate::protocol::{
     group_by_topic,
 };
 use crate::types::NodeId;
-use crate::util::collections::SortedMap;
 
 /// Fetches all partitions that one other node leads, with one request in flight, like Kafka's `ReplicaFetcherThread`.
 pub(super) struct ReplicaFetcher {
@@ -36,7 +36,7 @@ struct Session {
     epoch: i32,
     node_epoch: Option<u64>,
     /// The latest fetch that was sent for each partition.
-    partitions: SortedMap<PartitionId, PartitionFetch>,
+    partitions: PartitionMap<PartitionFetch>,
 }
 
 impl ReplicaFetcher {
@@ -45,9 +45,7 @@ impl ReplicaFetcher {
             self.changed.ready().await;
             let mut session = Session { node_epoch: self.registry.node_epoch(), ..Session::default() };
             let result = self.run_session(&mut session).await;
-            for id in session.partitions.into_keys() {
-                self.changed.push(id);
-            }
+            session.partitions.for_each(|id, _| self.changed.push(id));
             if result.is_err() {
                 self.executor.sleep(self.config.retry_backoff).await;
             }
@@ -70,7 +68,7 @@ impl ReplicaFetcher {
                     slice.pause_if_expired().await;
                     let id = (topic.topic_id, data.partition_index);
                     if let Some(replica) = self.registry.get(id)
-                        && let Some(fetch) = session.partitions.get(&id)
+                        && let Some(fetch) = session.partitions.get(id)
                     {
                         replica.on_fetch_response(fetch, decode_response(data));
                     }
@@ -90,7 +88,7 @@ impl ReplicaFetcher {
                 let (topic_id, index) = id;
                 updated.push((topic_id, encode_fetch(index, &fetch)));
             } else {
-                let was_in_session = session.partitions.remove(&id).is_some();
+                let was_in_session = session.partitions.remove(id).is_some();
                 if was_in_session {
                     forgotten.push(id);
                 }

@@ -12,6 +12,7 @@
 mod fetch_sessions;
 mod fetcher;
 mod messages;
+mod partition_map;
 mod registry;
 mod repairer;
 mod reporter;

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use super::partition_map::PartitionMap;
 use crate::cluster::replica::{ClusterReplica, PartitionId};
 use crate::log::runtime::executor::Task;
-use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
 /// Looks up replicas by id. Fetch sessions and work queues store only ids, so they do not keep deleted partitions
 /// alive.
 #[derive(Default)]
 pub(super) struct Registry {
-    entries: Mutex<SortedMap<PartitionId, Entry>>,
+    entries: Mutex<PartitionMap<Entry>>,
     node_epoch: Mutex<Option<u64>>,
 }
 
@@ -27,19 +27,16 @@ impl Registry {
     }
 
     pub(super) fn remove(&self, id: PartitionId) {
-        self.entries.lock().remove(&id);
+        self.entries.lock().remove(id);
     }
 
     pub(super) fn get(&self, id: PartitionId) -> Option<Arc<ClusterReplica>> {
-        self.entries.lock().get(&id).map(|entry| Arc::clone(&entry.replica))
+        self.entries.lock().get(id).map(|entry| Arc::clone(&entry.replica))
     }
 
     pub(super) fn replicas(&self) -> Vec<Arc<ClusterReplica>> {
-        let entries = self.entries.lock();
-        let mut replicas = Vec::with_capacity(entries.len());
-        for entry in entries.values() {
-            replicas.push(Arc::clone(&entry.replica));
-        }
+        let mut replicas = Vec::new();
+        self.entries.lock().for_each(|_, entry| replicas.push(Arc::clone(&entry.replica)));
         replicas
     }
 

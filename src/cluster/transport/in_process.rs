@@ -7,8 +7,6 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Select, Sender};
 
 use super::{Frame, MAX_FRAME_BYTES, Transport};
-use crate::clock::SystemClock;
-use crate::log::runtime::spinner::Spinner;
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::{Mutex, ProcessLocal, RwLock};
@@ -61,7 +59,6 @@ impl InProcessNetwork {
             sender: ProcessLocal::new(Mutex::new(Some(sender))),
             receiver: ProcessLocal::new(receiver),
             queued_bytes,
-            spinner: Spinner::default(),
         }
     }
 
@@ -91,12 +88,11 @@ pub struct InProcessTransport {
     sender: ProcessLocal<Mutex<Option<Sender<ReceivedFrame>>>>,
     receiver: ProcessLocal<Receiver<ReceivedFrame>>,
     queued_bytes: Arc<AtomicUsize>,
-    spinner: Spinner,
 }
 
 impl InProcessTransport {
     fn wait_for_frame(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        if let Some(received) = self.spinner.spin(&SystemClock, || self.receiver.try_recv().ok()) {
+        if let Ok(received) = self.receiver.try_recv() {
             return Some(received);
         }
         // Use `Select`, because `recv_timeout` yields before it blocks, which takes milliseconds on a busy machine.

@@ -59,8 +59,7 @@ pub(crate) struct Executor {
 
 #[derive(Default)]
 struct Tasks {
-    /// A value is `None` while its task is being polled.
-    by_id: SortedMap<u64, Option<BoxFuture<'static, ()>>>,
+    by_id: SortedMap<u64, Arc<TaskCell>>,
     is_shut_down: bool,
 }
 
@@ -118,6 +117,11 @@ impl Executor {
         self.spawn_boxed(&self.queue, Box::pin(future))
     }
 
+    /// Queues a task that has no handle. This takes fewer allocations than [`Task::detach`].
+    pub(crate) fn spawn_detached(&self, future: BoxFuture<'static, ()>) {
+        self.insert(&self.queue, future);
+    }
+
     /// Like [`Self::spawn`], for a control task, which must continue while an ordinary task waits for the disk. It can
     /// run at the same time as an ordinary task. It must not access the disk, or lock a replica, partition or
     /// coordinator.
@@ -144,10 +148,12 @@ impl Executor {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut tasks = self.tasks.lock();
         if !tasks.is_shut_down {
-            tasks.by_id.insert(id, Some(future));
+            let state = Mutex::new(TaskState { future: Some(future), is_cancelled: false });
+            let task =
+                Arc::new(TaskCell { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false), state });
+            tasks.by_id.insert(id, Arc::clone(&task));
             drop(tasks);
-            let waker = Arc::new(TaskWaker { queue: Arc::downgrade(queue), id, is_queued: AtomicBool::new(false) });
-            waker.wake();
+            task.wake();
         }
         id
     }
@@ -227,24 +233,37 @@ impl Executor {
         let runner = self.queue.try_start();
         let output = wake_tasks();
         self.poll_control_tasks();
-        self.poll_ready_tasks(runner);
+        self.poll_ready_tasks(runner.as_ref());
         output
+    }
+
+    /// Repeats [`Self::call_then_poll_tasks`] until no task is ready, so that the work stays on this thread.
+    pub(crate) fn poll_tasks_until_idle(&self, wake_tasks: &mut dyn FnMut()) {
+        let runner = self.queue.try_start();
+        loop {
+            wake_tasks();
+            self.poll_control_tasks();
+            self.poll_ready_tasks(runner.as_ref());
+            if runner.is_none() || self.queue.state.lock().ready.is_empty() {
+                return;
+            }
+        }
     }
 
     fn poll_control_tasks(&self) {
         if let Some(queue) = self.control_queue.get()
             && queue.needs_runner()
         {
-            self.poll_ready_tasks(queue.try_start());
+            self.poll_ready_tasks(queue.try_start().as_ref());
         }
     }
 
     /// Polls the ready tasks of the runner's queue. Does nothing without a runner, because another thread then has it.
-    fn poll_ready_tasks(&self, runner: Option<Runner<'_>>) {
+    fn poll_ready_tasks(&self, runner: Option<&Runner<'_>>) {
         let Some(runner) = runner else { return };
         for _ in 0..MAX_POLLS_PER_RUN {
             let Some(task) = runner.pop() else { break };
-            self.poll_task(task);
+            self.poll_task(&task);
         }
     }
 
@@ -277,7 +296,9 @@ impl Executor {
     pub(crate) fn shut_down(&self) {
         let no_tasks = Tasks { by_id: SortedMap::new(), is_shut_down: true };
         let tasks = std::mem::replace(&mut *self.tasks.lock(), no_tasks);
-        drop(tasks);
+        for task in tasks.by_id.values() {
+            task.cancel();
+        }
         *self.blocking_jobs.lock() = None;
     }
 
@@ -302,32 +323,40 @@ impl Executor {
         }
     }
 
-    fn poll_task(&self, task: Arc<TaskWaker>) {
-        let id = task.id;
+    fn poll_task(&self, task: &Arc<TaskCell>) {
         // A thread that wakes an already queued task writes this flag, but does not lock the queue. A swap, unlike a
         // store, synchronizes with that write, so this poll sees the changes that the thread made before the wake.
         task.is_queued.swap(false, Ordering::AcqRel);
-        let future = self.tasks.lock().by_id.get_mut(&id).and_then(Option::take);
+        let future = task.state.lock().future.take();
         let Some(mut future) = future else { return };
         let poll = self.catch_panic(|| {
-            let waker = Waker::from(task);
+            let waker = Waker::from(Arc::clone(task));
             future.as_mut().poll(&mut Context::from_waker(&waker))
         });
-        // `tasks` is dropped before `future`. This matters because dropping `future` can cancel other tasks, which
-        // takes this lock.
-        let mut tasks = self.tasks.lock();
-        if poll == Some(Poll::Pending)
-            && let Some(slot) = tasks.by_id.get_mut(&id)
-        {
-            *slot = Some(future);
-        } else {
-            // The task has finished, has panicked, or was cancelled while it was being polled.
-            tasks.by_id.remove(&id);
+        if poll != Some(Poll::Pending) {
+            // The task has finished or panicked.
+            self.tasks.lock().by_id.remove(&task.id);
+            return;
+        }
+        // `state` is dropped before `future`, whose destructor can cancel tasks.
+        let mut state = task.state.lock();
+        if !state.is_cancelled {
+            state.future = Some(future);
         }
     }
 
     fn cancel(&self, id: u64) {
-        let _dropped_after_unlock = self.tasks.lock().by_id.remove(&id);
+        let task = self.tasks.lock().by_id.remove(&id);
+        if let Some(task) = task {
+            task.cancel();
+        }
+    }
+}
+
+impl Drop for Executor {
+    fn drop(&mut self) {
+        // A future that holds its own waker would otherwise never be freed.
+        self.shut_down();
     }
 }
 
@@ -463,6 +492,32 @@ impl Drop for Sleep<'_> {
     }
 }
 
+/// Wakes a task whose deadline changes with almost every poll. It can wake the task early, because it replaces its timer
+/// only if that would be too late.
+pub(crate) struct LazyTimer<'a> {
+    sleep: Sleep<'a>,
+}
+
+impl<'a> LazyTimer<'a> {
+    pub(crate) const fn new(executor: &'a Executor) -> Self {
+        Self { sleep: executor.sleep_until(MonotonicTime(0)) }
+    }
+
+    /// Wakes the task of `context` no later than `deadline`. All calls must come from the same task.
+    pub(crate) fn wake_by(&mut self, deadline: MonotonicTime, context: &mut Context<'_>) {
+        let executor = self.sleep.executor;
+        let is_pending = executor.now() < self.sleep.deadline;
+        if is_pending && self.sleep.deadline <= deadline {
+            return;
+        }
+        self.sleep = executor.sleep_until(deadline);
+        let poll = Pin::new(&mut self.sleep).poll(context);
+        if poll.is_ready() {
+            context.waker().wake_by_ref();
+        }
+    }
+}
+
 /// Returns the waker of the current task. A task keeps the same waker until it ends.
 pub(crate) async fn current_waker() -> Waker {
     poll_fn(|context| Poll::Ready(context.waker().clone())).await
@@ -558,13 +613,13 @@ struct RunQueue {
 
 #[derive(Default)]
 struct RunQueueState {
-    ready: VecDeque<Arc<TaskWaker>>,
+    ready: VecDeque<Arc<TaskCell>>,
     /// Whether a thread holds the `Runner` of this queue.
     has_runner: bool,
 }
 
 impl RunQueue {
-    fn push(&self, task: Arc<TaskWaker>) {
+    fn push(&self, task: Arc<TaskCell>) {
         let mut state = self.state.lock();
         let was_idle = state.ready.is_empty() && !state.has_runner;
         state.ready.push_back(task);
@@ -590,7 +645,7 @@ impl RunQueue {
 struct Runner<'a>(&'a RunQueue);
 
 impl Runner<'_> {
-    fn pop(&self) -> Option<Arc<TaskWaker>> {
+    fn pop(&self) -> Option<Arc<TaskCell>> {
         self.0.state.lock().ready.pop_front()
     }
 }
@@ -604,17 +659,40 @@ impl Drop for Runner<'_> {
     }
 }
 
-struct TaskWaker {
+/// A task, which is also its own waker.
+struct TaskCell {
     queue: Weak<RunQueue>,
     id: u64,
     is_queued: AtomicBool,
+    state: Mutex<TaskState>,
 }
 
-impl Wake for TaskWaker {
+struct TaskState {
+    /// `None` while the task is being polled, and after it has ended.
+    future: Option<BoxFuture<'static, ()>>,
+    is_cancelled: bool,
+}
+
+impl TaskCell {
+    /// Drops the future now or, if it is being polled, after that poll.
+    fn cancel(&self) {
+        let mut state = self.state.lock();
+        state.is_cancelled = true;
+        let future = state.future.take();
+        drop(state);
+        drop(future);
+    }
+}
+
+impl Wake for TaskCell {
     fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
         let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
         if !was_queued && let Some(queue) = self.queue.upgrade() {
-            queue.push(self);
+            queue.push(Arc::clone(self));
         }
     }
 }
@@ -657,6 +735,37 @@ mod tests {
         clock.advance(Duration::from_secs(1));
         executor.run(executor.now());
         assert_eq!((task.try_take(), executor.deadline()), (Some(None), None));
+    }
+
+    #[test]
+    fn lazy_timer_is_never_late() {
+        let (executor, clock) = executor();
+        let start = executor.now();
+        let at = |seconds| start.after(Duration::from_secs(seconds));
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut timer = LazyTimer::new(&executor);
+        for (deadline, wakes_at) in [(5, 5), (9, 5), (3, 3), (9, 3)] {
+            timer.wake_by(at(deadline), context);
+            assert_eq!(executor.deadline(), Some(at(wakes_at)));
+        }
+        clock.advance(Duration::from_secs(3));
+        executor.run(executor.now());
+        timer.wake_by(at(9), context);
+        assert_eq!(executor.deadline(), Some(at(9)));
+    }
+
+    #[test]
+    fn task_that_is_cancelled_during_its_poll_is_dropped_afterwards() {
+        let (executor, _) = executor();
+        let handle = Arc::new(Mutex::new(None));
+        let own_handle = Arc::clone(&handle);
+        let task = executor.spawn(async move {
+            *own_handle.lock() = None;
+            std::future::pending::<()>().await;
+        });
+        *handle.lock() = Some(task);
+        executor.run(executor.now());
+        assert_eq!(Arc::strong_count(&handle), 1);
     }
 
     #[test]

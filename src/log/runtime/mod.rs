@@ -10,8 +10,8 @@
 //! | `Completion` | one thread or future | one value: a reply, or the output of a task or job |
 //! | `GroupCommit` | threads | an fsync, which one of the waiters performs |
 //!
-//! All but `Completion` are in `util::sync`. Channels carry queued work to threads. `Spinner` and `ThreadWait` never
-//! block: the first polls briefly before a wait, and the second rejects a wait that would deadlock.
+//! All but `Completion` are in `util::sync`. Channels carry queued work to threads. `ThreadWait` never blocks:
+//! it rejects a wait that would deadlock.
 //!
 //! # Background work
 //!
@@ -38,5 +38,4 @@ pub(crate) mod executor;
 pub(crate) mod next_deadline;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
-pub(crate) mod spinner;
 pub(crate) mod thread_wait;

@@ -36,7 +36,6 @@ use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
 use super::scheduled_task::ScheduledTask;
-use super::spinner::Spinner;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
@@ -90,11 +89,15 @@ pub(crate) trait NetworkPoller: Send + Sync {
     /// Waits up to `timeout` for one frame and dispatches it. Returns `false` if none arrived.
     fn poll(&self, timeout: Duration) -> bool;
 
+    /// Like [`Self::poll`], but continues until no frames or tasks are left. Frames that have queued up are dispatched
+    /// together, so that one request or response can carry the changes that all of them cause.
+    fn poll_until_idle(&self, timeout: Duration);
+
     /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
     fn receive(&self, timeout: Duration);
 
-    /// While [`Self::poll`] runs tasks, returns a number that identifies that call, so that another thread can detect
-    /// that the call is stuck. Meaningful only if a single thread calls `poll`.
+    /// While [`Self::poll_until_idle`] runs tasks, returns a number that changes whenever it receives frames, so that
+    /// another thread can detect that it is stuck. Meaningful only if a single thread calls that method.
     fn current_dispatch(&self) -> Option<u64>;
 
     /// Interrupts [`Self::poll`] at shutdown.
@@ -121,8 +124,6 @@ pub(crate) struct Scheduler {
     timer_waker: Arc<TimerWaker>,
     threads: Mutex<Threads>,
     stopping: AtomicBool,
-    /// Lets `block_on` poll briefly for its result before it puts the thread to sleep.
-    spinner: Spinner,
 }
 
 #[derive(Default)]
@@ -162,7 +163,6 @@ impl Scheduler {
             timer_waker,
             threads: Mutex::new(Threads::default()),
             stopping: AtomicBool::new(false),
-            spinner: Spinner::default(),
         }
     }
 
@@ -393,17 +393,8 @@ impl Scheduler {
                 return Ok(());
             }
             self.env.check_open()?;
-            if self.background_threads && self.spin_until_raised(&signal) {
-                continue;
-            }
             self.wait(&signal, MonotonicTime(u64::MAX));
         }
-    }
-
-    /// Polls `signal` briefly without sleeping. Returns `true` if it was raised.
-    fn spin_until_raised(&self, signal: &Signal) -> bool {
-        let poll_signal = || signal.wait(Duration::ZERO).then_some(());
-        self.spinner.spin(&**self.env.clock(), poll_signal).is_some()
     }
 
     /// Runs all background work whose deadline has passed, on the calling thread.
@@ -577,7 +568,7 @@ impl Scheduler {
             }
             self.spawn("taffrail-net", move |scheduler| {
                 while !scheduler.stopping.load(Ordering::Acquire) {
-                    network.poll(NETWORK_THREAD_WAIT);
+                    network.poll_until_idle(NETWORK_THREAD_WAIT);
                 }
             })?;
         }

@@ -62,6 +62,8 @@ pub(crate) use self::typed::{Call, RawCall, ReceivedResponse};
 
 /// The interval at which expired responses are removed from the cache.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of queued frames after which the network thread runs the tasks that they have woken.
+const MAX_FRAMES_PER_DISPATCH: usize = 32;
 
 /// Sends requests to other nodes, and dispatches their requests to handlers.
 pub(crate) struct Router {
@@ -74,8 +76,7 @@ pub(crate) struct Router {
     handlers: Mutex<SortedMap<(i16, i16), Handler>>,
     /// The API keys whose handlers run as control tasks.
     control_apis: Mutex<SortedSet<i16>>,
-    /// Increases before and after [`NetworkPoller::poll`] dispatches a frame, so it is odd while a dispatch is in
-    /// progress.
+    /// Odd while [`NetworkPoller::poll_until_idle`] dispatches frames and runs tasks. It increases with each round.
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
@@ -329,8 +330,11 @@ impl Router {
                 let context = RequestContext { from, deadline: now.after(timeout) };
                 let is_control = self.control_apis.lock().contains(&request.api_key);
                 let serve = router.serve(context, call, request, permit);
-                let task = if is_control { self.executor.spawn_control(serve) } else { self.executor.spawn(serve) };
-                task.detach();
+                if is_control {
+                    self.executor.spawn_control(serve).detach();
+                } else {
+                    self.executor.spawn_detached(Box::pin(serve));
+                }
             }
             None => {}
         }
@@ -408,10 +412,24 @@ impl NetworkPoller for Router {
     fn poll(&self, timeout: Duration) -> bool {
         let Some((from, frame)) = self.transport.recv(timeout) else { return false };
         let decoded = envelope::decode(frame, self.cluster_id());
-        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
-        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         true
+    }
+
+    fn poll_until_idle(&self, timeout: Duration) {
+        let mut first_frame = self.transport.recv(timeout);
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
+        self.executor.poll_tasks_until_idle(&mut || {
+            self.dispatch_sequence.fetch_add(2, Ordering::Relaxed);
+            if let Some((from, frame)) = first_frame.take() {
+                self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+            }
+            for _ in 0..MAX_FRAMES_PER_DISPATCH {
+                let Some((from, frame)) = self.transport.recv(Duration::ZERO) else { break };
+                self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+            }
+        });
+        self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
     }
 
     fn receive(&self, timeout: Duration) {
