@@ -1,8 +1,8 @@
 //! Publishes real flights to a three-node cluster, stops one node halfway, and reads every flight back.
 //!
 //! ```text
-//! cargo run --profile test --example quickstart            # the flights in examples/data
-//! cargo run --profile test --example quickstart -- PATH    # another file in the same format
+//! cargo run --example quickstart            # the flights in examples/data
+//! cargo run --example quickstart -- PATH    # another file in the same format
 //! ```
 
 use std::collections::BTreeMap;

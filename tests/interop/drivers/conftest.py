@@ -14,7 +14,7 @@ def pytest_runtest_setup(item):
     if item.get_closest_marker("soak") and not SOAK:
         pytest.skip("set SOAK to run it")
     if item.get_closest_marker("disk_faults") and not item.config.getoption("disk_faults"):
-        pytest.skip("run `.ci/run disk_faults`")
+        pytest.skip("run `.ci/soak disk_faults`")
 
 
 @pytest.fixture(scope="session")
