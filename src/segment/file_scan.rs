@@ -146,14 +146,31 @@ impl<'a> FileScan<'a> {
             return Ok(None);
         }
         let start = self.position();
-        let region = match self.verify()? {
-            Ok(header) => {
-                self.advance(&header);
-                Region::Batch(header, self.cursor.read_bytes(start, header.size())?)
+        let header = match self.verify()? {
+            Ok(header) => header,
+            Err(reason) => {
+                let mut second_look = self.without_buffer();
+                let region = self.skip_invalid_region(reason)?;
+                // A writer may have been filling preallocated space. If a later batch is complete, so is this one now.
+                if !self.is_at_end()
+                    && let Ok(header) = second_look.verify()?
+                {
+                    *self = second_look;
+                    header
+                } else {
+                    return Ok(Some((start..self.remaining.start, region)));
+                }
             }
-            Err(reason) => self.skip_invalid_region(reason)?,
         };
+        self.advance(&header);
+        let region = Region::Batch(header, self.cursor.read_bytes(start, header.size())?);
         Ok(Some((start..self.remaining.start, region)))
+    }
+
+    /// Returns a scan at the same position that reads the file again.
+    fn without_buffer(&self) -> Self {
+        let cursor = BatchCursor::new(self.cursor.file(), self.remaining.end, self.cursor.chunk_bytes);
+        Self { cursor, remaining: self.remaining.clone(), ..*self }
     }
 
     /// Classifies the invalid bytes at the current position and moves past them.
@@ -308,7 +325,7 @@ impl<'a> FileScan<'a> {
     /// Makes the next call read the file again, in case another process has changed it.
     #[cfg(feature = "tools")]
     pub(crate) fn discard_buffer(&mut self) {
-        self.cursor = BatchCursor::new(self.cursor.file(), self.remaining.end, self.cursor.chunk_bytes);
+        *self = self.without_buffer();
     }
 
     fn is_legacy(&self) -> io::Result<bool> {
@@ -383,5 +400,41 @@ impl<'a> FileScan<'a> {
             && previous_end < header.base_offset()
             && previous_end < self.synced_offset
             && self.synced_offset < header.next_offset()
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::io::IoSlice;
+
+    use super::*;
+    use crate::record::builder::{BatchBuilder, Record};
+    use crate::record::header::set_base_offset;
+    use crate::storage::{MemoryStorage, Storage as _};
+
+    #[test]
+    fn batch_that_is_written_during_the_scan_is_not_corrupt() {
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new(&[1; 200])).unwrap();
+        let mut batch = builder.encode().unwrap().to_vec();
+        let size = batch.len() as u64;
+        let file = MemoryStorage::new(1).create("segment".as_ref(), 0).unwrap();
+        file.extend(3 * size).unwrap();
+        let mut write_batch = |offset| {
+            set_base_offset(&mut batch, Offset(offset));
+            file.write(offset * size, &[IoSlice::new(&batch)]).unwrap();
+        };
+        write_batch(0);
+
+        // The first read also buffers zeros in the place of the second header.
+        let mut scan = FileScan::new(&*file, Offset::ZERO, &ReadBounds::default()).unwrap();
+        scan.set_chunk_bytes(size + 100);
+        scan.next_region().unwrap();
+        write_batch(1);
+        write_batch(2);
+        for offset in [1, 2] {
+            let (_, region) = scan.next_region().unwrap().unwrap();
+            assert!(matches!(region, Region::Batch(header, _) if header.base_offset() == Offset(offset)), "{region:?}");
+        }
     }
 }

@@ -114,12 +114,13 @@ impl AppendMap {
             compiler_fence(Ordering::Release);
             index += piece.len();
         };
-        let (pieces, rest) = bytes.as_chunks::<16>();
+        // Recovery takes a batch for complete if its last 16 bytes are not all zeros, so they must be one piece.
+        let (first_bytes, pieces) = bytes.as_rchunks::<16>();
+        for byte in first_bytes {
+            copy(&[*byte]);
+        }
         for piece in pieces {
             copy(piece);
-        }
-        for byte in rest {
-            copy(&[*byte]);
         }
         // Another process must not see a later write without this one.
         fence(Ordering::Release);

@@ -241,7 +241,13 @@ impl LocalLog {
     /// only from segments that have unsynced records.
     pub(crate) fn trim_unsynced_preallocation(&mut self) -> Result<()> {
         if self.has_many_unsynced_bytes() {
-            self.files.active.trim_preallocation()?;
+            // Truncating a file that has another hard link copies it. If that does not fit, the roll syncs instead.
+            let trimmed = self.files.active.trim_preallocation();
+            if let Err(error) = trimmed
+                && !error.is_disk_full()
+            {
+                return Err(error);
+            }
         }
         self.restart_preallocation();
         Ok(())

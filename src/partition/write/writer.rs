@@ -550,10 +550,14 @@ impl Writer {
                 // Recovery must not take the gap at the end of the segment for lost records.
                 self.retract_from(base)?;
             }
+            // Recovery skips a sealed segment whose records are all synced, so it would not remove zeros that a power
+            // loss has brought back.
+            let was_trimmed = self.log.active_mut().trim_preallocation()?;
+            let must_sync_trim = was_trimmed && self.journal.tail_bytes(self.log.active()) == 0;
             self.log.active_mut().seal()?;
             if is_synced {
                 self.mark_all_synced();
-            } else if self.roll_requires_sync() {
+            } else if must_sync_trim || self.roll_requires_sync() {
                 self.sync_before_roll()?;
             } else {
                 self.log.defer_active_sync();

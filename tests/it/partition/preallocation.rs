@@ -1,7 +1,7 @@
 //! The zeros that precede unsynced appends.
 
 use taffrail::config::Durability;
-use taffrail::storage::{MemoryStorage, OperationKind};
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Partition, PartitionConfig};
 
 use crate::support::hooked_storage::HookedStorage;
@@ -78,4 +78,28 @@ fn power_loss_keeps_the_synced_records() {
         assert!(recovered.recovery().corrupt_ranges.is_empty(), "seed {seed}");
         assert!(wal::offsets(&recovered).unwrap().len() >= 15, "seed {seed}");
     }
+}
+
+#[test]
+fn roll_durably_removes_synced_preallocation() {
+    let storage = MemoryStorage::new(1);
+    let partition = Partition::builder("t-0").storage(storage.shared()).open().unwrap();
+    append(&partition, 1);
+    partition.sync().unwrap();
+    let size = partition.stats().bytes;
+    assert!(file_len(&storage) > size);
+
+    partition.set_config(partition.config().durability(Durability::Os)).unwrap();
+    partition.roll().unwrap();
+    assert_eq!(storage.durable_contents(SEGMENT).unwrap().len() as u64, size);
+}
+
+#[test]
+fn sync_succeeds_if_there_is_no_space_to_remove_the_preallocation() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage);
+    append(&partition, 15);
+    storage.fail_when(|operation| (operation.kind == OperationKind::Truncate).then_some(Fault::NoSpace));
+    partition.sync().unwrap();
+    append(&partition, 1);
 }
