@@ -590,8 +590,10 @@ pub enum Error {
         /// The topic name.
         name: String,
     },
-    /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`).
-    #[error("the producer's `buffer_memory` of {limit} bytes is exhausted; flush and retry, or raise it")]
+    /// The producer's buffer memory is exhausted (Kafka: `buffer.memory`), or too many of its bytes are not synced.
+    #[error(
+        "the producer's `buffer_memory` or `max_unsynced_bytes` of {limit} is exhausted; flush and retry, or raise it"
+    )]
     #[non_exhaustive]
     BufferExhausted {
         /// The limit in bytes.

@@ -188,9 +188,11 @@ impl ProducerBuilder {
     /// Sets how many bytes of batches, before compression, may be written to a standalone log but not yet synced.
     /// Default: 2 MiB. Kafka has no equivalent.
     ///
-    /// Above this limit, a send that opens a batch first waits for a sync, without a timeout. Consumers see only synced
-    /// records, so this bounds their delay if the producer is faster than the disk. A higher limit speeds up bulk loads
-    /// into many partitions, which then need fewer syncs and bypass the journal.
+    /// Above this limit, a send that opens a batch first waits for a sync, for as long as the
+    /// [`BufferFullPolicy`] allows. Consumers see only synced records, so this bounds their delay if the producer is
+    /// faster than the disk.
+    ///
+    /// A higher limit speeds up bulk loads into many partitions, which then need fewer syncs and bypass the journal.
     ///
     /// The limit applies only with [`Acks::All`], and to topics that require syncs. It never blocks
     /// [`Producer::try_send`] or a send with [`BufferFullPolicy::Fail`].

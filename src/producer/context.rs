@@ -114,6 +114,20 @@ impl ProducerContext {
         }
     }
 
+    /// Waits until the unsynced batches are within their limit. Returns [`Error::BufferExhausted`] after `timeout`.
+    pub(super) fn wait_for_sync_backlog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let limit = self.config.max_unsynced_bytes;
+        if !self.sync_backlog.exceeds(limit) {
+            return Ok(());
+        }
+        let context = Arc::clone(self);
+        let sync = move || {
+            context.sync_backlog.sync_excess(limit);
+            Ok(())
+        };
+        self.run_with_timeout(timeout, Box::new(sync)).unwrap_or(Err(Error::BufferExhausted { limit }))
+    }
+
     /// Runs `work` on the calling thread, or queues it for the producer's thread if the producer is async.
     pub(super) fn run_blocking(&self, work: impl FnOnce() + Send + 'static) {
         match self.append_thread() {

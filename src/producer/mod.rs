@@ -13,8 +13,8 @@
 //! time](ProducerBuilder::linger) expires.
 //!
 //! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback), for
-//! [waits with a timeout](Delivery::wait_timeout) in a standalone log and, with the `async` feature, for
-//! [futures][crate::guide::async_services].
+//! [waits with a timeout](Delivery::wait_timeout) or [for the disk](ProducerBuilder::max_unsynced_bytes) in a
+//! standalone log and, with the `async` feature, for [futures][crate::guide::async_services].
 //!
 //! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
 //! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
@@ -423,8 +423,8 @@ impl Producer {
             if let Some(batch_id) = full_batch {
                 queue.flush_full_batch(batch_id);
             } else {
-                if policy != BufferFullPolicy::Fail && !context.sends_in_background() {
-                    context.sync_backlog.sync_excess(context.config.max_unsynced_bytes);
+                if let BufferFullPolicy::Block(timeout) = policy {
+                    context.wait_for_sync_backlog(timeout)?;
                 }
                 // The partition has no open batch. The next push opens one with this buffer.
                 let mut batch_size = queue.batch_size(route.compression);

@@ -57,6 +57,10 @@ impl SyncBacklog {
         }
     }
 
+    pub(super) fn exceeds(&self, max_bytes: usize) -> bool {
+        self.oldest_excess(max_bytes).is_some()
+    }
+
     /// Returns the oldest unsynced append if the backlog exceeds `max_bytes`.
     fn oldest_excess(&self, max_bytes: usize) -> Option<Append> {
         let mut state = self.0.lock();

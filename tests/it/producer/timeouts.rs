@@ -5,6 +5,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::{Error, Log, Offset, Producer, Record, TopicConfig};
 
@@ -49,6 +50,19 @@ fn waits_time_out_while_a_sync_blocks() {
     assert_eq!(delivery.wait_timeout(Duration::MAX).unwrap().unwrap().offset, Offset(1));
     producer.flush_timeout(WATCHDOG).unwrap().unwrap();
     producer.flush_timeout(Duration::ZERO).expect("nothing is left to wait for").unwrap();
+    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(2));
+}
+
+#[test]
+fn send_times_out_while_the_sync_of_its_backlog_blocks() {
+    let (storage, log, _producer) = open();
+    let builder = log.producer().batch_size(1).max_unsynced_bytes(0);
+    let producer = builder.buffer_full_policy(BufferFullPolicy::Block(MOMENT)).open().unwrap();
+    let (blocker, _started) = block_syncs(&storage, || Ok(()));
+    producer.send("t", Record::new("a")).unwrap();
+    assert!(matches!(producer.send("t", Record::new("b")), Err(Error::BufferExhausted { .. })));
+    drop(blocker);
+    producer.flush().unwrap();
     assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(2));
 }
 
