@@ -17,7 +17,8 @@ use crate::types::Offset;
 /// records are already validated, so iteration cannot fail.
 ///
 /// Iterating by reference borrows the records. Iterating by value returns [`ConsumerRecord`]s, which can be sent to
-/// other threads. Neither copies any data.
+/// other threads. Neither copies any data. A borrowed record does not know its topic and partition, so get them from
+/// [`Self::topic`] and [`Self::partition`].
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
 #[derive(Clone, Debug, Default)]

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use super::reads::{ReadClient, SessionResponse, fetch_request, fetch_result};
 use crate::cluster::rpc::consumer_sessions::{INITIAL_EPOCH, NO_SESSION};
-use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, is_progress_or_error};
+use crate::cluster::rpc::fetch_service::{MAX_FETCH_BYTES, needs_consumer_action};
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::fetch::prefetcher::Demand;
 use crate::log::fetch::read_service::{FetchSpec, PartitionQuery};
@@ -248,7 +248,7 @@ impl SessionHandler {
                 let Some(query) = partition.sent else { continue };
                 let is_usable = partition.is_up_to_date();
                 let result = fetch_result(data);
-                if is_progress_or_error(&query, &result) {
+                if needs_consumer_action(&query, &result) {
                     partition.sent = None;
                 }
                 if is_usable && let Some(index) = partition.index {

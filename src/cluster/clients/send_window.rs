@@ -250,7 +250,12 @@ impl SendWindow {
 
     /// Processes one head after another, for as long as the head has a result or has expired.
     fn process_ready_batches(&mut self, now: MonotonicTime) {
-        while self.process_head(now) {}
+        loop {
+            let made_progress = self.process_head(now);
+            if !made_progress {
+                return;
+            }
+        }
     }
 
     /// Handles the result or the expiry of the head. Returns `false` if there is neither.
@@ -319,7 +324,7 @@ impl SendWindow {
                 self.next_sequence = None;
                 self.schedule_retry(error, now);
             }
-            _ if is_retriable(&error) && is_retry_safe => self.schedule_retry(error, now),
+            _ if may_succeed_on_retry(&error) && is_retry_safe => self.schedule_retry(error, now),
             _ if is_in_doubt && !ends_transaction(&self.context, &error) => {
                 let partition = self.partition.clone();
                 self.fail_head(Error::DeliveryUnknown { partition, cause: Arc::new(error) });
@@ -387,15 +392,9 @@ impl SendWindow {
         for index in 0..self.batches.len().min(MAX_IN_FLIGHT) {
             let is_head = index == 0;
             if self.batches[index].is_queued() {
-                let deadline = self.batches[index].deadline;
-                match self.poll_identity(deadline, cx) {
-                    Poll::Ready(Ok(())) => {
-                        if let Some(next_sequence) = &mut self.next_sequence {
-                            self.batches[index].assign_sequence(next_sequence);
-                        }
-                    }
-                    Poll::Ready(Err(error)) if is_head => self.batches[index].progress = Progress::Rejected(error),
-                    Poll::Ready(Err(_)) | Poll::Pending => return,
+                let can_continue = self.number_batch(index, cx);
+                if !can_continue {
+                    return;
                 }
             }
 
@@ -420,6 +419,23 @@ impl SendWindow {
                 return;
             }
         }
+    }
+
+    /// Gives a queued batch its sequence, or rejects it if it is the head and the producer has no valid identity.
+    /// Returns `false` if the batch has to wait instead.
+    fn number_batch(&mut self, index: usize, cx: &mut Context<'_>) -> bool {
+        let identity = self.poll_identity(self.batches[index].deadline, cx);
+        let batch = &mut self.batches[index];
+        match identity {
+            Poll::Ready(Ok(())) => {
+                if let Some(next_sequence) = &mut self.next_sequence {
+                    batch.assign_sequence(next_sequence);
+                }
+            }
+            Poll::Ready(Err(error)) if index == 0 => batch.progress = Progress::Rejected(error),
+            Poll::Ready(Err(_)) | Poll::Pending => return false,
+        }
+        true
     }
 
     /// Clears `self.expired_attempt` once it has finished. Its result is ignored, because its batch has already failed.
@@ -512,7 +528,7 @@ impl NextSequence {
 
 /// Returns `true` if a retry may succeed. A replica that is poisoned, closed or cannot write loses its leadership, so
 /// its errors are retriable too.
-fn is_retriable(error: &Error) -> bool {
+fn may_succeed_on_retry(error: &Error) -> bool {
     error.is_transient()
         || error.kind() == ErrorKind::Poisoned
         || is_routing_error(error)

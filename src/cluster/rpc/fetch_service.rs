@@ -80,8 +80,10 @@ impl FetchService {
             let Some(partition) = session.partition(slot) else { continue };
             let query = to_query(partition.topic.id, &partition.request);
             let result = read(&self.topics, &query, request.isolation_level, remaining);
-            partition.is_suspended = is_progress_or_error(&query, &result);
-            // A routing error does not end a wait.
+            // A suspended partition is not read again until the consumer lists it with a new position.
+            partition.is_suspended = needs_consumer_action(&query, &result);
+            // The consumer may have asked for a result even without records. Hold back a routing error if the request
+            // can wait, because new metadata may resolve it.
             let is_expected = partition.expects_result && (result.is_ok() || request.max_wait.is_zero());
             let should_send = partition.is_suspended || is_expected;
             if let Ok(fetched) = &result {
@@ -172,10 +174,13 @@ fn read(
 /// [Routing errors](is_routing_error), such as `NotLeader`, do not count. They are resolved by a metadata change on the
 /// consumer's node or on the serving node, and both nodes already watch for such changes. The exception is a fetch from
 /// a follower, for which every error counts, because the consumer then fetches from the leader.
-pub(crate) fn is_progress_or_error(query: &PartitionQuery<FetchSpec>, result: &Result<RawFetch>) -> bool {
+pub(crate) fn needs_consumer_action(query: &PartitionQuery<FetchSpec>, result: &Result<RawFetch>) -> bool {
     match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
-        Err(error) => query.spec.from_follower || !is_routing_error(error),
+        Err(_) if query.spec.from_follower => true,
+        // Both nodes must reach the same answer, and these errors arrive as the routing error `NodeUnavailable`.
+        Err(Error::Closed { .. } | Error::Forked | Error::Locked { .. }) => false,
+        Err(error) => !is_routing_error(error),
     }
 }
 

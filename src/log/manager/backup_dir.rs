@@ -86,11 +86,11 @@ impl BackupFile {
         if !is_plain_name(&directory) || !is_plain_name(&name) {
             return Err(format!("invalid path {directory}/{name}"));
         }
-        let reused = read_size(reader)?;
-        let staged = read_size(reader)?;
-        let len = read_size(reader)?;
-        let last_batch_position = read_size(reader)?;
-        let end_offset = Offset(read_size(reader)?);
+        let reused = read_non_negative(reader)?;
+        let staged = read_non_negative(reader)?;
+        let len = read_non_negative(reader)?;
+        let last_batch_position = read_non_negative(reader)?;
+        let end_offset = Offset(read_non_negative(reader)?);
         let copy = FileCopy { reused, staged, len, last_batch_position, end_offset };
         Ok(Self { directory, name, copy })
     }
@@ -425,7 +425,7 @@ fn is_plain_name(name: &str) -> bool {
     !name.contains('/') && name != "." && name != ".."
 }
 
-fn read_size(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {
+fn read_non_negative(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {
     let size = reader.i64("a size")?;
     u64::try_from(size).map_err(|_| "a size is negative".to_owned())
 }

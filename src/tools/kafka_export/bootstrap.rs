@@ -70,7 +70,7 @@ pub(super) fn records(
 }
 
 /// Returns `true` for the first value that [`records`] returns. `kafka-storage format` writes no such record.
-pub(super) fn is_first_record(value: &[u8]) -> bool {
+pub(super) fn starts_exported_records(value: &[u8]) -> bool {
     value.starts_with(&[FRAME_VERSION.cast_unsigned(), PRODUCER_IDS.cast_unsigned()])
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::bootstrap::is_first_record;
+use super::bootstrap::starts_exported_records;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::batch_file::for_each_batch;
 use crate::log::manager::log_dir::{KAFKA_METADATA_DIR, META_PROPERTIES_FILE};
@@ -38,7 +38,7 @@ pub(super) struct Target<'a> {
 impl<'a> Target<'a> {
     /// Checks and reads the directory, without changing it.
     pub(super) fn read(storage: &'a dyn Storage, directory: &'a Path) -> Result<Self> {
-        let properties_path = directory.join(check_unused(storage, directory)?);
+        let properties_path = directory.join(find_unused_meta_properties(storage, directory)?);
         let meta = properties::read(storage, &properties_path)?.ok_or_else(|| invalid(directory))?;
         let mut snapshot = None;
         // An older Kafka version can have both files. The first then has only the voters.
@@ -58,7 +58,7 @@ impl<'a> Target<'a> {
     pub(super) fn begin(&self) -> Result<Box<dyn StorageLock>> {
         let storage = self.storage;
         let lock = acquire_lock(storage, &self.directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
-        if check_unused(storage, self.directory)? == META_PROPERTIES_FILE {
+        if find_unused_meta_properties(storage, self.directory)? == META_PROPERTIES_FILE {
             self.rename(META_PROPERTIES_FILE, UNFINISHED_FILE)?;
         }
         for entry in list(storage, self.directory)? {
@@ -150,7 +150,7 @@ impl Snapshot {
                     // Another voter could become the first controller, and would not know the topics.
                     return Err(invalid(&snapshot.path));
                 }
-                if !is_control && is_first_record(value) {
+                if !is_control && starts_exported_records(value) {
                     is_exported = true;
                 }
             }
@@ -171,7 +171,7 @@ impl Snapshot {
 
 /// Checks that Kafka has never used `directory`, and that it has no finished export. Returns the current name of its
 /// `meta.properties`.
-fn check_unused(storage: &dyn Storage, directory: &Path) -> Result<&'static str> {
+fn find_unused_meta_properties(storage: &dyn Storage, directory: &Path) -> Result<&'static str> {
     let list_if_exists = |path: &Path| match storage.list(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries.map_err(|error| Error::io("list", path, error)),

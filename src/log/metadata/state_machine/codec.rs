@@ -41,7 +41,7 @@
 //!              4  epoch of the latest unclean election, or -1
 //!              4  last known leader, which is the leader unless the ISR is empty
 //!              4  replica count; for each: 4 node id, 1 state (0 out of sync, 1 in sync, 2 eligible, 3 offline;
-//!                 plus 4 if untrusted, or plus 12 if also suspect)
+//!                 plus 4 if it may have lost data (untrusted), or 12 if it also shows signs of that (suspect))
 //!              .. reassignment, if the highest bit of the replica count is set
 //!
 //!  reassignment   8  throttle in bytes per second, or 0
@@ -552,7 +552,7 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
             suspect_replicas.push(node);
         }
     }
-    // Earlier releases recorded only the last known leader of a partition whose replicas may all have lost data.
+    // Older snapshots have only the last known leader of a partition whose replicas may all have lost data.
     if isr.is_empty() && eligible_leaders.is_empty() && untrusted_replicas.is_empty() {
         untrusted_replicas.push(last_known_leader);
         suspect_replicas.push(last_known_leader);
