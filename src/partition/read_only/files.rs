@@ -1,4 +1,11 @@
 //! One listing of a partition's files, and scans of its batches.
+//!
+//! `source.rs` creates a [`PartitionFiles`] for each operation of a read-only tool. Another process may be writing the
+//! files, so a scan that finds no further valid batch in a segment must distinguish three cases:
+//!
+//! 1. The segment has reached the offset that it must reach. The rest is preallocation or a write in progress.
+//! 2. The segment ends early, but compaction can explain the offset gap.
+//! 3. Data is corrupt or missing.
 
 use std::io;
 use std::ops::Range;
@@ -90,8 +97,8 @@ impl PartitionFiles {
 
     /// Returns whether only appends, rolls and retention happened between this listing and `later`.
     pub(super) fn is_continued_by(&self, later: &Self) -> bool {
-        let deleted = later.segments.first().map_or(0, |first| self.segment_index(first.base_offset));
-        if let Some((active, sealed)) = self.segments[deleted..].split_last() {
+        let deleted_count = later.segments.first().map_or(0, |first| self.segment_index(first.base_offset));
+        if let Some((active, sealed)) = self.segments[deleted_count..].split_last() {
             // Compare only the path of the active segment, because its size changes when it is sealed.
             let has_active = later.segments.get(sealed.len()).is_some_and(|segment| segment.path == active.path);
             if !later.segments.starts_with(sealed) || !has_active {
@@ -177,11 +184,12 @@ impl PartitionFiles {
         let io_error = |error| Error::io("read", path, error);
         let file = self.open(path)?;
         let mut scan = self.start_scan(&*file, index, from, hint).map_err(io_error)?;
+        // A sealed segment must reach the next segment, and the active one must reach the synced offset.
         let required_end = next_segment.map_or(self.durable_end, |next| next.base_offset);
         let mut previous = None;
         loop {
             let position = scan.position();
-            let next = scan.next_offset();
+            let next_offset = scan.next_offset();
             let reason = match scan.peek().map_err(io_error)? {
                 Ok((header, bytes)) => {
                     let batch = BatchLocation { segment: base_offset, position, header };
@@ -195,28 +203,47 @@ impl PartitionFiles {
                 }
                 Err(reason) => reason,
             };
-            // A truncation inside a batch writes the shortened batch to a new segment. The original remains at the end
-            // of this segment until the new one has its final name (see `batch_split.rs`).
-            let is_replaced = next_segment.is_some_and(SegmentFile::is_swap)
-                && matches!(reason, Corruption::UnexpectedBaseOffset { found, .. } if found == required_end.to_i64());
-            let is_known_missing =
-                self.missing.iter().any(|missing| missing.start < required_end && next < missing.end);
-            let must_reach_next = is_known_missing || self.unrecorded_segments.contains(&base_offset);
-            let may_end_early = self.flags.has_gaps && next_segment.is_some() && !must_reach_next;
-            let is_gap = may_end_early && (reason == Corruption::Missing || is_replaced);
-            let is_complete = next >= required_end
-                && (next_segment.is_some() || !self.is_unsynced_batch_corrupt(&mut scan, previous, path)?);
-            if is_complete || is_gap {
-                return Ok(Some(next.max(required_end)));
+
+            // There is no valid batch at `position`. Decide whether the segment may end here.
+            if next_offset >= required_end {
+                let is_active = next_segment.is_none();
+                let is_corrupt = is_active && self.is_unsynced_batch_corrupt(&mut scan, previous, path)?;
+                if !is_corrupt {
+                    return Ok(Some(next_offset));
+                }
+            } else if self.may_end_in_gap(index, next_offset, &reason) {
+                return Ok(Some(required_end));
             }
-            let resumed = scan.skip_corruption().map_err(io_error)?;
-            let offsets = next..resumed.unwrap_or(required_end);
+
+            // Report the corruption, unless it lies entirely before the offsets that the caller wants.
+            let next_valid_offset = scan.skip_corruption().map_err(io_error)?;
+            let offsets = next_offset..next_valid_offset.unwrap_or(required_end);
             if offsets.end > from {
                 return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
             }
-            if resumed.is_none() {
-                return Ok(Some(required_end.max(next)));
+            if next_valid_offset.is_none() {
+                return Ok(Some(required_end.max(next_offset)));
             }
+        }
+    }
+
+    /// Returns whether the segment at `index` may end at the offset `end`, although the next segment starts later.
+    /// `reason` is why the scan found no further batch.
+    fn may_end_in_gap(&self, index: usize, end: Offset, reason: &Corruption) -> bool {
+        let Some(next_segment) = self.segments.get(index + 1) else { return false };
+        let gap = end..next_segment.base_offset;
+        let is_known_missing = self.missing.iter().any(|missing| missing.start < gap.end && gap.start < missing.end);
+        let is_unrecorded = self.unrecorded_segments.contains(&self.segments[index].base_offset);
+        if !self.flags.has_gaps || is_known_missing || is_unrecorded {
+            return false;
+        }
+        match reason {
+            // The file ends here.
+            Corruption::Missing => true,
+            // A truncation inside a batch writes the shortened batch to a new segment. The original remains at the end
+            // of this segment until the new one has its final name (see `batch_split.rs`).
+            Corruption::UnexpectedBaseOffset { found, .. } => next_segment.is_swap() && *found == gap.end.to_i64(),
+            _ => false,
         }
     }
 
@@ -238,9 +265,11 @@ impl PartitionFiles {
         let len = if segment.is_merged { segment.sealed_size } else { file.len()? };
         let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
         scan.set_chunk_bytes(CHUNK_BYTES);
-        if bounds.next_base_offset.is_none() && self.durable_end > self.log_start {
+        let is_active = bounds.next_base_offset.is_none();
+        if is_active && self.durable_end > self.log_start {
             scan.set_synced_offset(self.durable_end);
         }
+        // Seek to the hint first, and read the offset index only if the hint does not reach `from`.
         let mut reached = segment.base_offset;
         if let Some(hint) = hint {
             // The scan already starts at position 0.
@@ -273,12 +302,13 @@ impl PartitionFiles {
         if scan.find_next_valid_batch().map_err(io_error)?.is_none() {
             return Ok(false);
         }
-        // A later batch is complete, so this one must be too. The writer may have completed it in the meantime, or
-        // truncated the log and written other batches.
+        // A later batch is complete, so this one is not an unfinished write. But the writer may have completed it since
+        // it was read, so read it again.
         scan.discard_buffer();
         if scan.peek().map_err(io_error)?.is_ok() {
             return Ok(false);
         }
+        // If the previous batch is gone, the writer has truncated the log and written other batches here.
         match previous {
             Some(previous) => self.contains(&previous),
             None => Ok(true),

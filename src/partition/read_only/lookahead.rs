@@ -30,6 +30,7 @@ impl Lookahead {
     pub(super) fn covering(&self, files: &PartitionFiles, first: BatchLocation, end: Offset) -> Result<Self> {
         let start = first.header.base_offset();
         let epoch = files.latest_epoch();
+        // Continue the previous scan if it includes `start`, and the log has not been truncated since.
         let mut next = if self.offsets.contains(&start) && self.epoch == epoch {
             self.clone()
         } else {
@@ -42,6 +43,7 @@ impl Lookahead {
         if last_stable >= end {
             return Ok(next);
         }
+        // Scan until every transaction that started below `end` has ended.
         let log_end = files.scan(offsets.end, last_batch, &mut |BatchLocation { header, .. }, bytes| {
             if header.is_transactional() && header.record_count() > 0 {
                 let entry = producers.apply(header, parse_control_record(header, bytes), Timestamp(0));

@@ -42,6 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct ReadOnlyPartition {
     source: PartitionSource,
     max_decompressed_bytes: usize,
+    /// The partition's end offsets, as of the last operation.
     tail: Tail,
     appended_bytes: u64,
     cursor: Cursor,
@@ -147,14 +148,15 @@ impl ReadOnlyPartition {
     /// Fails like [`status`](Self::status).
     pub fn segments(&mut self) -> Result<Vec<SegmentSummary>> {
         self.with_tail(|_, files, tail| {
-            let summaries = files.segments.iter().enumerate().map(|(index, segment)| {
+            let mut summaries = Vec::with_capacity(files.segments.len());
+            for (index, segment) in files.segments.iter().enumerate() {
                 let (end_offset, bytes) = match files.segments.get(index + 1) {
                     Some(next) => (next.base_offset, segment.sealed_size),
                     None => (tail.log_end, tail.active_size()),
                 };
-                SegmentSummary { base_offset: segment.base_offset, end_offset, bytes }
-            });
-            Ok(summaries.collect())
+                summaries.push(SegmentSummary { base_offset: segment.base_offset, end_offset, bytes });
+            }
+            Ok(summaries)
         })
     }
 
@@ -224,7 +226,10 @@ impl ReadOnlyPartition {
                     break;
                 }
             }
-            Ok(found.map(|(offset, _)| offset).filter(|offset| *offset < tail.last_stable))
+            match found {
+                Some((offset, _)) if offset < tail.last_stable => Ok(Some(offset)),
+                _ => Ok(None),
+            }
         })
     }
 
@@ -313,6 +318,8 @@ impl ReadOnlyPartition {
         let limit = options.max_offset(LogOffsets { log_end, high_watermark, last_stable });
         let CollectedBatches { records, end, first_transactional } =
             collect_batches(files, offset..limit, options.max_bytes, &mut cursor.last_batch)?;
+
+        // Find out which transactions in these batches were aborted. Their markers may come after the batches.
         let mut aborted = Vec::new();
         if options.isolation_level == IsolationLevel::ReadCommitted
             && let Some(first) = first_transactional
@@ -324,10 +331,12 @@ impl ReadOnlyPartition {
             cursor.lookahead = cursor.lookahead.covering(files, first, batches_end.min(last_stable))?;
             aborted.clone_from(&cursor.lookahead.aborted);
         }
+        let read_end = end.min(limit);
+        let last_read_epoch = files.epochs.iter().rfind(|(_, start)| *start < read_end);
         let raw = RawFetch {
             records: records.into(),
             next_offset: end,
-            leader_epoch: files.epochs.iter().rfind(|(_, start)| *start < end.min(limit)).map(|(epoch, _)| *epoch),
+            leader_epoch: last_read_epoch.map(|(epoch, _)| *epoch),
             high_watermark: if options.up_to == ReadLimit::LogEnd { log_end } else { high_watermark },
             last_stable_offset: limit,
             log_start_offset: files.log_start,
@@ -420,8 +429,13 @@ fn bytes_from_segment(files: &PartitionFiles, tail: &Tail, index: usize) -> u64 
 fn max_timestamp(files: &PartitionFiles, tail: &Tail, index: usize) -> Result<Option<Timestamp>> {
     let Some(segment) = files.segments.get(index) else { return Ok(None) };
     let indexed = files.time_index(segment).and_then(|time_index| time_index.last()).map(|entry| entry.timestamp);
-    let last_batch = tail.last_batch.filter(|batch| batch.segment == segment.base_offset);
-    let mut max = indexed.max(last_batch.and_then(|batch| batch.header.max_timestamp()));
+    let mut max = indexed;
+    // The time index may not cover the newest batch yet.
+    if let Some(last_batch) = tail.last_batch
+        && last_batch.segment == segment.base_offset
+    {
+        max = max.max(last_batch.header.max_timestamp());
+    }
     if max.is_none() {
         files.scan_segment(index, segment.base_offset, None, &mut |batch, _| {
             max = max.max(batch.header.max_timestamp());

@@ -1,6 +1,18 @@
 //! Lists the files of a partition without a lock, and detects the changes that invalidate a listing.
+//!
+//! The read-only tools call [`PartitionSource::with_files`], which lists the files before and after an operation, and
+//! repeats the operation if the writer has interfered. A listing shows what recovery would make of the directory, but
+//! changes nothing. It relies on these terms:
+//!
+//! - The *manifest* is a file that lists the expected segments and the synced offset.
+//! - The *flags* record, for example, whether the log has ever had offset gaps. A broker's directory has no flags file.
+//! - The *findings* are the corruption and data loss that the writer has recorded and not yet resolved.
+//! - The *journal* is a write-ahead log that all partitions of a log share.
+//! - A *merged* segment is the output of an interrupted compaction by a broker. It overlaps the segments that it was
+//!   made from, which are its *sources*.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -8,6 +20,7 @@ use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
 use crate::error::{DataError, Error, Result};
+use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
@@ -16,7 +29,6 @@ use crate::partition::metadata::partition_dir::{
 };
 use crate::partition::recovery::integrity_check::end_of_lost_directory;
 use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
-use crate::partition::recovery::report::CorruptRange;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{file_exists, list_partition};
@@ -57,7 +69,8 @@ struct KnownMerges {
 }
 
 impl KnownMerges {
-    /// Returns whether the result also holds for `files`. Appends matter only if they can extend a source.
+    /// Returns whether `merges` is still correct for `files`. If there are no merges, the active segment may have
+    /// grown. Otherwise it could be a source, so its size matters too.
     fn applies_to(&self, files: &[(Offset, u64)]) -> bool {
         if self.merges.is_empty()
             && let Some(((old_active_base, _), old_sealed)) = self.files.split_last()
@@ -86,6 +99,7 @@ impl LogSource {
         Ok(default_if_corrupt(partition_metadata::read(&*self.storage, &path))?.map(TopicId))
     }
 
+    /// Returns a partition's entry in one of the log's checkpoint files.
     fn checkpoint(&self, kind: CheckpointKind, name: &TopicPartition) -> Result<Option<Offset>> {
         let path = self.directory.join(kind.file_name());
         let mut cached = self.checkpoints[kind as usize].lock();
@@ -121,6 +135,18 @@ pub(crate) struct PartitionSource {
     pub(crate) visibility: Visibility,
 }
 
+/// How far the writer has synced and committed a partition, according to the manifest and the checkpoints.
+struct WriterProgress {
+    /// Whether the machine has kept running since the manifest was written.
+    is_from_current_boot: bool,
+    /// Whether the log has a recovery point for the partition, which shows that the partition once existed.
+    has_recovery_point: bool,
+    /// The offset below which the log is known to be synced.
+    durable_end: Offset,
+    /// `None` if all records are visible.
+    high_watermark: Option<Offset>,
+}
+
 impl PartitionSource {
     pub(crate) fn directory(&self) -> PathBuf {
         self.log.directory.join(self.name.to_string())
@@ -154,93 +180,140 @@ impl PartitionSource {
         let storage = &*self.log.storage;
         let directory = self.directory();
         let manifest = Manifest::read(storage, &directory)?;
-        let is_from_current_boot = manifest.is_from_current_boot(storage);
-        if !is_from_current_boot {
-            // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
-            // everything that was written, synced or not.
-            self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
-        }
-        let recovery_point = self.log.checkpoint(CheckpointKind::RecoveryPoint, &self.name)?;
-        let mut durable_end = manifest.synced_offset.max(recovery_point.unwrap_or_default());
-        let high_watermark = match self.visibility {
-            Visibility::Synced if is_from_current_boot => Some(durable_end),
-            Visibility::Written | Visibility::Synced => None,
-            Visibility::Replicated(known) => Some(known.max(self.checkpointed_high_watermark()?)),
-        };
+        let progress = self.read_progress(&directory, &manifest)?;
+
+        // List the segment files.
         let entries = list_partition(storage, &directory)?;
+        self.check_journal_exists(&directory, &entries, &progress)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let is_replica = matches!(self.visibility, Visibility::Replicated(_));
-        if !is_from_current_boot && !is_replica {
-            journal::check_exists(storage, &self.log.directory, &JournalToken::find(&directory, &entries))?;
-        }
         let has_flags = exists(FLAGS_FILE);
         let mut segments = current_segments(storage, &directory, &entries);
+        let sizes = sizes_of(&segments);
+
+        // Determine the offsets that those files should cover.
         let checkpointed_start =
             self.log.checkpoint(CheckpointKind::LogStart, &self.name)?.unwrap_or(manifest.log_start);
-        if recovery_point.is_some() && segments.is_empty() && !has_flags && !is_replica {
+        let mut durable_end = progress.durable_end;
+        let has_lost_all_files = progress.has_recovery_point && segments.is_empty() && !has_flags;
+        if has_lost_all_files && !self.is_replica() {
             let was_clean = file_exists(storage, &self.log.directory.join(clean_shutdown_file::NAME))?;
             durable_end = end_of_lost_directory(durable_end, checkpointed_start, was_clean);
         }
-        let sizes: Vec<_> = segments.iter().map(|segment| (segment.base_offset, segment.sealed_size)).collect();
+
+        // Hide the segments that a merged segment replaces.
         let is_swapping = segments.iter().any(SegmentFile::is_swap);
         let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
         apply_merges(&mut segments, &merges);
-        let mut missing = manifest.incomplete_segments(&sizes, checkpointed_start..durable_end);
+        let has_merges = !merges.is_empty();
+
+        // Find out which data is missing.
         let findings = read_findings(storage, &directory)?;
         findings.check_complete()?;
-        let mut unrecorded_segments = Vec::new();
-        if merges.is_empty() {
-            unrecorded_segments = manifest.unrecorded_segments(&sizes, &findings);
-        }
-        if !unrecorded_segments.is_empty() {
-            // The writer may have compacted these segments after the manifest was read. It has then changed that first.
-            let still_unrecorded = Manifest::read(storage, &directory)?.unrecorded_segments(&sizes, &findings);
-            unrecorded_segments.retain(|base| still_unrecorded.contains(base));
-        }
-        let loss = findings
-            .describe_loss()
-            .map(|reason| Error::Data(DataError::UnacknowledgedLoss { partition: self.name.clone(), reason }));
-        missing.extend(findings.ranges.into_iter().filter(CorruptRange::is_missing).map(|range| range.offsets));
-        let first_missing = missing.iter().map(|range| range.start).min();
-        let first_present = sizes.first().map(|(base, _)| *base);
-        let first_base = match (first_missing, first_present) {
-            (Some(missing), Some(present)) => missing.min(present),
-            (Some(base), None) | (None, Some(base)) => base,
-            (None, None) => Offset::ZERO,
-        };
-        let log_start = checkpointed_start.max(first_base);
-        let obsolete_count = segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1);
-        segments.drain(..obsolete_count);
+        let missing = missing_ranges(&manifest, &findings, &sizes, checkpointed_start..durable_end);
+        let unrecorded_segments =
+            if has_merges { Vec::new() } else { self.unrecorded_segments(&manifest, &findings, &sizes)? };
+
+        let log_start = checkpointed_start.max(first_offset(&sizes, &missing));
+        remove_segments_below(&mut segments, log_start);
         if let Some(active) = segments.last_mut() {
+            // The active segment can still grow, so its listed size means nothing.
             active.sealed_size = 0;
             active.is_merged = false;
         }
+
+        // Read the remaining metadata files.
         let epochs = default_if_corrupt(read_epochs(storage, &directory.join(EPOCH_CHECKPOINT_FILE)))?;
-        let mut flags =
-            default_if_corrupt(PartitionFlags::read(storage, &directory))?.unwrap_or(PartitionFlags::UNKNOWN);
-        flags.has_gaps |= !merges.is_empty();
-        if self.topic_id.is_some() && self.log.topic_id(&self.name)? != self.topic_id {
-            return Err(Error::UnknownTopic { name: self.name.topic.clone() });
-        }
+        let stored_flags = default_if_corrupt(PartitionFlags::read(storage, &directory))?;
+        let mut flags = stored_flags.unwrap_or(PartitionFlags::UNKNOWN);
+        flags.has_gaps |= has_merges;
+        self.check_topic_id()?;
+
         Ok(PartitionFiles {
             storage: Arc::clone(&self.log.storage),
-            snapshots: entries
-                .iter()
-                .filter_map(|entry| SegmentFileName::parse_offset(&entry.name, ".snapshot"))
-                .collect(),
+            snapshots: snapshot_offsets(&entries),
             epochs: epochs.unwrap_or_default(),
             directory,
             segments,
             log_start,
             durable_end,
-            high_watermark,
+            high_watermark: progress.high_watermark,
             missing,
             unrecorded_segments,
-            loss,
+            loss: self.loss_error(&findings),
             flags,
             is_imported: !has_flags,
-            unsynced_writes_survived: is_from_current_boot && !exists(SYNC_FAILED_FILE),
+            unsynced_writes_survived: progress.is_from_current_boot && !exists(SYNC_FAILED_FILE),
         })
+    }
+
+    const fn is_replica(&self) -> bool {
+        matches!(self.visibility, Visibility::Replicated(_))
+    }
+
+    /// Reads the synced offset and the high watermark. Fails if the segments lack records that are in the journal.
+    fn read_progress(&self, directory: &Path, manifest: &Manifest) -> Result<WriterProgress> {
+        let storage = &*self.log.storage;
+        let is_from_current_boot = manifest.is_from_current_boot(storage);
+        if !is_from_current_boot {
+            // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
+            // everything that was written, synced or not.
+            self.log.pending_replays.check(storage, &self.log.directory, directory)?;
+        }
+        let recovery_point = self.log.checkpoint(CheckpointKind::RecoveryPoint, &self.name)?;
+        let durable_end = manifest.synced_offset.max(recovery_point.unwrap_or_default());
+        let high_watermark = match self.visibility {
+            Visibility::Synced if is_from_current_boot => Some(durable_end),
+            Visibility::Written | Visibility::Synced => None,
+            Visibility::Replicated(known) => Some(known.max(self.checkpointed_high_watermark()?)),
+        };
+        Ok(WriterProgress {
+            is_from_current_boot,
+            has_recovery_point: recovery_point.is_some(),
+            durable_end,
+            high_watermark,
+        })
+    }
+
+    /// Fails if records may have been lost together with a file of the journal.
+    fn check_journal_exists(&self, directory: &Path, entries: &[DirEntry], progress: &WriterProgress) -> Result<()> {
+        // The journal is needed only after a reboot, and a replica can fetch the records again.
+        if progress.is_from_current_boot || self.is_replica() {
+            return Ok(());
+        }
+        let tokens = JournalToken::find(directory, entries);
+        journal::check_exists(&*self.log.storage, &self.log.directory, &tokens)
+    }
+
+    /// Returns the base offsets of the sealed segments whose size is not in the manifest. Compaction has not produced
+    /// these segments, so an offset gap at their end means that data is missing.
+    fn unrecorded_segments(
+        &self,
+        manifest: &Manifest,
+        findings: &Findings,
+        sizes: &[(Offset, u64)],
+    ) -> Result<Vec<Offset>> {
+        let mut unrecorded = manifest.unrecorded_segments(sizes, findings);
+        if !unrecorded.is_empty() {
+            // The writer may have compacted these segments since `manifest` was read. The writer updates the manifest
+            // before it replaces a segment, so reading the manifest again reveals that.
+            let latest_manifest = Manifest::read(&*self.log.storage, &self.directory())?;
+            let still_unrecorded = latest_manifest.unrecorded_segments(sizes, findings);
+            unrecorded.retain(|base| still_unrecorded.contains(base));
+        }
+        Ok(unrecorded)
+    }
+
+    /// Fails if the topic was deleted, even if a new topic has taken its name.
+    fn check_topic_id(&self) -> Result<()> {
+        if self.topic_id.is_some() && self.log.topic_id(&self.name)? != self.topic_id {
+            return Err(Error::UnknownTopic { name: self.name.topic.clone() });
+        }
+        Ok(())
+    }
+
+    fn loss_error(&self, findings: &Findings) -> Option<Error> {
+        let reason = findings.describe_loss()?;
+        Some(Error::Data(DataError::UnacknowledgedLoss { partition: self.name.clone(), reason }))
     }
 
     /// Returns the highest offset that the checkpoints show to be committed.
@@ -262,12 +335,70 @@ impl PartitionSource {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             result => result?,
         };
+        // In these two cases the search has read segment files, so its result is worth caching.
         if !has_flags || !merges.is_empty() {
             let known = KnownMerges { files: files.to_vec(), merges: merges.clone() };
             self.log.merges.lock().insert(self.name.clone(), known);
         }
         Ok(merges)
     }
+}
+
+/// Returns the base offset and size of each segment.
+fn sizes_of(segments: &[SegmentFile]) -> Vec<(Offset, u64)> {
+    let mut sizes = Vec::with_capacity(segments.len());
+    for segment in segments {
+        sizes.push((segment.base_offset, segment.sealed_size));
+    }
+    sizes
+}
+
+/// Returns the offset ranges of the segments within `expected` that are absent or too short, followed by the ranges
+/// that the writer has recorded as missing.
+fn missing_ranges(
+    manifest: &Manifest,
+    findings: &Findings,
+    sizes: &[(Offset, u64)],
+    expected: Range<Offset>,
+) -> Vec<Range<Offset>> {
+    let mut missing = manifest.incomplete_segments(sizes, expected);
+    for range in &findings.ranges {
+        if range.is_missing() {
+            missing.push(range.offsets.clone());
+        }
+    }
+    missing
+}
+
+/// Returns the offset at which the first segment or missing range starts, or zero if there is neither. Missing ranges
+/// count, so that a lost first segment is not mistaken for one that retention has deleted.
+fn first_offset(sizes: &[(Offset, u64)], missing: &[Range<Offset>]) -> Offset {
+    let mut first = match (sizes.first(), missing.first()) {
+        (Some((base, _)), _) => *base,
+        (None, Some(range)) => range.start,
+        (None, None) => Offset::ZERO,
+    };
+    for range in missing {
+        first = first.min(range.start);
+    }
+    first
+}
+
+/// Removes the segments that precede the one that contains `log_start`.
+fn remove_segments_below(segments: &mut Vec<SegmentFile>, log_start: Offset) {
+    let obsolete_count = segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1);
+    segments.drain(..obsolete_count);
+}
+
+/// Returns the offsets of the producer snapshots among `entries`.
+fn snapshot_offsets(entries: &[DirEntry]) -> Vec<Offset> {
+    let mut offsets = Vec::new();
+    for entry in entries {
+        if let Some(offset) = SegmentFileName::parse_offset(&entry.name, ".snapshot") {
+            offsets.push(offset);
+        }
+    }
+    offsets
 }
 
 /// Removes the sources of each merge from `segments`, and marks the merged segment.
@@ -307,6 +438,7 @@ fn current_segments(storage: &dyn Storage, directory: &Path, entries: &[DirEntry
         // Errors can be ignored here. If the file was renamed, the next listing differs and the operation is repeated.
         // Any other error recurs when the file is scanned.
         let end = swap_end_offset(storage, directory, swap.base_offset, &bases).unwrap_or_default();
+        // Even an empty swap file replaces the segment that has its base offset.
         let replaced = swap.base_offset..end.max(swap.base_offset.plus(1));
         segments.retain(|old| !replaced.contains(&old.base_offset));
         segments.push(swap);

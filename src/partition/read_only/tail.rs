@@ -1,4 +1,7 @@
 //! Follows the end of a partition, and derives its offsets from the batches.
+//!
+//! A read-only tool cannot ask the writer for the log end offset, the high watermark or the last stable offset. It
+//! keeps a [`Tail`] instead, and advances it over the batches that were appended since its last operation.
 
 use super::files::{BatchLocation, PartitionFiles};
 use crate::error::{Error, Result};
@@ -18,9 +21,9 @@ pub(crate) struct Tail {
     pub(crate) log_end: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) last_stable: Offset,
-    /// The highest high watermark read from the files so far, or `None` if all records are visible. It is remembered
+    /// The largest high watermark read from the files so far, or `None` if all records are visible. It is remembered
     /// because the manifest can be unreadable while the writer rewrites it.
-    limit: Option<Offset>,
+    visible_end: Option<Offset>,
     producers: ProducerState,
 }
 
@@ -28,32 +31,41 @@ impl Tail {
     /// Returns the state at the current end of the log. Corrupt batches are skipped here, and reported only when they
     /// are read.
     pub(crate) fn advanced(&self, files: &PartitionFiles) -> Result<Self> {
-        let is_in_place = match &self.last_batch {
+        // A truncation or a compaction invalidates what the earlier scans have found.
+        let is_still_valid = match &self.last_batch {
             Some(batch) => files.contains(batch)?,
             None => true,
         };
-        let limit = if is_in_place { files.high_watermark.max(self.limit) } else { files.high_watermark };
+        let visible_end =
+            if is_still_valid { files.high_watermark.max(self.visible_end) } else { files.high_watermark };
         // Rebuild the state after each segment roll, so that expired producers do not accumulate.
-        let can_continue = is_in_place && self.active == Some(files.active_base_offset());
-        let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, limit)? };
-        tail.limit = limit;
-        let mut last_batch = tail.last_batch;
-        let log_end = loop {
-            let scanned = files.scan(tail.log_end, &mut last_batch, &mut |batch, bytes| {
-                tail.push(&batch.header, bytes);
-                Ok(true)
-            });
-            match scanned {
-                Err(Error::Corrupt { offsets, .. }) if offsets.end > tail.log_end => tail.log_end = offsets.end,
-                Err(error) => return Err(error),
-                Ok(log_end) => break log_end.unwrap_or(tail.log_end),
-            }
-        };
-        tail.last_batch = last_batch;
-        tail.set_log_end(log_end);
+        let can_continue = is_still_valid && self.active == Some(files.active_base_offset());
+        let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, visible_end)? };
+        tail.visible_end = visible_end;
+        tail.scan_to_end(files)?;
         tail.high_watermark = tail.high_watermark.max(files.log_start);
         tail.last_stable = tail.last_stable.max(files.log_start);
         Ok(tail)
+    }
+
+    /// Applies all batches from `log_end` onwards.
+    fn scan_to_end(&mut self, files: &PartitionFiles) -> Result<()> {
+        let mut last_batch = self.last_batch;
+        let log_end = loop {
+            let scanned = files.scan(self.log_end, &mut last_batch, &mut |batch, bytes| {
+                self.push(&batch.header, bytes);
+                Ok(true)
+            });
+            match scanned {
+                Ok(log_end) => break log_end.unwrap_or(self.log_end),
+                // Continue after the corrupt range.
+                Err(Error::Corrupt { offsets, .. }) if offsets.end > self.log_end => self.log_end = offsets.end,
+                Err(error) => return Err(error),
+            }
+        };
+        self.last_batch = last_batch;
+        self.set_log_end(log_end);
+        Ok(())
     }
 
     /// Applies the next batch of the log.
@@ -74,24 +86,27 @@ impl Tail {
 
     fn set_log_end(&mut self, end: Offset) {
         self.log_end = end;
-        self.high_watermark = match self.limit {
-            Some(limit) => limit.min(end),
+        self.high_watermark = match self.visible_end {
+            Some(visible_end) => visible_end.min(end),
             None => end,
         };
         self.last_stable = self.producers.update_last_stable(self.high_watermark);
     }
 
     /// Returns the latest state that is known without a scan.
-    fn starting_point(files: &PartitionFiles, limit: Option<Offset>) -> Result<Self> {
+    fn starting_point(files: &PartitionFiles, visible_end: Option<Offset>) -> Result<Self> {
         let active = files.active_base_offset();
-        let at = |log_end, producers| Self { active: Some(active), log_end, producers, ..Self::default() };
+        let tail_at = |log_end, producers| Self { active: Some(active), log_end, producers, ..Self::default() };
         let known_end = files.durable_end.max(active);
         if !files.flags.has_transactions {
-            return Ok(at(known_end, ProducerState::default()));
+            return Ok(tail_at(known_end, ProducerState::default()));
         }
+        // The last stable offset depends on the open transactions. Take them from the newest valid producer snapshot,
+        // or else scan the whole log. A snapshot above the high watermark could omit a transaction that is still
+        // unstable.
         let first = files.segments.first().map_or(active, |first| first.base_offset);
-        let usable = match limit {
-            Some(limit) => first..=limit.min(known_end),
+        let usable = match visible_end {
+            Some(visible_end) => first..=visible_end.min(known_end),
             None => first..=known_end,
         };
         for &offset in files.snapshots.iter().rev().filter(|offset| usable.contains(offset)) {
@@ -99,9 +114,9 @@ impl Tail {
             if let Some(bytes) = bytes
                 && let Ok(producers) = snapshot_codec::parse(&bytes, offset)
             {
-                return Ok(at(offset, producers));
+                return Ok(tail_at(offset, producers));
             }
         }
-        Ok(at(first, ProducerState::default()))
+        Ok(tail_at(first, ProducerState::default()))
     }
 }

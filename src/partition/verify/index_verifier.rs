@@ -1,4 +1,8 @@
 //! Compares the indexes of a segment with its batches, in one pass.
+//!
+//! The verifier loads all entries with [`IndexVerifier::read`], and passes each batch of the segment to
+//! [`IndexVerifier::check_batch`], which checks and removes the entries up to that batch. [`IndexVerifier::finish`]
+//! then reports the entries that are left.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -65,7 +69,7 @@ impl IndexVerifier {
     /// first use.
     ///
     /// `may_be_torn` means that a power loss may have damaged the files that are never synced: those two indexes, and
-    /// `checksums`. The log checks them before it relies on them, so they are then not reported.
+    /// the file of `checksums`. Such damage is not reported, because the log validates these files before it uses them.
     pub(crate) fn read(
         storage: &dyn Storage,
         log: &Path,
@@ -150,19 +154,19 @@ impl IndexVerifier {
     fn check_txn_entries(&mut self, header: &BatchHeader, aborted_from: Option<Offset>) {
         let last = header.last_offset();
         // Stays set if the batch is an abort marker that no transaction index entry covers.
-        let mut unindexed = aborted_from;
+        let mut unindexed_txn_start = aborted_from;
         while let Some(entry) = self.aborted.pop_front_if(|entry| entry.last_offset <= last) {
             let refers_to_batch =
                 header.is_control() && entry.last_offset == last && header.producer_id() == Some(entry.producer_id);
             if refers_to_batch {
-                if unindexed.is_some_and(|first| entry.first_offset <= first) {
-                    unindexed = None;
+                if unindexed_txn_start.is_some_and(|first| entry.first_offset <= first) {
+                    unindexed_txn_start = None;
                 }
             } else if entry.last_offset >= header.base_offset() {
                 self.report_txn_entry(entry);
             }
         }
-        if unindexed.is_some() {
+        if unindexed_txn_start.is_some() {
             self.report(IndexKind::Transaction, format!("no entry matches the abort marker at offset {last}"));
         }
     }

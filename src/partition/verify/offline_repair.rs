@@ -1,4 +1,7 @@
 //! Repairs a closed partition: removes invalid indexes and checkpoints, runs recovery, and acknowledges the loss.
+//!
+//! The repair tool calls [`repair_partition`] with the result of the verifier. The *findings* are the stored record of
+//! unresolved corruption. Acknowledging them rewrites each affected segment without its unreadable batches.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -53,20 +56,7 @@ pub(crate) fn repair_partition(
         builder = builder.in_log(log);
     }
     let partition = builder.open()?;
-    // Recovery does not scan the whole log, so add the corruption that the verifier has found.
-    for problem in verified.problems.iter().filter(|problem| problem.kind == ProblemKind::Records) {
-        if let Some(base) = base_offset(&problem.path)
-            && let Some(position) = problem.position
-        {
-            partition.inner.dir.corruption.add(&CorruptRange {
-                path: problem.path.clone(),
-                position,
-                offsets: problem.offsets.clone().unwrap_or(base..base),
-                reason: Corruption::Malformed { reason: problem.description.clone() },
-                was_durable: true,
-            });
-        }
-    }
+    add_corrupt_ranges(&partition.inner.dir, verified);
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
         // Loading the indexes rebuilds them if they are missing.
@@ -80,6 +70,25 @@ pub(crate) fn repair_partition(
         clean_shutdown_file::remove(&**storage, &path.join(clean_shutdown_file::NAME))?;
     }
     Ok(())
+}
+
+/// Adds the corrupt records that the verifier has found to the findings. Recovery can miss them, because it does not
+/// scan the whole log.
+fn add_corrupt_ranges(dir: &PartitionDir, verified: &VerifiedPartition) {
+    for problem in &verified.problems {
+        if problem.kind == ProblemKind::Records
+            && let Some(base) = base_offset(&problem.path)
+            && let Some(position) = problem.position
+        {
+            dir.corruption.add(&CorruptRange {
+                path: problem.path.clone(),
+                position,
+                offsets: problem.offsets.clone().unwrap_or(base..base),
+                reason: Corruption::Malformed { reason: problem.description.clone() },
+                was_durable: true,
+            });
+        }
+    }
 }
 
 /// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.

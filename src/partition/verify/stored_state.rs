@@ -1,4 +1,9 @@
 //! Reads everything in a partition directory except its segments, without locking or changing it.
+//!
+//! The verifier calls [`StoredState::read`] to learn what the segments should contain, and then scans them. Besides
+//! Kafka's checkpoints, that information comes from the *manifest* (the expected segments and the synced offset), the
+//! *flags* (for example, whether the log has ever had offset gaps) and the *findings* (the unresolved corruption and
+//! data loss).
 
 use std::path::{Path, PathBuf};
 
@@ -49,17 +54,36 @@ impl StoredCheckpoints {
         Ok(stored)
     }
 
+    /// Returns a partition's offset from its own checkpoint file or, if it has no such file, from the parent
+    /// directory's.
+    fn offset(&self, kind: CheckpointKind, name: &TopicPartition, parent: &Self) -> Option<Offset> {
+        if let Some(entries) = &self.by_kind[kind as usize] {
+            return local_entry(entries, name);
+        }
+        let parent_entries = parent.by_kind[kind as usize].as_ref()?;
+        parent_entries.get(name).copied()
+    }
+
     /// Returns the partitions that have a recovery point.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &TopicPartition> {
         self.by_kind[CheckpointKind::RecoveryPoint as usize].iter().flat_map(SortedMap::keys)
     }
 }
 
+/// What the directory listing reveals about a segment that should exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SegmentStatus {
+    Present,
+    /// The file is missing or too short.
+    Incomplete,
+}
+
 /// The expected state of a partition's segments, according to its checkpoints and other metadata files.
 pub(crate) struct StoredState {
-    /// The base offset of each segment that should exist, and whether the segment is known to lack data.
-    pub(crate) segments: SortedMap<Offset, bool>,
-    /// The segments that overlap their sources. `segments` lacks the sources that they replace.
+    /// The segments that should exist, by base offset.
+    pub(crate) segments: SortedMap<Offset, SegmentStatus>,
+    /// The segments that a broker's interrupted compaction has left beside the ones that they replace. `segments` does
+    /// not list the replaced ones.
     pub(crate) merges: Vec<Merge>,
     /// The segments below this offset may have been through a power loss, which can damage files that are never synced.
     pub(crate) boot_start: Offset,
@@ -96,10 +120,8 @@ impl StoredState {
         let manifest = Manifest::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let checkpoint = |kind: CheckpointKind| match &local.by_kind[kind as usize] {
-            Some(entries) => local_entry(entries, name),
-            None => parent.by_kind[kind as usize].as_ref()?.get(name).copied(),
-        };
+        let checkpoint = |kind| local.offset(kind, name, parent);
+
         let mut problems = local.problems.clone();
         if exists(EXPORT_MARKER_FILE) {
             let description = "an export into this directory was not finished";
@@ -108,37 +130,44 @@ impl StoredState {
         let flags = read_flags(storage, path, &mut problems)?;
         check_user_metadata(storage, path, flags, &mut problems)?;
         let boot_start = manifest.boot_start(storage);
-        if boot_start.is_none() {
+        let may_have_rebooted = boot_start.is_none();
+        if may_have_rebooted {
+            // After a power loss, some records may be only in the log's write-ahead journal.
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
             journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries))?;
         }
+        // A lock file shows that the partition was last opened by itself, so the log's clean shutdown does not cover
+        // it.
         let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
         let is_imported = !exists(FLAGS_FILE);
+
+        // Read the other metadata files. The invalid ones are added to `problems` below.
         let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
         let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
         let findings = read_findings(storage, path);
         let checksums = match TxnIndexChecksums::read_file(storage, path) {
             // The file is neither synced nor replaced atomically, and recovery writes it again.
-            Err(Error::CorruptFile { .. }) if !is_clean || boot_start.is_none() => Ok(TxnIndexChecksums::default()),
+            Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => Ok(TxnIndexChecksums::default()),
             result => result,
         };
+
+        // Determine the offsets that the segments must cover.
         let log_start = checkpoint(CheckpointKind::LogStart).unwrap_or(manifest.log_start);
-        let logs: Vec<_> = files(&entries, ".log").collect();
+        let logs = files(&entries, ".log");
+        let has_lost_all_files = is_imported && logs.is_empty();
         let recovery_point = match checkpoint(CheckpointKind::RecoveryPoint) {
-            Some(offset) if is_imported && logs.is_empty() => end_of_lost_directory(offset, log_start, is_clean),
+            Some(offset) if has_lost_all_files => end_of_lost_directory(offset, log_start, is_clean),
             Some(offset) => offset,
             None => Offset::ZERO,
         };
-        let mut durable_end = recovery_point.max(manifest.synced_offset);
-        if let Some(active_base) = manifest.active_base_offset()
-            && manifest.is_from_current_boot(storage)
-        {
-            durable_end = durable_end.max(active_base);
-        }
-        let is_swapping = files(&entries, ".log.swap").next().is_some();
+        let durable_end = durable_end(storage, &manifest, recovery_point);
+
+        // Determine whether compaction may have left offset gaps.
+        let is_swapping = !files(&entries, ".log.swap").is_empty();
         let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
-        let contiguous =
-            !flags.has_gaps && checkpoint(CheckpointKind::Cleaner).is_none() && !is_swapping && merges.is_empty();
+        let was_compacted = checkpoint(CheckpointKind::Cleaner).is_some() || is_swapping || !merges.is_empty();
+        let contiguous = !flags.has_gaps && !was_compacted;
+
         let mut state = Self {
             segments: SortedMap::new(),
             contiguous,
@@ -165,11 +194,15 @@ impl StoredState {
         Ok(state)
     }
 
+    /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.
     fn list_segments(&mut self, entries: &[DirEntry], manifest: &Manifest) {
-        let logs: Vec<_> = files(entries, ".log").collect();
-        self.segments.extend(logs.iter().map(|(base, _)| (*base, false)));
-        let incomplete = manifest.incomplete_segments(&logs, self.log_start..self.durable_end);
-        self.segments.extend(incomplete.iter().map(|offsets| (offsets.start, true)));
+        let logs = files(entries, ".log");
+        for &(base, _) in &logs {
+            self.segments.insert(base, SegmentStatus::Present);
+        }
+        for offsets in manifest.incomplete_segments(&logs, self.log_start..self.durable_end) {
+            self.segments.insert(offsets.start, SegmentStatus::Incomplete);
+        }
         // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
         if self.is_clean {
             for (base, _) in files(entries, ".index") {
@@ -181,10 +214,12 @@ impl StoredState {
         }
         self.segments.retain(|base, _| !self.merges.iter().any(|merge| merge.replaces(*base)));
         if self.segments.is_empty() {
-            self.segments.insert(self.log_start, true);
+            self.segments.insert(self.log_start, SegmentStatus::Incomplete);
         }
         match self.segments.range(..=self.log_start).next_back() {
+            // The segment at `first` contains the log start offset, so the earlier segments are obsolete.
             Some((&first, _)) => self.segments.retain(|base, _| *base >= first),
+            // All segments start later, so the log starts with the first of them.
             None => self.log_start = self.segments.keys().copied().next().unwrap_or_default(),
         }
     }
@@ -192,7 +227,7 @@ impl StoredState {
     /// Lists the segment at `base` as incomplete, if it should hold durable records and is not listed yet.
     fn expect_segment(&mut self, base: Offset) {
         if (self.log_start..self.durable_end).contains(&base) {
-            self.segments.entry(base).or_insert(true);
+            self.segments.entry(base).or_insert(SegmentStatus::Incomplete);
         }
     }
 
@@ -216,9 +251,26 @@ impl StoredState {
 }
 
 /// Returns the offset and size of each file that is named after an offset and ends in `suffix`.
-fn files(entries: &[DirEntry], suffix: &str) -> impl Iterator<Item = (Offset, u64)> {
-    let files = entries.iter().filter(|entry| !entry.is_directory);
-    files.filter_map(move |entry| Some((SegmentFileName::parse_offset(&entry.name, suffix)?, entry.len)))
+fn files(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
+    let mut files = Vec::new();
+    for entry in entries {
+        if !entry.is_directory
+            && let Some(offset) = SegmentFileName::parse_offset(&entry.name, suffix)
+        {
+            files.push((offset, entry.len));
+        }
+    }
+    files
+}
+
+/// Returns the offset below which no crash can have lost records.
+fn durable_end(storage: &dyn Storage, manifest: &Manifest, recovery_point: Offset) -> Offset {
+    let synced_end = recovery_point.max(manifest.synced_offset);
+    match manifest.active_base_offset() {
+        // Without a reboot, the sealed segments are complete even if they were never synced.
+        Some(active_base) if manifest.is_from_current_boot(storage) => synced_end.max(active_base),
+        _ => synced_end,
+    }
 }
 
 /// Reads the partition's flags. An invalid file is added to `problems`, and counts as empty.

@@ -1,4 +1,11 @@
 //! Checks all files of a partition without opening it, by the same rules as recovery and reads.
+//!
+//! The verify and repair tools call [`PartitionVerifier::run`] for each partition. It takes these steps:
+//!
+//! 1. Read the metadata files, which say what the segments should contain ([`StoredState`]).
+//! 2. Scan each segment, and compare its indexes with its batches.
+//! 3. Check the leader epoch checkpoint, the log start offset and the topic id.
+//! 4. Add the *findings*: the losses that an earlier open has recorded, and that nobody has acknowledged yet.
 
 use std::io;
 use std::ops::Range;
@@ -8,20 +15,21 @@ use bytes::Bytes;
 
 use super::index_verifier::IndexVerifier;
 use super::problem::{PartitionSummary, Problem, ProblemKind};
-use super::stored_state::{StoredCheckpoints, StoredState};
+use super::stored_state::{SegmentStatus, StoredCheckpoints, StoredState};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
+use crate::partition::recovery::merged_segments::Merge;
 use crate::record::batches::Batches;
 use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
-use crate::storage::Storage;
 use crate::storage::checkpoint::partition_metadata;
 use crate::storage::directory::file_exists;
+use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// Once a segment has this many problems, further ones are merged into the last.
@@ -65,8 +73,8 @@ impl PartitionVerifier<'_> {
             // Either a batch or the leader epoch checkpoint is corrupt. Scan again without the checkpoint. If the
             // batches' epochs are then in order, report the checkpoint instead of the batches.
             let without_checkpoint = Scan::run(self, &state, &LeaderEpochCache::new(), on_bytes)?;
-            let keeps_more = without_checkpoint.result.summary.batches > scan.result.summary.batches;
-            if keeps_more && without_checkpoint.epoch_mismatch.is_none() {
+            let accepts_more_batches = without_checkpoint.result.summary.batches > scan.result.summary.batches;
+            if accepts_more_batches && without_checkpoint.epoch_mismatch.is_none() {
                 scan = without_checkpoint;
                 scan.report_file(EPOCH_CHECKPOINT_FILE, &mismatch.to_string());
             }
@@ -123,7 +131,8 @@ impl<'a> Scan<'a> {
             result,
         };
         let mut segments = state.segments.iter().peekable();
-        while let Some((&base, &is_incomplete)) = segments.next() {
+        while let Some((&base, &status)) = segments.next() {
+            let is_incomplete = status == SegmentStatus::Incomplete;
             let bounds = ReadBounds {
                 next_base_offset: segments.peek().map(|(base, _)| **base),
                 contiguous: state.contiguous,
@@ -141,7 +150,8 @@ impl<'a> Scan<'a> {
         Ok(scan)
     }
 
-    /// Returns the offset at which the scanned segment should end, if it ends earlier.
+    /// Returns the offset at which the scanned segment should end, if it ends earlier. In a log with offset gaps, a
+    /// sealed segment may end early unless `must_reach_next` is set.
     fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
         let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
         let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
@@ -167,35 +177,21 @@ impl<'a> Scan<'a> {
         };
         self.result.summary.segments += 1;
         self.result.segments.push(path.to_owned());
-        // Check only indexes that no longer change. Those above the recovery point are still being written, or will be
-        // rebuilt by recovery.
+
+        // A segment above the recovery point may still be changed, by the writer or by recovery.
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
-        // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
-        // is opened, and its missing transaction indexes must not be reported.
-        let has_indexes = state.is_clean || (is_final && file_exists(storage, &path.with_extension("index"))?);
         let merge = state.merges.iter().find(|merge| merge.base_offset == base);
-        let mut indexes = None;
-        // Recovery rebuilds the indexes of a merged segment.
-        if has_indexes && merge.is_none() {
-            let may_be_torn = base < state.boot_start;
-            indexes = Some(IndexVerifier::read(storage, path, base, &state.txn_checksums, may_be_torn)?);
-        }
+        let mut indexes = if is_final { self.read_indexes(path, base, merge)? } else { None };
         let end = next_base.unwrap_or(state.durable_end);
         let mut valid_bytes = 0;
         let len = match merge {
             Some(merge) => merge.len,
             None => file.len().map_err(read_error)?,
         };
-        let mut regions = FileScan::with_len(&*file, len, base, bounds);
-        if state.is_imported {
-            regions.allow_overflow();
-        }
-        if next_base.is_none() && state.durable_end > state.log_start {
-            regions.set_synced_offset(state.durable_end);
-        }
+        let mut regions = self.start_file_scan(&*file, len, base, bounds);
         while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
             let size = bytes.end - bytes.start;
-            let is_complete = self.next_offset >= end;
+            let has_reached_end = self.next_offset >= end;
             on_bytes(size);
             if let Region::Corrupt { reason: reason @ Corruption::Epoch { .. }, .. } = &region {
                 self.epoch_mismatch = Some(reason.clone());
@@ -210,15 +206,17 @@ impl<'a> Scan<'a> {
                     valid_bytes = bytes.end;
                     continue;
                 }
-                Region::Zeros if is_complete => break,
+                // The rest of the file is preallocation.
+                Region::Zeros if has_reached_end => break,
                 // The last write is in progress, or a crash has interrupted it.
-                Region::Corrupt { resume_offset: None, .. } if is_complete && !is_final => break,
+                Region::Corrupt { resume_offset: None, .. } if has_reached_end && !is_final => break,
                 Region::Corrupt { reason, resume_offset } => {
                     (ProblemKind::Records, resume_offset, format!("{size} bytes are corrupt: {reason}"))
                 }
                 Region::Zeros => (ProblemKind::Records, None, format!("the last {size} bytes are zeros")),
                 Region::Legacy => (ProblemKind::Unsupported, None, "unsupported legacy message format".to_owned()),
             };
+            // The indexes cannot be compared with a segment that has unreadable batches.
             indexes = None;
             self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(end), description);
         }
@@ -231,6 +229,44 @@ impl<'a> Scan<'a> {
             }
         }
         Ok(valid_bytes)
+    }
+
+    /// Reads the indexes of a segment that no longer changes, or returns `None` if they must not be checked. `merge` is
+    /// set if the segment is the output of a broker's interrupted compaction.
+    fn read_indexes(&self, path: &Path, base: Offset, merge: Option<&Merge>) -> Result<Option<IndexVerifier>> {
+        let storage = self.verifier.storage;
+        // Without a clean shutdown, check the indexes only if the offset index exists. A backup has no indexes until it
+        // is opened, and its missing transaction indexes must not be reported.
+        if !self.state.is_clean && !file_exists(storage, &path.with_extension("index"))? {
+            return Ok(None);
+        }
+        // Recovery rebuilds the indexes of a merged segment.
+        if merge.is_some() {
+            return Ok(None);
+        }
+        let may_be_torn = base < self.state.boot_start;
+        let indexes = IndexVerifier::read(storage, path, base, &self.state.txn_checksums, may_be_torn)?;
+        Ok(Some(indexes))
+    }
+
+    /// Starts a scan of the first `len` bytes of the segment at `base`.
+    fn start_file_scan<'f>(
+        &self,
+        file: &'f dyn StorageFile,
+        len: u64,
+        base: Offset,
+        bounds: &ReadBounds<'f>,
+    ) -> FileScan<'f> {
+        let mut scan = FileScan::with_len(file, len, base, bounds);
+        if self.state.is_imported {
+            // Old brokers wrote offsets that do not fit in an index entry. Recovery splits such a segment.
+            scan.allow_overflow();
+        }
+        let is_active = bounds.next_base_offset.is_none();
+        if is_active && self.state.durable_end > self.state.log_start {
+            scan.set_synced_offset(self.state.durable_end);
+        }
+        scan
     }
 
     /// Applies the next batch. If it is an abort marker, returns the first offset seen of its transaction.
@@ -260,6 +296,7 @@ impl<'a> Scan<'a> {
         None
     }
 
+    /// Checks the leader epoch and the records of a batch whose checksum is valid, and adds it to the summary.
     fn add_batch(&mut self, path: &Path, position: u64, header: &BatchHeader, bytes: &[u8]) {
         self.next_offset = header.base_offset();
         if let Some(found) = header.leader_epoch()
@@ -309,6 +346,7 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Reports a file that a repair can rebuild, unless the file already has a problem.
     fn report_file(&mut self, name: &str, description: &str) {
         let path = self.verifier.path.join(name);
         if !self.result.problems.iter().any(|problem| problem.path == path) {
@@ -316,6 +354,7 @@ impl<'a> Scan<'a> {
         }
     }
 
+    /// Checks the leader epoch checkpoint, the log start offset and the topic id.
     fn check_auxiliary_files(&mut self) {
         let state = self.state;
         if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
@@ -342,10 +381,11 @@ impl<'a> Scan<'a> {
     fn add_findings(&mut self, findings: &Findings) {
         let path = self.verifier.path.join(FINDINGS_FILE);
         let problems = &mut self.result.problems;
-        let problem = Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged");
+
         let mut losses = Vec::new();
         for range in &findings.ranges {
             if range.is_stand_in() {
+                // The findings file itself was lost, so the affected offsets are unknown.
                 problems.push(Problem::new(ProblemKind::Records, &path, range.reason.to_string()));
             } else {
                 losses.push(&range.offsets);
@@ -361,11 +401,11 @@ impl<'a> Scan<'a> {
             if !problems.iter().filter_map(|problem| problem.offsets.as_ref()).any(overlaps) {
                 let description =
                     format!("the loss of offsets {}..{} was reported earlier", offsets.start, offsets.end);
-                problems.push(Problem { description, ..problem.clone() });
+                problems.push(Problem::new(ProblemKind::Records, &path, description));
             }
         }
         if findings.truncated_tail.is_some() || findings.restarted_at.is_some() {
-            problems.push(problem);
+            problems.push(Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged"));
         }
     }
 }
