@@ -1,6 +1,14 @@
 //! Detects missing data during recovery. The *manifest* is a file that lists the expected segments and the synced
 //! offset. Data that the manifest lists but the segments lack is added to the *findings*, the persistent record of
 //! unresolved corruption.
+//!
+//! The loader calls the methods of [`IntegrityCheck`] in this order:
+//!
+//! 1. `start` compares the directory listing with the manifest.
+//! 2. `prepare` updates the findings before the batches are verified.
+//! 3. `check_segment_ends` and `record_lost_tail` add the losses that the verification has revealed.
+//! 4. `save_findings` stores the findings.
+//! 5. `finish` writes the new manifest.
 
 use std::ops::Range;
 
@@ -56,12 +64,8 @@ impl<'a> IntegrityCheck<'a> {
             checkpoints.log_start = Some(manifest.log_start);
         }
         if !is_reopen && let Some(writer) = &dir.manifest {
-            let first_unwritten = match files.last() {
-                None => Offset::ZERO,
-                Some(&(base, 0)) => base,
-                Some(&(base, _)) => base.plus(1),
-            };
-            writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten));
+            // Record which segments are written entirely in this boot. After a reboot, those are only the future ones.
+            writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten_base(files)));
         }
         let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
         let unsynced_writes_survived =
@@ -71,6 +75,7 @@ impl<'a> IntegrityCheck<'a> {
         let mut durable_end = synced_end;
         let mut is_active_segment_missing = false;
         if unsynced_writes_survived {
+            // More than the synced data must then exist: every segment, and all records that a replica has committed.
             if let Some(active_base) = manifest.active_base_offset() {
                 durable_end = durable_end.max(active_base);
                 is_active_segment_missing = match files.last() {
@@ -90,7 +95,8 @@ impl<'a> IntegrityCheck<'a> {
             // deliberate deletion or a lost file. Treat it as lost. Otherwise the other replicas could adopt the higher
             // log start offset and delete their copies too.
             let start = checkpoints.log_start.max(manifest.first_base_offset()).unwrap_or_default();
-            if start < first && incomplete.iter().all(|offsets| offsets.start >= first) {
+            let is_already_listed = incomplete.iter().any(|offsets| offsets.start < first);
+            if start < first && !is_already_listed {
                 incomplete.push(start..first);
             }
         }
@@ -137,6 +143,7 @@ impl<'a> IntegrityCheck<'a> {
         state.durable_end = self.durable_end;
         state.synced_end = self.synced_end;
         if !self.dir.fails_on_corruption() {
+            // A hole is an invalid batch before valid ones. A crash leaves one only if it drops unsynced writes.
             state.holes_possible_from = if self.unsynced_writes_survived { Offset::MAX } else { self.durable_end };
         }
         state.report.may_have_lost_tail = self.is_active_segment_missing;
@@ -146,9 +153,10 @@ impl<'a> IntegrityCheck<'a> {
     /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
     pub(crate) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
-        // If the manifest cannot tell which segments are new, a log that has never had a gap can check all of them.
-        // That is needed only if compaction is enabled, because reads of a contiguous log notice a gap themselves.
-        let checks_all = !self.manifest.has_contiguous_tail() && !state.has_had_gaps && !state.contiguous;
+        // With compaction enabled, reads accept an offset gap even if the log has never had one, and would miss a loss.
+        // If the manifest cannot tell which segments of such a log are new, check all of them.
+        let reads_would_miss_loss = !state.has_had_gaps && !state.contiguous;
+        let checks_all = reads_would_miss_loss && !self.manifest.has_contiguous_tail();
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
@@ -164,7 +172,8 @@ impl<'a> IntegrityCheck<'a> {
             }
             let range = missing_range(segment, state.log_start, end)?;
             if !range.offsets.is_empty() {
-                // A gap that the manifest does not point to may be unsynced records that an earlier power loss dropped.
+                // In a segment that is checked only because of `checks_all`, an earlier power loss may have caused the
+                // gap by dropping unsynced records.
                 let was_durable = is_unrecorded && range.offsets.start < state.holes_possible_from;
                 self.dir.corruption.add(&CorruptRange { was_durable, ..range });
             }
@@ -198,6 +207,7 @@ impl<'a> IntegrityCheck<'a> {
         let active_base = state.segments.last().map(Segment::base_offset);
         tracker.with_state(|CorruptionState { findings, .. }| {
             findings.replay_from = None;
+            // Forget the ranges that were truncated from the end of the active segment.
             findings.ranges.retain(|range| range.offsets.start < state.end || range.segment() < active_base);
             if matches!(tracker.handling(), CorruptionHandling::Report(_)) {
                 copy_losses_to_findings(report, findings);
@@ -216,6 +226,7 @@ impl<'a> IntegrityCheck<'a> {
         }
         let has_all_writes = report.clean_shutdown || (self.unsynced_writes_survived && report.is_intact());
         if !has_all_writes && let Some(writer) = &self.dir.manifest {
+            // The manifest may list data that is gone. Durably stop expecting that data before the log grows again.
             writer.retract(sizes_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
         }
         Ok(())
@@ -241,6 +252,12 @@ impl<'a> IntegrityCheck<'a> {
             writer.record_segments(sizes_of(&state.segments), state.log_start, synced_offset, clean_manifest);
         }
     }
+}
+
+/// Returns an offset that is above the base offsets of the segments with data, but not above that of any later segment.
+fn first_unwritten_base(files: &[(Offset, u64)]) -> Offset {
+    let Some(&(active_base, active_size)) = files.last() else { return Offset::ZERO };
+    if active_size == 0 { active_base } else { active_base.plus(1) }
 }
 
 /// Returns the range between the last valid batch of a sealed segment and `end`, where the segment should end.
@@ -291,7 +308,7 @@ fn copy_losses_to_findings(report: &RecoveryReport, findings: &mut Findings) {
     }
 }
 
-/// Puts `findings` in `report`, which keeps the losses that the findings do not have.
+/// Copies `findings` into `report`. A loss that is only in `report` stays there.
 fn copy_findings_to_report(findings: Findings, report: &mut RecoveryReport) {
     report.corrupt_ranges = findings.ranges;
     if findings.truncated_tail.is_some() {
@@ -305,8 +322,10 @@ fn copy_findings_to_report(findings: Findings, report: &mut RecoveryReport) {
     }
 }
 
-/// Returns the offset below which a partition counts as lost, if all of its files are gone although it has a recovery
-/// point. After an unclean shutdown it may have had records from that point on, so at least one offset counts as lost.
+/// Returns the end of the lost offsets, for a partition that has a recovery point but no files.
+///
+/// After an unclean shutdown, the partition may have had records beyond its recovery point. At least one offset then
+/// counts as lost, even if the recovery point suggests an empty log.
 pub(crate) fn end_of_lost_directory(recovery_point: Offset, log_start: Offset, was_clean: bool) -> Offset {
     if was_clean { recovery_point } else { recovery_point.max(log_start.plus(1)) }
 }
@@ -345,5 +364,9 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
 }
 
 fn sizes_of(segments: &[Segment]) -> Vec<(Offset, u64)> {
-    segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect()
+    let mut sizes = Vec::with_capacity(segments.len());
+    for segment in segments {
+        sizes.push((segment.base_offset(), segment.size()));
+    }
+    sizes
 }

@@ -8,6 +8,15 @@
 //! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
+//! # Terms
+//!
+//! - The *journal* is a write-ahead log that all partitions of a log share. A *token* is a file in the partition's
+//!   directory, which shows that the journal may have records of this partition.
+//! - The *flags* record whether the log has ever had offset gaps, transactions or producers. A directory that comes
+//!   from a Kafka broker has no flags file.
+//! - The *findings* are the stored record of corruption and data loss that are still unresolved.
+//! - A *merged* segment is the output of a broker's interrupted compaction. It overlaps its *sources*.
+//!
 //! # Invariants
 //!
 //! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
@@ -16,6 +25,7 @@
 //!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -105,6 +115,7 @@ impl LogLoader<'_> {
     }
 
     fn recover(mut self) -> Result<LoadedLog> {
+        // Read the directory, and work out which data it should have.
         let DirectoryContents {
             mut segment_files,
             snapshots,
@@ -125,22 +136,11 @@ impl LogLoader<'_> {
         let integrity =
             IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen, requires_findings)?;
         let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
-        let previous_end = integrity.durable_end();
-        let has_lost_all_segments = segment_files.is_empty() && previous_end > previous_start;
-        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none() && !has_lost_all_segments;
-        // If all segments are missing, continue after the last synced offset.
-        let starts_after_loss =
-            has_lost_all_segments && !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
-        let log_start = if starts_after_loss { previous_end } else { previous_start };
-        let mut state = self.load_state(&segment_files, snapshots, &checkpoints, stored_flags, log_start, is_new)?;
-        if starts_after_loss {
-            state.record_lost(previous_start..previous_end);
-        }
-        if state.segments.is_empty() {
-            state.segments.push(self.create_segment(log_start)?);
-            self.sync_first_segment()?;
-        }
+        let expected = previous_start..integrity.durable_end();
+        let mut state =
+            self.load_or_create_segments(&segment_files, snapshots, &checkpoints, stored_flags, expected)?;
 
+        // Verify the batches, and record any loss.
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
         integrity.check_segment_ends(&state)?;
@@ -150,24 +150,17 @@ impl LogLoader<'_> {
         mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
         if has_lost_journal {
             // It is unknown how many records only the journal had, so at least one offset counts as lost.
-            state.durable_end = state.durable_end.max(state.end.max(state.log_start).plus(1));
+            let found_end = state.end.max(state.log_start);
+            state.durable_end = state.durable_end.max(found_end.plus(1));
         }
-        let missing = state.end.max(state.log_start)..state.durable_end;
-        if !missing.is_empty() {
-            state.record_lost(missing.clone());
-            if self.reserves_lost_offsets() {
-                integrity.record_lost_tail(&mut state, missing)?;
-                state.end = state.durable_end;
-                state.segments.push(self.create_segment(state.end)?);
-                self.dir.sync_directory()?;
-            }
-        }
-
+        self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
         integrity.save_findings(&mut state)?;
         if let Some(lost) = &state.report.lost_offsets {
             trace::warn(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
         }
+
+        // Make the recovered log durable.
         state.snapshots.remove_above(self.dir, end)?;
         let synced = self.sync_recovered(&mut state, verified_from, end)?;
         // These tokens were the only evidence of a lost journal until the findings were saved.
@@ -180,7 +173,8 @@ impl LogLoader<'_> {
             self.dir.sync_directory()?;
         }
 
-        let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, log_start, end)?;
+        // Adjust the metadata files to the recovered log.
+        let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, state.log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
@@ -188,8 +182,52 @@ impl LogLoader<'_> {
         self.finish(state, verified_from, RecoveredOffsets { log_end: end, synced_offset: synced, cleaned_offset })
     }
 
-    /// Makes recovery report a loss if the directory is empty, although its log has checkpointed it. A replica's node
-    /// deals with that itself.
+    /// Loads the segments, or creates the first one if there are none. `expected` runs from the log start offset to the
+    /// end of the records that should have survived.
+    fn load_or_create_segments(
+        &self,
+        segment_files: &[(Offset, u64)],
+        snapshots: SnapshotFiles,
+        checkpoints: &CheckpointedOffsets,
+        stored_flags: Option<PartitionFlags>,
+        expected: Range<Offset>,
+    ) -> Result<RecoveryState> {
+        let has_lost_all_segments = segment_files.is_empty() && !expected.is_empty();
+        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none() && !has_lost_all_segments;
+        // A partition that tolerates the loss of all its segments continues after the last synced offset.
+        let tolerates_loss = !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
+        let starts_after_loss = has_lost_all_segments && tolerates_loss;
+        let log_start = if starts_after_loss { expected.end } else { expected.start };
+        let mut state = self.load_state(segment_files, snapshots, checkpoints, stored_flags, log_start, is_new)?;
+        if starts_after_loss {
+            state.record_lost(expected);
+        }
+        if state.segments.is_empty() {
+            state.segments.push(self.create_segment(log_start)?);
+            self.sync_first_segment()?;
+        }
+        Ok(state)
+    }
+
+    /// Reports any durable records that are missing from the end of the log. If their offsets must not be reused, also
+    /// starts a new segment after them.
+    fn handle_lost_tail(&self, state: &mut RecoveryState, integrity: &IntegrityCheck<'_>) -> Result<()> {
+        let missing = state.end.max(state.log_start)..state.durable_end;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        state.record_lost(missing.clone());
+        if self.reserves_lost_offsets() {
+            integrity.record_lost_tail(state, missing)?;
+            state.end = state.durable_end;
+            state.segments.push(self.create_segment(state.end)?);
+            self.dir.sync_directory()?;
+        }
+        Ok(())
+    }
+
+    /// Handles an empty directory. If the log has a recovery point for it, its files were lost, so this adjusts the
+    /// recovery point to make recovery report the loss. In a cluster, the node detects a lost replica instead.
     fn expect_lost_directory(&self, checkpoints: &mut CheckpointedOffsets) {
         let is_reported = matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_));
         if let Some(recovery_point) = checkpoints.recovery_point
@@ -255,7 +293,7 @@ impl LogLoader<'_> {
     }
 
     /// Returns whether records may have been lost with the journal, given the tokens that remain after the replay.
-    /// After a reboot, a replica's node assumes that anyway.
+    /// Always `false` for a replica, because its node assumes a loss after any reboot.
     fn has_lost_journal(&self, remaining: &[JournalToken]) -> Result<bool> {
         if remaining.is_empty() || self.replicated {
             return Ok(false);
@@ -355,6 +393,7 @@ impl LogLoader<'_> {
         Ok(())
     }
 
+    /// Opens the segments and reads the remaining metadata files, without verifying any batch.
     fn load_state(
         &self,
         segment_files: &[(Offset, u64)],
@@ -494,15 +533,7 @@ impl LogLoader<'_> {
         let last = state.segments.len() - 1;
         let epochs_are_unknown = state.epochs.entries().is_empty() && state.rebuild_epochs;
         if state.report.clean_shutdown && !epochs_are_unknown && state.replay_from.is_none() {
-            // The log end offset is read from unverified batch headers, so it must match the offset that was recorded
-            // on close.
-            let is_recorded = state.durable_end > Offset::ZERO;
-            let active = &state.segments[last];
-            if let Some(end) = active.clean_end_offset()?
-                && end >= state.recovery_point
-                && (!is_recorded || end == state.durable_end)
-                && (!has_active_txn_index || txn_index_ends_before(active, end)?)
-            {
+            if let Some(end) = confirmed_clean_end(state, &state.segments[last], has_active_txn_index)? {
                 state.end = end;
                 self.rebuild_producers(state, end)?;
                 return Ok(LogPosition { segment: last, byte: state.segments[last].size() });
@@ -541,7 +572,7 @@ impl LogLoader<'_> {
         if state.flags.has_producers && !had_producers {
             self.dir.write_flags(state.flags)?;
         }
-        // After a compaction, the replay can produce other entries than those that it replaces.
+        // The scan has rebuilt the transaction indexes. In a compacted log, their entries can differ from the old ones.
         state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
         if state.replay_from.is_some() {
             self.dir.sync_directory()?;
@@ -579,6 +610,8 @@ impl LogLoader<'_> {
             state.corrupt_tail = Some((tail.position, tail.reason.clone()));
             return Ok(());
         }
+        // A process crash cannot explain an invalid batch of full length, and its records may have been acknowledged
+        // without a sync.
         if tail.is_complete_batch && self.config.durability != Durability::Sync {
             state.report.may_have_lost_tail = true;
         }
@@ -746,6 +779,7 @@ impl LogLoader<'_> {
             Some(LeaderEpoch(latest)) if manages_epochs && !state.report.clean_shutdown => {
                 latest.checked_add(1).map(LeaderEpoch)
             }
+            // The trimming has removed every entry, so continue the highest epoch.
             Some(latest) if manages_epochs && state.epochs.latest().is_none() => Some(latest),
             Some(_) => None,
         };
@@ -811,6 +845,23 @@ impl LogLoader<'_> {
             report,
         })
     }
+}
+
+/// Returns the log end offset after a clean shutdown, or `None` if the active segment seems to have changed since. The
+/// offset is read from unverified batch headers, so the other files must confirm it.
+fn confirmed_clean_end(state: &RecoveryState, active: &Segment, has_txn_index: bool) -> Result<Option<Offset>> {
+    let Some(end) = active.clean_end_offset()? else { return Ok(None) };
+    if end < state.recovery_point {
+        return Ok(None);
+    }
+    let was_recorded_on_close = state.durable_end > Offset::ZERO;
+    if was_recorded_on_close && end != state.durable_end {
+        return Ok(None);
+    }
+    if has_txn_index && !txn_index_ends_before(active, end)? {
+        return Ok(None);
+    }
+    Ok(Some(end))
 }
 
 /// Returns whether all abort markers in the segment's transaction index are below `end`, the log end offset. Otherwise

@@ -10,6 +10,9 @@
 //!  50.log            | 50 .. 99 |                              replaced
 //!  100.log                      | 100 .............. 249 |     kept, because it ends later; 0.log is cut at offset 100
 //! ```
+//!
+//! Recovery and the read-only tools call [`swap_end_offset`] for a `.log.swap` file, and [`find_merges`] for files with
+//! their final name. Only recovery then changes the directory, with [`replace_sources`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,8 +61,8 @@ impl Merge {
 
 /// Returns the merged segments among `files`, which holds the base offset and size of each segment in ascending order.
 ///
-/// Only another program leaves such a segment. In a directory that has taffrail's flags file, a segment is therefore
-/// read only if it is larger than the manifest says.
+/// taffrail itself never leaves such a segment. `has_flags` shows that taffrail has opened the directory before. In
+/// that case, a segment is examined only if it has outgrown the size that taffrail recorded in `manifest`.
 pub(crate) fn find_merges(
     storage: &dyn Storage,
     directory: &Path,
@@ -96,34 +99,37 @@ fn find_merge(
     merged.skip_below(next_base)?;
     let mut len = file_len;
     let mut replaced = Vec::new();
-    let mut merged_count = 0;
+    let mut overlapping_batches = 0;
     let mut has_unique_original = false;
     for (index, &(source_base, _)) in later.iter().enumerate() {
         let Some(first_batch) = &merged.current else { break };
-        let start = first_batch.position;
+        let overlap_position = first_batch.position;
         let end = match later.get(index + 1) {
             Some((base, _)) => *base,
             None => Offset::MAX,
         };
         let source = ScannedFile::open(storage, directory, source_base, "")?;
         let Some(overlap) = compare(&mut merged, &source, end)? else { return Ok(None) };
-        merged_count += overlap.copied + overlap.unmatched;
-        if merged_count == 1
+        overlapping_batches += overlap.copied + overlap.unmatched;
+        if overlapping_batches == 1
             && let Some(checksum) = overlap.original_checksum
         {
             has_unique_original = source.count_batches_with(checksum)? == 1;
         }
-        if merged.current.is_some() || !overlap.source_continues {
+        let ends_inside_source = merged.current.is_none() && overlap.source_continues;
+        if !ends_inside_source {
             replaced.push(ReplacedSegment { base_offset: source_base, is_duplicate: overlap.is_duplicate });
         } else if overlap.unmatched == 0 {
-            len = start;
+            // The source has all of the overlapping batches and more. Keep it, and cut the merged segment before them.
+            len = overlap_position;
         } else {
+            // Each file has batches that the other lacks, so neither can replace the other.
             return Ok(None);
         }
     }
-    // A corrupt base offset moves one batch. That batch can resemble the one at its new offset only if the log has
-    // several identical batches.
-    let is_merge = merged_count > 1 || has_unique_original;
+    // A single overlapping batch may just have a corrupt base offset, and match the source because the log has several
+    // identical batches. It therefore proves a merge only if its original is unique in the source.
+    let is_merge = overlapping_batches > 1 || has_unique_original;
     if is_merge && !merged.follows_corruption {
         Ok(Some(Merge { base_offset, len, file_len, replaced }))
     } else {
@@ -142,18 +148,20 @@ struct Overlap {
     original_checksum: Option<u32>,
     /// Whether the source has, or may have, records after the last merged batch.
     source_continues: bool,
+    /// Whether the merged segment has all records of the source.
     is_duplicate: bool,
 }
 
 /// Compares the batches of `merged` below `end` with those of `source`, and moves past them. Returns `None` if one of
 /// them is corrupt or contradicts the source.
-fn compare(merged: &mut BatchPosition<'_>, source: &ScannedFile, end: Offset) -> Result<Option<Overlap>> {
+fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile, end: Offset) -> Result<Option<Overlap>> {
     let mut originals = source.batches()?;
     let mut overlap = Overlap::default();
     let mut copied_records = 0;
     while let Some(batch) = merged.current.take_if(|batch| batch.header.base_offset() < end) {
         let header = &batch.header;
-        if merged.follows_corruption || header.base_offset() < source.base_offset || header.next_offset() > end {
+        let is_within_source = source.base_offset <= header.base_offset() && header.next_offset() <= end;
+        if merged.follows_corruption || !is_within_source {
             return Ok(None);
         }
         originals.skip_below(header.base_offset())?;
@@ -177,8 +185,8 @@ fn compare(merged: &mut BatchPosition<'_>, source: &ScannedFile, end: Offset) ->
     Ok(Some(overlap))
 }
 
-/// Removes the sources of `merge` from the directory. A source that has records of its own is passed to `set_aside`
-/// instead. An interrupted call leaves a merged segment that the next recovery finds again.
+/// Removes the sources of `merge` from the directory. A source with records that the merged segment lacks is passed to
+/// `set_aside` instead. An interrupted call leaves a merged segment that the next recovery finds again.
 pub(crate) fn replace_sources(
     dir: &PartitionDir,
     snapshots: &mut SnapshotFiles,
@@ -191,6 +199,7 @@ pub(crate) fn replace_sources(
         Err(Error::CorruptFile { .. }) => Some(PartitionFlags::UNKNOWN),
         result => result?,
     };
+    // If taffrail has opened the directory before, its metadata must not make the removed records look lost.
     if let Some(flags) = flags {
         dir.write_flags(PartitionFlags { has_gaps: true, ..flags })?;
         if let Some(manifest) = &dir.manifest {
@@ -243,6 +252,7 @@ pub(crate) fn swap_end_offset(
     segments: &[Offset],
 ) -> Result<Offset> {
     let file = ScannedFile::open(storage, directory, base, ".swap")?;
+    // Find the last batch, and the end offset of the one before it.
     let mut batches = file.batches_from(storage, Offset::MAX)?;
     let Some(mut last) = batches.current.take() else { return Ok(base) };
     let mut previous_end = base;
@@ -252,7 +262,8 @@ pub(crate) fn swap_end_offset(
         last = next;
         batches.advance()?;
     }
-    // The order of the batches confirms every base offset except the last one.
+    // A base offset that is too high would conflict with the following batch, but the last batch has none. If the last
+    // batch reaches into a later segment, it therefore counts only if that segment confirms it.
     let Some(index) = segments.iter().rposition(|source| base < *source && *source <= last.header.last_offset()) else {
         return Ok(last.header.next_offset());
     };
@@ -283,12 +294,12 @@ impl ScannedFile {
         Ok(Self { base_offset, path, index_path, file })
     }
 
-    fn batches(&self) -> Result<BatchPosition<'_>> {
-        BatchPosition::new(self.scan()?, &self.path)
+    fn batches(&self) -> Result<BatchReader<'_>> {
+        BatchReader::new(self.scan()?, &self.path)
     }
 
     /// Returns the batches from some point below `offset` onwards.
-    fn batches_from(&self, storage: &dyn Storage, offset: Offset) -> Result<BatchPosition<'_>> {
+    fn batches_from(&self, storage: &dyn Storage, offset: Offset) -> Result<BatchReader<'_>> {
         let mut scan = self.scan()?;
         // The index is only a hint, so an unreadable one counts as empty.
         let bytes = match read_all(storage, &self.index_path, MAX_INDEX_BYTES) {
@@ -299,7 +310,7 @@ impl ScannedFile {
             let entry = index.lookup(Offset(offset.0.saturating_sub(1)));
             scan.seek(entry).map_err(|error| Error::io("read", &self.path, error))?;
         }
-        BatchPosition::new(scan, &self.path)
+        BatchReader::new(scan, &self.path)
     }
 
     fn scan(&self) -> Result<FileScan<'_>> {
@@ -320,8 +331,8 @@ impl ScannedFile {
     }
 }
 
-/// A position among the valid batches of a file.
-struct BatchPosition<'a> {
+/// Steps through the valid batches of a file, and skips any invalid bytes.
+struct BatchReader<'a> {
     scan: FileScan<'a>,
     path: &'a Path,
     /// `None` at the end of the file.
@@ -334,7 +345,7 @@ struct BatchPosition<'a> {
     records: u64,
 }
 
-impl<'a> BatchPosition<'a> {
+impl<'a> BatchReader<'a> {
     fn new(scan: FileScan<'a>, path: &'a Path) -> Result<Self> {
         let mut batches =
             Self { scan, path, current: None, follows_corruption: false, has_corruption: false, records: 0 };

@@ -1,4 +1,11 @@
 //! Scans batches during recovery to verify them and to rebuild leader epochs, producer state and transaction indexes.
+//!
+//! The loader keeps its progress in a [`RecoveryState`], and uses two kinds of scan:
+//!
+//! - *Verifying* a segment checks every batch, and applies it to the producer state. This covers the data that may be
+//!   unsynced.
+//! - *Replaying* only applies batches to the producer state. This covers the data between the newest producer snapshot
+//!   and the point where verification starts. Truncation and retention use it too, through [`rebuild_producers`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -168,6 +175,8 @@ impl RecoveryState {
         let path = segment.reader().path();
         for corruption in &scan.corrupt_ranges {
             let offsets = corruption.offsets.clone();
+            // The range counts as durable if it has an offset that is still in the log, and that no crash can have
+            // damaged.
             let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
             dir.corruption.add(&CorruptRange {
                 path: path.clone(),
@@ -255,21 +264,14 @@ impl RecoveryState {
             let Some(reader) = readers.get(index) else { break };
             let is_active = index + 1 == readers.len();
             if is_active && (snapshot_offset..end).contains(&reader.base_offset()) {
+                // With this snapshot, the next recovery need not replay the sealed segments.
                 self.snapshots.write(dir, reader.base_offset(), &producers);
             }
             let aborted = replay_segment(dir, &mut producers, reader, snapshot_offset..end, self.now)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
                 trace::warn(&reader.path(), || "rebuilding transaction index from the log");
-                let mut entries = Vec::new();
-                if reader.base_offset() < snapshot_offset {
-                    // The replay started inside this segment, so it has not seen the earlier aborts.
-                    let indexed = reader.aborted_transactions()?;
-                    for entry in indexed.iter() {
-                        if entry.last_offset < snapshot_offset {
-                            entries.push(*entry);
-                        }
-                    }
-                }
+                // The replay has not seen the aborts before the snapshot, so keep their entries.
+                let mut entries = indexed_aborts_below(reader, snapshot_offset)?;
                 entries.extend(aborted);
                 segment.rebuild_txn_index(0, &entries)?;
             }
@@ -304,6 +306,19 @@ impl RecoveryState {
 /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
 fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
     readers.count_starting_up_to(offset).saturating_sub(1)
+}
+
+/// Returns the entries of the segment's transaction index whose abort marker is below `end`.
+fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<AbortedTransaction>> {
+    let mut entries = Vec::new();
+    if reader.base_offset() < end {
+        for entry in reader.aborted_transactions()?.iter() {
+            if entry.last_offset < end {
+                entries.push(*entry);
+            }
+        }
+    }
+    Ok(entries)
 }
 
 /// Returns whether the segment's transaction index contains every entry in `aborted`.

@@ -30,18 +30,30 @@ pub(crate) fn split_next(dir: &PartitionDir, contents: &mut DirectoryContents, c
         });
         // Delete later producer snapshots, so that recovery replays the parts and rebuilds their transaction indexes.
         contents.snapshots.remove_above(dir, base)?;
+        // Remove the recorded segment sizes, or the first part would look like a segment that has lost data.
         dir.invalidate_manifest()?;
-        let path = |base: Offset, suffix| SegmentFileName::new(base, suffix).path_in(&dir.path);
-        for (index, &(base, start)) in parts.iter().enumerate() {
-            let end = parts.get(index + 1).map_or(size, |(_, position)| *position);
-            segment.reader().copy_range(start..end, &path(base, ".log.cleaned"), &dir.storage)?;
-        }
-        for &(base, _) in parts.iter().rev() {
-            dir.sync_directory()?;
-            let from = path(base, ".log.cleaned");
-            dir.storage.rename(&from, &path(base, ".log.swap")).map_err(|error| Error::io("rename", from, error))?;
-        }
+        write_swap_files(dir, &segment, size, &parts)?;
         return Ok(true);
     }
     Ok(false)
+}
+
+/// Copies each part of a segment of `size` bytes to a `.log.swap` file. `parts` holds the base offset and the starting
+/// byte position of each part.
+fn write_swap_files(dir: &PartitionDir, segment: &Segment, size: u64, parts: &[(Offset, u64)]) -> Result<()> {
+    let path = |base: Offset, suffix| SegmentFileName::new(base, suffix).path_in(&dir.path);
+    for (index, &(base, start)) in parts.iter().enumerate() {
+        let end = match parts.get(index + 1) {
+            Some(&(_, next_start)) => next_start,
+            None => size,
+        };
+        segment.reader().copy_range(start..end, &path(base, ".log.cleaned"), &dir.storage)?;
+    }
+    // Rename the first part last. Until then, its `.cleaned` file makes recovery discard all parts.
+    for &(base, _) in parts.iter().rev() {
+        dir.sync_directory()?;
+        let from = path(base, ".log.cleaned");
+        dir.storage.rename(&from, &path(base, ".log.swap")).map_err(|error| Error::io("rename", from, error))?;
+    }
+    Ok(())
 }
