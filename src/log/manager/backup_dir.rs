@@ -275,18 +275,33 @@ impl BackupDir {
     /// Moves the staged files into place and removes the obsolete ones. It can be repeated after an interruption.
     fn install(&self, new: &FileList, old: Option<&FileList>) -> Result<()> {
         let storage = &*self.storage;
-        let directories = new.partition_directories();
-        for name in &directories {
+        for name in &new.partition_directories() {
             let path = self.root.join(name);
             storage.create_directory(&path).map_err(|error| Error::io("create", path, error))?;
         }
         self.sync()?;
 
+        let changed_directories = self.move_staged_files(new)?;
+        self.clean_up_directories(new, old, changed_directories)?;
+        self.sync()?;
+
+        let pending = self.root.join(PENDING_FILE);
+        storage
+            .rename(&pending, &self.root.join(COMPLETE_FILE))
+            .map_err(|error| Error::io("rename", pending, error))?;
+        self.sync()
+    }
+
+    /// Renames each staged file into place, or appends it to the segment that it extends. Returns the directories into
+    /// which a file was renamed.
+    fn move_staged_files<'a>(&self, new: &'a FileList) -> Result<SortedSet<&'a str>> {
+        let storage = &*self.storage;
         let mut changed_directories = SortedSet::new();
         for BackupFile { directory, name, copy } in new.staged_files() {
             let staged = self.staged_path(copy.staged);
             let path = self.path(directory, name);
             if copy.reused == 0 {
+                // An interrupted attempt may have renamed the file already.
                 ignore_not_found(storage.rename(&staged, &path)).map_err(|error| Error::io("rename", staged, error))?;
                 changed_directories.insert(directory.as_str());
             } else {
@@ -296,7 +311,18 @@ impl BackupDir {
                 })?;
             }
         }
+        Ok(changed_directories)
+    }
 
+    /// Removes the files and partition directories that `new` no longer lists, and syncs every partition directory that
+    /// has changed. `changed_directories` holds those that have received a file.
+    fn clean_up_directories<'a>(
+        &self,
+        new: &FileList,
+        old: Option<&'a FileList>,
+        mut changed_directories: SortedSet<&'a str>,
+    ) -> Result<()> {
+        let directories = new.partition_directories();
         let wanted: SortedSet<_> = new.files.iter().map(|file| self.path(&file.directory, &file.name)).collect();
         if let Some(old) = old {
             for file in &old.files {
@@ -307,20 +333,16 @@ impl BackupDir {
         }
         for name in changed_directories {
             if name.is_empty() {
+                // This is the root, which the caller syncs.
                 continue;
             }
             let directory = self.root.join(name);
             self.remove_obsolete_files(&directory, &wanted)?;
             if !directories.contains(name) {
-                remove_if_unused(storage, &directory)?;
+                remove_if_unused(&*self.storage, &directory)?;
             }
         }
-        self.sync()?;
-        let pending = self.root.join(PENDING_FILE);
-        storage
-            .rename(&pending, &self.root.join(COMPLETE_FILE))
-            .map_err(|error| Error::io("rename", pending, error))?;
-        self.sync()
+        Ok(())
     }
 
     /// Durably removes the partition files in `directory` that are not in `wanted`.

@@ -55,7 +55,9 @@ impl Priority {
             Some("log") => Self::of_partition(directory),
             // A probe tests whether records can be written to its directory, so it has their priority.
             Some("tmp") if path.ends_with(PROBE_FILE_NAME) => Self::of_partition(directory),
-            Some("tmp" | "txnindex") if !path.to_string_lossy().ends_with(".snapshot.tmp") => Self::High,
+            Some("tmp") if path.to_string_lossy().ends_with(".snapshot.tmp") => Self::Medium,
+            // Checkpoints and other metadata files are written under a `.tmp` name, and then renamed.
+            Some("tmp" | "txnindex") => Self::High,
             _ => Self::Medium,
         }
     }
@@ -200,6 +202,7 @@ impl DiskReserve {
         self.retry(priority, operation, is_out_of_space)
     }
 
+    /// Implements [`Self::run`] for any type of error.
     fn retry<T, E>(
         &self,
         priority: Priority,

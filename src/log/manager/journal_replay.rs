@@ -1,6 +1,8 @@
 //! Replays the journal that an unclean shutdown left in a log directory.
 //!
-//! A *token* is a file in a partition's directory, which shows that the journal may hold data of that partition.
+//! The *journal* is a write-ahead log that makes the appends to many partitions durable with one fsync. After a power
+//! loss, it can hold records that the segments lack. A *token* is a file in a partition's directory, which shows that
+//! the journal may hold data of that partition.
 
 use std::path::Path;
 
@@ -38,6 +40,7 @@ pub(crate) fn replay_journal(
         }
         result
     })?;
+    // The search for tokens was incomplete, so another partition may still need the journal.
     if let Some(error) = error {
         return Err(error);
     }

@@ -118,7 +118,8 @@ impl LogDir {
         let has_metadata_log = contains(&entries, METADATA_DIR);
         let is_in_cluster = contains(&entries, NODE_STATE_FILE);
         let has_reserved_entry = entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX));
-        if !is_in_cluster && !has_reserved_entry {
+        let is_existing_log = is_in_cluster || has_reserved_entry;
+        if !is_existing_log {
             check_subdirectory_names(directory, &entries)?;
             check_importable(&*storage, directory, &entries)?;
         }
@@ -203,7 +204,8 @@ impl LogDir {
         }
     }
 
-    /// Returns the node epoch in the clean-shutdown file, if there is one and the logs end where they did then.
+    /// Returns the node epoch in the clean-shutdown file. Returns `None` if there is none, or if the recovery points
+    /// have changed since the shutdown.
     pub(crate) fn read_clean_node_epoch(&self) -> Result<Option<u64>> {
         let path = self.path(clean_shutdown_file::NAME);
         let checkpoint_crc = self.checkpoint_crc()?;
@@ -363,8 +365,8 @@ impl LogDir {
         Ok(())
     }
 
-    /// Replaces a corrupt `partition.metadata`. A missing one is written when the partition is opened, because its
-    /// absence first shows that the replica may have lost other files too.
+    /// Replaces a corrupt `partition.metadata`. A missing one stays missing until the partition is opened, so that
+    /// `LogManager::is_suspect` can see that the replica has lost files.
     pub(crate) fn restore_topic_id(&self, name: &TopicPartition, id: TopicId) -> Result<()> {
         let path = self.path(&name.to_string()).join(partition_metadata::NAME);
         match partition_metadata::read(&*self.storage, &path) {
@@ -464,6 +466,8 @@ impl LogDir {
         Ok(target)
     }
 
+    /// Moves a partition's files to a `*-stray` directory in `parent`, and returns that directory.
+    ///
     /// [`Storage`] cannot rename directories, so the files move one by one. `partition.metadata` moves last, which lets
     /// the next call continue after a crash.
     fn move_to_stray_directory(&self, name: &TopicPartition, topic_id: TopicId, parent: &Path) -> Result<PathBuf> {

@@ -3,6 +3,10 @@
 //! Every operation is idempotent, so the next call resumes after a crash or an error at any point. *Publishing* a topic
 //! adds it to [`LocalTopics`], where clients find it. A standalone log does so only when all its partitions are open.
 //! In a cluster, the `ReplicaLoader` decides what to publish.
+//!
+//! A *stray* is a partition directory that this node should no longer have, because its topic was deleted or its
+//! replica was moved. To *set aside* a directory is to move its files to a `*-stray` directory instead of deleting
+//! them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -65,6 +69,14 @@ pub(crate) struct LogManagerOptions {
     pub(crate) journal: JournalConfig,
     pub(crate) quota: Option<DiskQuota>,
     pub(crate) reserve: Arc<DiskReserve>,
+}
+
+/// What remains to be done with a partition directory that is not open.
+enum DirectoryOutcome {
+    /// It is a stray of the topic with this id, and must be deleted.
+    Delete(TopicId),
+    /// It stays in place, or has been set aside.
+    Done,
 }
 
 impl LogManager {
@@ -294,44 +306,27 @@ impl LogManager {
             if is_open(&name) {
                 continue;
             }
-            match self.read_corrected_topic_id(image, &name) {
-                Ok(Some(id)) if self.is_foreign(image, &name, id) => {
-                    // If this log has a topic of the same name, the foreign directory may have overwritten that topic's
-                    // replica. In that case, keep the checkpoint so that `is_suspect` detects the loss.
-                    if image.topic(&name.topic).is_none() {
-                        self.checkpoints.remove(&name);
-                    }
-                    let moved = self.set_aside(&name, id, &format!("the cluster does not know topic id {id}"));
-                    keep_first_error(&mut result, moved);
+            let stored_id = match self.read_corrected_topic_id(image, &name) {
+                Ok(id) => id,
+                Err(error @ Error::Io { .. }) => {
+                    result = Err(error);
+                    continue;
                 }
-                Ok(Some(id)) if is_stray(id, &name) => {
-                    self.checkpoints.remove(&name);
-                    strays.push((name, id));
-                }
-                Ok(None)
-                    if let Some(topic) = image.topic(&name.topic)
-                        && is_stray(topic.id, &name) =>
-                {
-                    match self.log_dir.is_unfinished_partition(&name) {
-                        // The replica was moved away after an attempt to create it had failed.
-                        Ok(true) => strays.push((name, topic.id)),
-                        Ok(false) => {
-                            let resolved = self.resolve_unknown_topic_id(image, &name, /* assigned */ None);
-                            keep_first_error(&mut result, resolved);
-                        }
-                        Err(error) => keep_first_error(&mut result, Err(error)),
-                    }
-                }
-                Ok(None) => {
-                    let resolved = self.resolve_unknown_topic_id(image, &name, image.topic(&name.topic));
-                    keep_first_error(&mut result, resolved);
-                }
-                Err(error @ Error::Io { .. }) => result = Err(error),
-                _ => {}
+                // The file has an unsupported version, so leave the directory alone.
+                Err(_) => continue,
+            };
+            let outcome = match stored_id {
+                Some(id) => self.handle_directory_with_id(image, &name, id, is_stray),
+                None => self.handle_directory_without_id(image, &name, is_stray),
+            };
+            match outcome {
+                Ok(DirectoryOutcome::Delete(id)) => strays.push((name, id)),
+                Ok(DirectoryOutcome::Done) => {}
+                Err(error) => keep_first_error(&mut result, Err(error)),
             }
         }
         for name in self.log_dir.list_dangling_links()? {
-            // A link that never belonged to a replica is not this log's to remove.
+            // Remove a link only if it belonged to a replica. Any other link may be another program's.
             let is_obsolete = match image.topic(&name.topic) {
                 Some(topic) => is_stray(topic.id, &name),
                 None => self.checkpoints.contains(&name) && name.to_string() != METADATA_DIR,
@@ -355,6 +350,51 @@ impl LogManager {
         result
     }
 
+    /// Sets a directory aside if it comes from another log, or prepares its deletion if it is a stray.
+    fn handle_directory_with_id(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        id: TopicId,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> Result<DirectoryOutcome> {
+        if self.is_foreign(image, name, id) {
+            // If this log has a topic of the same name, the foreign directory may have overwritten that topic's
+            // replica. In that case, keep the checkpoint so that `is_suspect` detects the loss.
+            if image.topic(&name.topic).is_none() {
+                self.checkpoints.remove(name);
+            }
+            self.set_aside(name, id, &format!("the cluster does not know topic id {id}"))?;
+            return Ok(DirectoryOutcome::Done);
+        }
+        if is_stray(id, name) {
+            self.checkpoints.remove(name);
+            return Ok(DirectoryOutcome::Delete(id));
+        }
+        Ok(DirectoryOutcome::Done)
+    }
+
+    /// Handles a directory whose topic id is missing or corrupt. It is deleted only if it is a stray without records.
+    fn handle_directory_without_id(
+        &self,
+        image: &MetadataImage,
+        name: &TopicPartition,
+        is_stray: &dyn Fn(TopicId, &TopicPartition) -> bool,
+    ) -> Result<DirectoryOutcome> {
+        match image.topic(&name.topic) {
+            None => self.set_aside_former_replica(name)?,
+            Some(topic) if is_stray(topic.id, name) => {
+                if self.log_dir.is_unfinished_partition(name)? {
+                    // The replica was moved away after an attempt to create it had failed.
+                    return Ok(DirectoryOutcome::Delete(topic.id));
+                }
+                self.set_aside_former_replica(name)?;
+            }
+            Some(topic) => self.adopt_or_set_aside(image, name, topic)?,
+        }
+        Ok(DirectoryOutcome::Done)
+    }
+
     /// Reads a partition's topic id, after correcting it from `image` if it is corrupt.
     fn read_corrected_topic_id(&self, image: &MetadataImage, name: &TopicPartition) -> Result<Option<TopicId>> {
         if let Some(topic) = image.topic(&name.topic) {
@@ -369,36 +409,40 @@ impl LogManager {
         Ok(())
     }
 
-    /// Handles a directory whose topic id is missing or corrupt. It may hold anything, so it is never deleted.
-    /// `assigned` is the topic of the same name, unless it has no such replica on this node.
+    /// Returns whether this log has used the directory for a replica, and the directory still has data.
+    fn was_replica(&self, name: &TopicPartition) -> Result<bool> {
+        Ok(self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name)?)
+    }
+
+    /// Sets a directory without a topic id aside if it held a replica, so that a later replica of the same name does
+    /// not inherit the records.
+    fn set_aside_former_replica(&self, name: &TopicPartition) -> Result<()> {
+        if self.was_replica(name)? {
+            self.set_aside_without_id(name)?;
+            self.checkpoints.remove(name);
+        }
+        Ok(())
+    }
+
+    /// Handles a directory without a topic id, which is named like a replica of `topic` that this node should have.
     ///
     /// The directory is either that replica, or left over from a deleted topic of the same name. If it may be left over
     /// and another node leads the partition, the replica is copied again. Otherwise the directory is kept as the
     /// replica, because it may be the last copy.
-    fn resolve_unknown_topic_id(
-        &self,
-        image: &MetadataImage,
-        name: &TopicPartition,
-        assigned: Option<&TopicImage>,
-    ) -> Result<()> {
-        let was_replica = self.checkpoints.contains(name) && !self.log_dir.is_unused_partition(name)?;
-        let set_aside = || self.set_aside(name, self.env.new_topic_id(), "the topic id is missing or corrupt");
-        let Some(topic) = assigned else {
-            if was_replica {
-                // A later replica of this name must not inherit the records.
-                set_aside()?;
-                self.checkpoints.remove(name);
-            }
-            return Ok(());
-        };
+    fn adopt_or_set_aside(&self, image: &MetadataImage, name: &TopicPartition, topic: &TopicImage) -> Result<()> {
+        let may_be_left_over = self.was_replica(name)? && !image.recently_deleted().is_empty();
         let leader = image.partition(topic.id, name.partition).and_then(|partition| partition.state.leader);
         let has_other_leader = leader.is_some_and(|leader| leader != self.env.node_id());
-        if was_replica && has_other_leader && !image.recently_deleted().is_empty() {
+        if may_be_left_over && has_other_leader {
             // The checkpoint stays, so that `is_suspect` detects the loss.
-            set_aside()
+            self.set_aside_without_id(name)
         } else {
             self.log_dir.restore_topic_id(name, topic.id)
         }
+    }
+
+    fn set_aside_without_id(&self, name: &TopicPartition) -> Result<()> {
+        self.set_aside(name, self.env.new_topic_id(), "the topic id is missing or corrupt")
     }
 
     /// Moves a partition to a `*-stray` directory that is named after `id`, and logs the reason.
@@ -661,22 +705,21 @@ fn build_topics(
         let name = &metadata.name;
         let existing = published_topic(current, metadata);
         let added = opened.remove(name).unwrap_or_default();
+        let is_unchanged = added.is_empty() && existing.is_some_and(|topic| topic.config == metadata.config);
+        if is_unchanged || failures.contains_key(name) {
+            if let Some(existing) = existing {
+                topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
+            }
+            continue;
+        }
         let mut routes = Vec::new();
         if let Some(existing) = existing {
-            let is_unchanged = added.is_empty() && existing.config == metadata.config;
-            if !is_unchanged
-                && !failures.contains_key(name)
-                && let Err(error) = reconfigure_partitions(existing, metadata, partition_config)
-            {
+            if let Err(error) = reconfigure_partitions(existing, metadata, partition_config) {
                 failures.insert(name.clone(), error);
-            }
-            if is_unchanged || failures.contains_key(name) {
                 topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
                 continue;
             }
             routes.extend_from_slice(&existing.routes);
-        } else if failures.contains_key(name) {
-            continue;
         }
         for partition in added {
             routes.push(Route::standalone(partition));

@@ -133,6 +133,8 @@ impl LogMetrics {
                 if Arc::ptr_eq(old, new) {
                     continue;
                 }
+                // The topic's counters drop without the removed replicas. Report the increase up to now, and measure
+                // the next one from the lower values.
                 let previous = reported.insert(new.id, Counters::for_topic(new));
                 report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
             }

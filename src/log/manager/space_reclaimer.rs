@@ -13,9 +13,11 @@
 //!
 //! | Situation | Dirty bytes that start a pass |
 //! |---|---|
-//! | three quarters of the quota are used | a sixteenth of the quota |
-//! | the quota is exceeded | the same, or the excess |
-//! | the disk reserve is in use, or an append does not fit | the same, or [`MIN_DIRTY_BYTES`] |
+//! | three quarters of the quota are used, or an append does not fit | a sixteenth of the quota |
+//! | the quota is exceeded | the excess |
+//! | the disk reserve (a file that sets space aside) is in use, or an append does not fit | [`MIN_DIRTY_BYTES`] |
+//!
+//! If several rows apply, the lowest threshold counts.
 //!
 //! A partition counts only if its dirty bytes are at least a sixteenth of its clean bytes. The exception is the
 //! maintenance after a failed append, because even a small record can make a large one obsolete.
@@ -117,15 +119,23 @@ impl SpaceReclaimer {
         let has_failed_append = self.has_failed_append.swap(false, Ordering::Relaxed);
         let Some(min_dirty_bytes) = self.min_dirty_bytes(has_failed_append) else { return 0 };
         let scope = if has_failed_append { Scope::All } else { Scope::Worthwhile };
+        // Once appends fail in a log with a quota, any amount of space is worth a pass.
         let min_dirty_bytes = if has_failed_append && self.quota.is_some() { 1 } else { min_dirty_bytes };
         let rolled = self.run_pass(now, scope, min_dirty_bytes);
+        self.excess_after_compaction(now, &rolled)
+    }
+
+    /// Returns the number of bytes by which the log will exceed its quota even after the next pass. Retention may
+    /// delete that many bytes of records.
+    fn excess_after_compaction(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
         let Some(usage) = self.quota() else { return 0 };
         let excess_before = usage.excess_bytes();
         if excess_before == 0 {
             return 0;
         }
-        let pending_bytes = self.pending_bytes(now, &rolled);
-        // Appends and the log cleaner change the sizes meanwhile. Neither must cause a deletion.
+        let pending_bytes = self.pending_bytes(now, rolled);
+        // Appends and the log cleaner may have changed the sizes during that count. Take the lower excess, so that such
+        // a race cannot cause a deletion.
         let excess = excess_before.min(usage.excess_bytes());
         // Do not wait for compaction if it cannot keep up with the appends.
         let max_pending_bytes = PASS_BYTES.max(usage.quota().max_bytes / 8);
@@ -151,24 +161,29 @@ impl SpaceReclaimer {
         limits.into_iter().min()
     }
 
-    /// Returns the dirty bytes that the next pass is expected to compact. `rolled` are the partitions that the last one
-    /// rolled. Their new sealed segments get until then to become cleanable, for example by the end of a transaction.
+    /// Returns the dirty bytes that the next pass is expected to compact.
+    ///
+    /// `rolled` holds the partitions that the last pass has rolled. Their segments count even if they are still
+    /// blocked, for example by an open transaction, because they are likely to be cleanable by the next pass.
     fn pending_bytes(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {
         let mut cleanable_bytes = 0;
         let mut waiting_bytes = 0;
-        // Use one backlog per partition. Between two, a transaction could end, and neither would count its segment.
+        // Take both sums from the same backlog. With two readings, a segment that became cleanable in between could be
+        // missing from both.
         for (partition, backlog) in self.backlogs(now) {
             if Scope::Worthwhile.includes(dirty_bytes(&backlog), backlog.clean_bytes) {
                 cleanable_bytes += dirty_bytes(&backlog);
             }
             if let Some(compacted_bytes) = rolled.get(partition.name()) {
                 waiting_bytes += backlog.blocked_bytes;
-                // Wait for the replicas to sync what the last pass has compacted, but not for one that stays behind.
+                // Tombstones and markers stay until every replica has synced them. Count no more of them than the last
+                // pass has compacted, so that a replica that stays behind cannot postpone deletions for ever.
                 waiting_bytes += backlog.unreplicated_bytes.min(*compacted_bytes);
             }
         }
         let min_dirty_bytes = self.min_dirty_bytes(/* has_failed_append */ false).unwrap_or(u64::MAX);
         let bytes = cleanable_bytes + waiting_bytes;
+        // Below the threshold, no pass will run for the cleanable bytes.
         if bytes < min_dirty_bytes { waiting_bytes } else { bytes }
     }
 
@@ -268,6 +283,7 @@ fn early_removal(partition: &Partition) -> EarlyRemoval {
 }
 
 impl DiskFullHandler for SpaceReclaimer {
+    /// Runs a pass after an append of `bytes` has failed with `error`. Returns whether the append is worth retrying.
     fn free_space(&self, bytes: u64, error: &Error) -> bool {
         self.has_failed_append.store(true, Ordering::Relaxed);
         // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.

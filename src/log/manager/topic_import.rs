@@ -60,22 +60,7 @@ fn plan_import(
     names: &[TopicPartition],
 ) -> Result<TopicImport> {
     let existing = image.topic(&topic).map(|existing| existing.id);
-    let mut id = existing;
-    for name in names {
-        let found = log_dir.read_topic_id(name)?;
-        // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
-        if let Some(expected) = id
-            && found != id
-            && (found.is_some() || existing.is_some())
-        {
-            return Err(Error::Data(DataError::InconsistentTopicId {
-                path: log_dir.path(&name.to_string()),
-                found,
-                expected,
-            }));
-        }
-        id = id.or(found);
-    }
+    let id = common_topic_id(log_dir, names, existing)?;
     let mut present = SortedSet::new();
     for name in names {
         present.insert(name.partition);
@@ -86,8 +71,34 @@ fn plan_import(
         partitions = infer_partition_count(log_dir, &topic, names, partitions)?;
     }
     let first_new = image.topic(&topic).map_or(0, |existing| existing.config.partitions);
-    let absent = (first_new..partitions).filter(|index| !present.contains(index)).collect();
+    let mut absent = Vec::new();
+    for index in first_new..partitions {
+        if !present.contains(&index) {
+            absent.push(index);
+        }
+    }
     Ok(TopicImport { topic, id, partitions, absent })
+}
+
+/// Returns the topic id that the directories `names` agree on. `existing` is the id in the metadata, if the topic
+/// already exists.
+fn common_topic_id(log_dir: &LogDir, names: &[TopicPartition], existing: Option<TopicId>) -> Result<Option<TopicId>> {
+    let mut id = existing;
+    for name in names {
+        let found = log_dir.read_topic_id(name)?;
+        // Additional partitions of an existing topic must have its id. Those of a new topic may have none.
+        if found.is_none() && existing.is_none() {
+            continue;
+        }
+        if let Some(expected) = id
+            && found != id
+        {
+            let path = log_dir.path(&name.to_string());
+            return Err(Error::Data(DataError::InconsistentTopicId { path, found, expected }));
+        }
+        id = found;
+    }
+    Ok(id)
 }
 
 /// Infers the original partition count of an internal topic: the count for which each group id or transactional id
@@ -102,6 +113,7 @@ fn infer_partition_count(log_dir: &LogDir, topic: &str, names: &[TopicPartition]
         candidates.push(count);
     }
     for name in names {
+        // Each id rules out the counts that would have put it in another partition.
         for_each_id(log_dir, name, &mut |id| candidates.retain(|count| partition_for(id, *count) == name.partition))?;
     }
     Ok(candidates.first().copied().unwrap_or(preferred))
