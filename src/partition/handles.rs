@@ -1,4 +1,5 @@
-//! Creates the components that work without the writer lock.
+//! Creates the components of a partition that have their own synchronization, and so can be used without the lock that
+//! serializes appends (the *writer lock*). `PartitionBuilder::open` does this once recovery has finished.
 
 use std::sync::Arc;
 

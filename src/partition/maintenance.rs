@@ -119,12 +119,15 @@ impl Partition {
         report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         if inner.dir.corruption.rejects_clients() {
+            // Delete nothing until the corruption has been repaired or acknowledged.
             return Ok(report);
         }
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         drop(writer);
+
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress)?;
         let view = inner.published.view();
+        // Retention by age is stalled if the oldest remaining segment has a timestamp far in the future.
         let oldest = if deletes_by_age { view.segments.first().cloned() } else { None };
         drop(view);
         inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);

@@ -208,6 +208,7 @@ impl SegmentList {
                 }
                 max = max.max(value);
             }
+            // The block's maximum is known only if the loop has visited all of its entries.
             if skipped == 0 {
                 cell(&block.cache).get_or_init(|| max);
             }
@@ -315,10 +316,13 @@ impl SegmentList {
 
     /// Returns the block of the sealed segment at `index`, and its position in that block.
     fn locate(&self, index: usize) -> (usize, usize) {
-        match index.checked_sub(self.block_start(1)) {
-            Some(later) => (1 + later / BLOCK_LEN, later % BLOCK_LEN),
-            None => (0, index),
+        // The first block can be short, because retention deletes segments from it.
+        let first_block_len = self.block_start(1);
+        if index < first_block_len {
+            return (0, index);
         }
+        let after_first_block = index - first_block_len;
+        (1 + after_first_block / BLOCK_LEN, after_first_block % BLOCK_LEN)
     }
 
     /// Returns the index of the first segment of a block.

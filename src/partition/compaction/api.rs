@@ -1,4 +1,5 @@
-//! The compaction API. The cleaner itself is in `compact`.
+//! The compaction methods of [`Partition`]. They delegate to the `Cleaner` in the parent module, which defines the
+//! terms.
 
 use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;

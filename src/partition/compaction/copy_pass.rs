@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::record::batches::{Batch, Batches};
 use crate::record::header::BatchHeader;
 use crate::record::rewrite::BatchRewriter;
-use crate::segment::{Segment, SegmentReader};
+use crate::segment::{AbortedTransaction, Segment, SegmentReader};
 use crate::types::Offset;
 
 /// A run of unchanged batches of at least this size is written without buffering.
@@ -36,10 +36,12 @@ const MAX_BUFFERED_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct CopyPass {
     map: OffsetMap,
+    /// For each batch, the number of records that no later record supersedes.
     live_counts: LiveRecordCounts,
     /// Exclusive end of the offsets that the map covers.
     pub(super) map_end: Offset,
     transactions: TransactionTracker,
+    /// The retained bytes that a later round can remove.
     pub(super) deferred: DeferredBytes,
     rewriter: BatchRewriter,
     /// Index of the first source segment that has not been grouped yet.
@@ -240,6 +242,7 @@ impl CopyPass {
         let mut written = 0;
         for (index, batch) in batches.iter().enumerate() {
             let ends_group = ends_source && group.index == group.last_non_empty && index + 1 == batches.len();
+            // The module documentation explains why the group's last batch may have to keep its header.
             let reaches_last_source =
                 group.start_index == group.last_non_empty || run.next_offset(&group.output) > source_base;
             let must_keep_header = ends_group && (group.is_final || !reaches_last_source);
@@ -249,6 +252,8 @@ impl CopyPass {
                 group.removed_markers.push(marker);
             }
             let records = data_record_count(batch.header());
+            // Collect unchanged batches to write them together. An abort marker also needs its index entry, so it
+            // cannot join the run.
             if decision.retention == BatchRetention::Retain && decision.aborted.is_none() {
                 written += batch.header().size();
                 group.records_kept += records;
@@ -257,19 +262,9 @@ impl CopyPass {
             }
             run.write(&mut group.output)?;
             let max_decompressed_bytes = plan.segment_config.max_decompressed_bytes;
-            let bytes = rewrite(&mut self.rewriter, &batch, &decision.retention, max_decompressed_bytes)?;
-            let Some(bytes) = bytes else {
-                group.records_dropped += records;
-                continue;
-            };
-            let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-            let kept = data_record_count(&header);
-            group.records_kept += kept;
-            group.records_dropped += records.saturating_sub(kept);
-            written += header.size();
-            group.output.add(header, bytes, decision.aborted);
-            if group.output.buffered_bytes() >= MAX_BUFFERED_BYTES {
-                group.output.flush()?;
+            match rewrite(&mut self.rewriter, &batch, &decision.retention, max_decompressed_bytes)? {
+                Some(bytes) => written += group.add_rewritten(bytes, records, decision.aborted)?,
+                None => group.records_dropped += records,
             }
         }
         run.write(&mut group.output)?;
@@ -370,6 +365,24 @@ fn rewrite<'a>(
 }
 
 impl SegmentGroup {
+    /// Adds what remains of a batch that had `original_records` records to the output. Returns the size of `bytes`.
+    fn add_rewritten(
+        &mut self,
+        bytes: &[u8],
+        original_records: u64,
+        aborted: Option<AbortedTransaction>,
+    ) -> Result<u64> {
+        let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        let kept = data_record_count(&header);
+        self.records_kept += kept;
+        self.records_dropped += original_records.saturating_sub(kept);
+        self.output.add(header, bytes, aborted);
+        if self.output.buffered_bytes() >= MAX_BUFFERED_BYTES {
+            self.output.flush()?;
+        }
+        Ok(header.size())
+    }
+
     /// Seals and syncs the output.
     fn finish(self, plan: &CompactionPlan) -> Result<CopyStatus<'_>> {
         let Some(source) = plan.sources.get(self.last_non_empty) else { return Ok(CopyStatus::Complete) };

@@ -1,7 +1,8 @@
-//! Counts the bytes that a compaction round has to keep, but that a later round can remove.
+//! Counts the *deferred* bytes: those that a round of compaction has to keep, but that a later round can remove. They
+//! are tombstones and transaction markers that have not expired yet, and batches that carry a producer's state.
 //!
-//! These bytes are clean, so the dirty ratio does not show them. A log that is short of space needs to know when
-//! another round would remove them, because it may get no new records to start one.
+//! These bytes count as compacted, so they do not raise the dirty ratio, and never start a round by themselves. A log
+//! that is short of space uses the counts to decide whether forcing another round would free anything.
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ struct Total {
     expires_at: Option<Timestamp>,
 }
 
-/// The deferred bytes that do not have to wait for a time to pass.
+/// The deferred bytes that have expired, or that a round may remove early.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ExpiredBytes {
     /// Bytes that a round would remove now.

@@ -60,6 +60,7 @@ impl RecordCounter {
 #[derive(Debug)]
 pub(super) struct MapPass {
     pub(super) map: OffsetMap,
+    /// For each batch, the number of records that no later record supersedes. It lets the copy pass skip key lookups.
     live_counts: LiveRecordCounts,
     /// Exclusive end of the offsets mapped so far.
     pub(super) end: Offset,
@@ -123,18 +124,10 @@ impl MapPass {
     fn map_batch(&mut self, batch: &Batch<'_>, plan: &CompactionPlan) -> bool {
         let header = batch.header();
         self.next_offset = header.next_offset();
-        if !header.is_control() && header.last_offset() >= self.end && !plan.aborted.contains_batch(header) {
-            let mut is_trackable = header.base_offset() >= plan.selection.first_dirty;
-            self.batch_keys.clear();
-            for record in batch.records().filter(|record| record.offset() >= plan.selection.first_dirty) {
-                is_trackable &= record.key().is_some() && record.value().is_some();
-                if let Some(key) = record.key() {
-                    self.batch_keys.push((self.map.hash(key), record.offset()));
-                }
-            }
-            if is_trackable {
-                self.live_counts.track(batch);
-            }
+        let needs_mapping =
+            !header.is_control() && header.last_offset() >= self.end && !plan.aborted.contains_batch(header);
+        if needs_mapping {
+            self.collect_keys(batch, plan.selection.first_dirty);
             self.map.prefetch(self.batch_keys.iter().map(|(key, _)| *key));
             for (key, offset) in &self.batch_keys {
                 match self.map.put(*key, *offset) {
@@ -149,5 +142,24 @@ impl MapPass {
         }
         self.end = self.end.max(header.next_offset());
         true
+    }
+
+    /// Fills `batch_keys` with the keys of the batch's dirty records. Also adds the batch to `live_counts`, if all its
+    /// records are dirty and have both a key and a value.
+    fn collect_keys(&mut self, batch: &Batch<'_>, first_dirty: Offset) {
+        let mut is_trackable = batch.header().base_offset() >= first_dirty;
+        self.batch_keys.clear();
+        for record in batch.records() {
+            if record.offset() < first_dirty {
+                continue;
+            }
+            is_trackable &= record.key().is_some() && record.value().is_some();
+            if let Some(key) = record.key() {
+                self.batch_keys.push((self.map.hash(key), record.offset()));
+            }
+        }
+        if is_trackable {
+            self.live_counts.track(batch);
+        }
     }
 }

@@ -358,14 +358,7 @@ impl Cleaner {
         let active = view.segments.last()?;
         let active_bytes = if selection.first_uncleanable == active.base_offset() { active.size() } else { 0 };
         let counted_bytes = selection.clean_bytes + selection.dirty_bytes + active_bytes;
-        let expired = if !selection.includes_clean_segments() {
-            ExpiredBytes::default()
-        } else if let Some(deferred) = &state.deferred {
-            let wall = self.clock_monitor.observe(now);
-            deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
-        } else {
-            ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 }
-        };
+        let expired = self.expired_bytes(&state, selection, now, early_removal);
         // Retention may have deleted segments since the last round.
         let expired_bytes = expired.removable.min(selection.clean_bytes);
         let clean_bytes = selection.clean_bytes - expired_bytes;
@@ -377,6 +370,25 @@ impl Cleaner {
             active_bytes,
             blocked_bytes: view.size_bytes().saturating_sub(counted_bytes),
         })
+    }
+
+    /// Estimates how much of the already compacted segments has expired for a round that starts at `now`.
+    fn expired_bytes(
+        &self,
+        state: &CleanerState,
+        selection: CleanableRange,
+        now: ClockReading,
+        early_removal: EarlyRemoval,
+    ) -> ExpiredBytes {
+        if !selection.includes_clean_segments() {
+            return ExpiredBytes::default();
+        }
+        let Some(deferred) = &state.deferred else {
+            // No round has examined all of these segments, so any of their bytes may have expired.
+            return ExpiredBytes { removable: selection.clean_bytes, unreplicated: 0 };
+        };
+        let wall = self.clock_monitor.observe(now);
+        deferred.expired(wall.earliest, early_removal, self.settings.fully_replicated_offset())
     }
 
     fn can_compact(&self) -> bool {
@@ -512,6 +524,7 @@ impl Cleaner {
     }
 
     fn begin_round(&self, state: &mut CleanerState, now: ClockReading, trigger: RoundTrigger) -> Result<Option<Round>> {
+        // Return early if the trigger forbids a new round.
         let is_forced = match trigger {
             RoundTrigger::ForceAfter(previous_round) if state.last_completed_round > previous_round => {
                 return Ok(None);
@@ -534,7 +547,8 @@ impl Cleaner {
         };
         let Some(plan) = planner.plan(&self.producers, selection, wall, early_removal)? else { return Ok(None) };
         if plan.is_replicated {
-            // A replica that later returns from an old copy must learn that it may have missed tombstones.
+            // Record the offset below which this round may remove tombstones. A replica that is later restored from an
+            // old copy of its directory learns from that offset that it may have missed some.
             let horizon = plan.fully_replicated_offset.min(plan.selection.first_uncleanable);
             let mut writer = self.writer.lock();
             self.health.check_writable()?;

@@ -1,4 +1,8 @@
 //! Captures the inputs of a compaction round and detects when they become stale.
+//!
+//! A *round* is one run of compaction. It takes many steps, between which the partition can change. The cleaner creates
+//! a [`Planner`] under the writer lock, uses it to select the cleanable range, and turns it into a [`CompactionPlan`].
+//! Before each step, the cleaner checks [`CompactionPlan::is_valid`].
 
 use std::cell::RefCell;
 use std::sync::{Arc, Weak};
@@ -196,6 +200,19 @@ impl Planner {
         select::select(&segments, self.state, policy, now, &timestamps).map(Some)
     }
 
+    /// Returns the aborted transactions whose marker is below the high watermark.
+    fn aborted_transactions(&self) -> Result<AbortedTransactions> {
+        let mut entries = Vec::new();
+        for segment in self.view.segments.iter() {
+            for entry in segment.aborted_transactions()?.iter() {
+                if entry.last_offset < self.offsets.high_watermark {
+                    entries.push(*entry);
+                }
+            }
+        }
+        Ok(AbortedTransactions::new(entries))
+    }
+
     /// Builds the plan for `selection`, or returns `None` if there is no data to compact.
     pub(super) fn plan(
         self,
@@ -210,14 +227,7 @@ impl Planner {
         if sources.iter().all(|segment| segment.size() == 0) {
             return Ok(None);
         }
-        let mut entries = Vec::new();
-        for segment in self.view.segments.iter() {
-            for entry in segment.aborted_transactions()?.iter() {
-                if entry.last_offset < self.offsets.high_watermark {
-                    entries.push(*entry);
-                }
-            }
-        }
+        let aborted = self.aborted_transactions()?;
         let delete_retention_ms = i64::try_from(self.config.delete_retention.as_millis()).unwrap_or(i64::MAX);
         let mut end_offsets = Vec::with_capacity(count);
         for index in 0..count {
@@ -232,13 +242,14 @@ impl Planner {
             delete_retention: self.config.delete_retention,
             epochs: self.view.epochs.clone(),
             segment_config: SegmentConfig::from(&self.config),
+            // After a jump of the clock, the time is uncertain. Use whichever bound keeps records longer.
             now: now.earliest,
             delete_horizon: Timestamp(now.latest.0.saturating_add(delete_retention_ms)),
             early_removal,
             producer_expiry: producer_expiry(now.latest, self.config.producer_id_expiration),
             fully_replicated_offset: self.fully_replicated_offset,
             is_replicated: self.is_replicated,
-            aborted: AbortedTransactions::new(entries),
+            aborted,
             producers: producers.lock().last_records(),
         }))
     }

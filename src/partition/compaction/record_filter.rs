@@ -103,7 +103,7 @@ impl TransactionTracker {
     }
 
     /// Tracks which transactions keep a data batch. Returns `true` for a marker whose transaction keeps none.
-    fn ends_removed_transaction(
+    fn track_retained_data(
         &mut self,
         header: &BatchHeader,
         control: Option<ControlRecord>,
@@ -120,8 +120,8 @@ impl TransactionTracker {
         false
     }
 
-    /// Tracks the decision for a batch. Returns the transaction marker that the decision removes, if any.
-    fn on_batch_filtered(
+    /// If the batch is a transaction marker, remembers it if it is retained, and returns it if it is removed.
+    fn track_marker(
         &mut self,
         header: &BatchHeader,
         control: Option<ControlRecord>,
@@ -199,16 +199,16 @@ impl RecordFilter<'_> {
     ) -> FilterDecision {
         let header = batch.header();
         let control = batch.control();
-        let mut had_data = transactions.on_batch_read(header, control);
-        mutants::inject!(TXN_MARKER_REMOVED_EARLY, had_data = false);
+        let mut txn_had_data = transactions.on_batch_read(header, control);
+        mutants::inject!(TXN_MARKER_REMOVED_EARLY, txn_had_data = false);
         let is_abort_marker = matches!(control, Some(ControlRecord::Abort { .. }));
         if header.base_offset() >= self.map_end {
-            let removed_marker = transactions.on_batch_filtered(header, control, &BatchRetention::Retain);
+            let removed_marker = transactions.track_marker(header, control, &BatchRetention::Retain);
             let aborted = if is_abort_marker { self.aborted.ended_by(header) } else { None };
             return FilterDecision { retention: BatchRetention::Retain, aborted, removed_marker };
         }
         let mut retention = if header.is_control() {
-            self.filter_control_batch(header, control, had_data)
+            self.filter_control_batch(header, control, txn_had_data)
         } else if self.aborted.contains_batch(header) {
             BatchRetention::Delete
         } else {
@@ -218,10 +218,11 @@ impl RecordFilter<'_> {
         if retention == BatchRetention::Delete && needs_header {
             retention = BatchRetention::RetainEmpty;
         }
-        let ends_removed_transaction = transactions.ends_removed_transaction(header, control, &retention);
+        let ends_removed_transaction = transactions.track_retained_data(header, control, &retention);
         self.count_deferred(header, &retention, ends_removed_transaction, deferred);
-        let removed_marker = transactions.on_batch_filtered(header, control, &retention);
-        let aborted = if is_abort_marker && had_data { self.aborted.ended_by(header) } else { None };
+        let removed_marker = transactions.track_marker(header, control, &retention);
+        // As in Kafka, an aborted transaction keeps its index entry until a pass finds none of its batches.
+        let aborted = if is_abort_marker && txn_had_data { self.aborted.ended_by(header) } else { None };
         FilterDecision { retention, aborted, removed_marker }
     }
 
@@ -248,17 +249,18 @@ impl RecordFilter<'_> {
         }
     }
 
-    /// Decides what to retain of a control batch. `had_data` is whether this pass saw data from its transaction.
+    /// Decides what to retain of a control batch. `txn_had_data` is whether this pass saw data from its transaction.
     fn filter_control_batch(
         &self,
         header: &BatchHeader,
         control: Option<ControlRecord>,
-        had_data: bool,
+        txn_had_data: bool,
     ) -> BatchRetention {
         if control.is_none() {
+            // An earlier pass has removed the record, and kept only the header.
             return BatchRetention::Delete;
         }
-        if !is_marker(control) || had_data {
+        if !is_marker(control) || txn_had_data {
             return BatchRetention::Retain;
         }
         if self.can_remove_marker(header) {
@@ -291,7 +293,7 @@ impl RecordFilter<'_> {
         }
         let mut is_past_horizon = self.can_remove_tombstones(header);
         mutants::inject!(TOMBSTONE_REMOVED_EARLY, is_past_horizon = true);
-        let mut count = 0_u32;
+        let mut retained_count = 0_u32;
         let mut tombstone_count = 0_u32;
         let hashes: Vec<_> = batch.records().map(|record| record.key().map(|key| self.map.hash(key))).collect();
         self.map.prefetch(hashes.iter().filter_map(|hash| *hash));
@@ -300,7 +302,7 @@ impl RecordFilter<'_> {
             let retain = self.should_retain_record(&record, *hash, is_past_horizon);
             retained.push(retain);
             if retain {
-                count += 1;
+                retained_count += 1;
                 if record.value().is_none() {
                     tombstone_count += 1;
                 }
@@ -312,10 +314,10 @@ impl RecordFilter<'_> {
             deferred.add_tombstones(header, tombstone_count, header.delete_horizon().unwrap_or(self.delete_horizon));
         }
         let needs_horizon = has_clean_tombstones && header.delete_horizon().is_none();
-        if count == 0 {
+        if retained_count == 0 {
             return BatchRetention::Delete;
         }
-        if count == header.record_count() && !needs_horizon {
+        if retained_count == header.record_count() && !needs_horizon {
             return BatchRetention::Retain;
         }
         let delete_horizon = if needs_horizon { Some(self.delete_horizon) } else { None };

@@ -100,6 +100,7 @@ impl CleanedSegmentWriter {
         Ok(())
     }
 
+    /// Writes consecutive batches, and rolls whenever the current segment is full.
     fn write(&mut self, mut headers: &[BatchHeader], mut bytes: &[u8]) -> Result<()> {
         while let Some(first) = headers.first() {
             let mut count =
@@ -134,6 +135,7 @@ impl CleanedSegmentWriter {
         headers.len()
     }
 
+    /// Returns whether the current segment and its indexes have room for `chunk`, which has `size` bytes.
     fn can_append(&mut self, chunk: &[BatchHeader], size: usize) -> bool {
         let Some(last) = chunk.last() else { return true };
         let is_first_batch = chunk.len() == 1 && self.current.size() == 0;

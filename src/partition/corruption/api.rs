@@ -1,4 +1,11 @@
 //! The API for finding, acknowledging and repairing corruption.
+//!
+//! The *findings* are the stored record of unresolved corruption and data loss. There are two ways to resolve them:
+//!
+//! - Outside a cluster, the application *acknowledges* the loss, and the segments are rewritten without the unreadable
+//!   batches.
+//! - In a cluster, the node *repairs* a replica with batches from other replicas, using the crate-internal methods
+//!   here.
 
 use std::sync::Arc;
 
@@ -117,10 +124,17 @@ impl Partition {
             drop(cleaner);
             self.replay_after_repair()?;
         }
+        self.clear_reported_losses()
+    }
+
+    /// Removes the losses that no rewrite of a segment resolves from the findings and the recovery report.
+    fn clear_reported_losses(&self) -> Result<()> {
+        let inner = &*self.inner;
         let mut writer = inner.lock_writer()?;
+        // A stand-in shows that the findings file itself was lost, so records may be missing anywhere.
         let has_unknown_loss = inner.dir.corruption.findings().ranges.iter().any(CorruptRange::is_stand_in);
         if has_unknown_loss && !inner.published.view().contiguous {
-            // Recovery has taken any missing offsets for gaps, even if the log has never been compacted.
+            // Recovery has accepted any missing offsets as gaps, so later opens must accept them too.
             writer.record_gaps()?;
         }
         inner.dir.corruption.with_state(|state| {
@@ -139,6 +153,7 @@ impl Partition {
         Ok(())
     }
 
+    /// Rewrites the segment at `base` without its unreadable batches. Compaction must be paused.
     fn discard_unreadable(&self, base: Offset) -> Result<()> {
         let Some(mut repair) = SegmentRepair::start_with_cleaner_paused(self, base)? else { return Ok(()) };
         loop {
@@ -295,8 +310,9 @@ impl Partition {
     }
 }
 
-/// Returns the end of the records that must match those of the replica that asks for `wanted`: the records in the same
-/// leader epoch or, if the epoch is unknown, the committed ones.
+/// Returns the offset up to which this replica can serve `wanted`. Two replicas are known to have the same record at an
+/// offset if it is in the same leader epoch on both. If the requester does not know the epoch, only committed records
+/// qualify.
 fn matching_end_offset(view: &LogSegments, offsets: LogOffsets, wanted: &WantedRange) -> Offset {
     let Some(wanted_epoch) = wanted.leader_epoch else { return offsets.high_watermark };
     let requested = wanted.offsets.start;

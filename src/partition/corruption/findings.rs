@@ -99,21 +99,19 @@ impl Findings {
 
     /// Adds `range`. Returns `false` if it was already known.
     pub(crate) fn add(&mut self, range: CorruptRange) -> bool {
-        // A range for missing data is added even if an entry with another reason covers the same offsets, because reads
-        // detect missing data only through a `Corruption::Missing` entry.
-        let is_comparable =
-            |known: &CorruptRange| known.path == range.path && (known.is_missing() || !range.is_missing());
         let mut comparable = Vec::new();
         for known in &mut self.ranges {
-            if is_comparable(known) {
-                comparable.push(known);
+            if known.path != range.path {
+                continue;
             }
-        }
-        let is_known = comparable
-            .iter()
-            .any(|known| known.offsets == range.offsets || known.offsets.contains(&range.offsets.start));
-        if is_known {
-            return false;
+            // Reads detect missing data only through a `Corruption::Missing` entry, so no other entry can cover it.
+            if range.is_missing() && !known.is_missing() {
+                continue;
+            }
+            if known.offsets == range.offsets || known.offsets.contains(&range.offsets.start) {
+                return false;
+            }
+            comparable.push(known);
         }
         if let Some(last) = comparable.get_mut(MAX_RANGES_PER_SEGMENT - 1) {
             // The segment has reached its limit, so widen an existing range instead.

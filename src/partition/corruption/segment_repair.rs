@@ -2,6 +2,10 @@
 //!
 //! The copy is written to `.cleaned` files, and swapped in like the output of a compaction once it is complete. Until
 //! then the original is unchanged, so a failed repair loses nothing and other replicas can still copy from it.
+//!
+//! The caller starts a [`SegmentRepair`] and calls `advance` until the copy is complete, and then `install`. Whenever
+//! `advance` reports an unreadable range, the caller either supplies its batches with `fill`, or gives them up with
+//! `skip_to`.
 
 use std::io;
 use std::ops::Range;
@@ -90,6 +94,7 @@ impl SegmentRepair {
         let view = inner.published.view();
         let index = view.segment_index(base);
         let original = view.segments.get(index).filter(|segment| segment.base_offset() == base);
+        // Without a next segment, this one is still active, which means that it is empty.
         let (Some(original), Some(end)) = (original, view.next_base(index)) else {
             forget_segment(partition, base)?;
             return Ok(None);

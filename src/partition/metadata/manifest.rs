@@ -21,9 +21,10 @@
 //! replaced: the file is rewritten to stop expecting their data, and synced. Segments below the checkpointed log start
 //! offset need no retraction.
 //!
-//! An outdated file has no sizes for the newest segments, and in a compacted log a short segment looks like an offset
-//! gap. Such a gap is therefore only created after a retraction, which clears the last byte. While that byte is set, a
-//! gap after one of these segments is lost data, for example because an older copy of the file has replaced it.
+//! An outdated file has no sizes for the newest segments. If one of those loses its end, the result looks like an
+//! offset gap left by compaction. The last byte, `has_contiguous_tail`, distinguishes the two cases. Every deliberate
+//! gap is preceded by a retraction, which clears that byte. While the byte is set, a gap after one of the newest
+//! segments therefore means that data was lost.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -109,7 +110,7 @@ impl Manifest {
         if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
     }
 
-    /// Returns whether the segment at `base` is sealed, and was smaller than `len` bytes then.
+    /// Returns whether the manifest has a size for the segment at `base`, and that size is below `len` bytes.
     pub(crate) fn has_grown(&self, base: Offset, len: u64) -> bool {
         let recorded_size = size_of_segment(&self.segments, base);
         recorded_size > 0 && recorded_size < len
@@ -256,9 +257,11 @@ impl ManifestWriter {
         }
     }
 
-    /// Rewrites and syncs the file before data is removed or skipped on purpose. The new file lists only `segments`. Those that
-    /// are also in `replaced` get size 0, so that recovery accepts any size for them. Removes the file if it cannot be
-    /// written. Also removes the cached timestamps, which the change may outdate.
+    /// Rewrites and syncs the file before data is removed or skipped on purpose.
+    ///
+    /// The new file lists only `segments`. Those that are also in `replaced` get size 0, so that recovery accepts any
+    /// size for them. Removes the file if it cannot be written. Also removes the cached timestamps, which the change
+    /// may outdate.
     pub(crate) fn retract(
         &self,
         segments: Vec<(Offset, u64)>,
@@ -287,8 +290,11 @@ impl ManifestWriter {
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
-    /// Durably stops expecting the segments that the merged segment at `base` replaces, which will have `len` bytes.
-    /// That segment still counts as grown afterwards, so that an interrupted replacement is resumed.
+    /// Durably stops expecting the segments that a broker's compaction has merged into the segment at `base`, which
+    /// will have `len` bytes.
+    ///
+    /// The merged segment is listed with a placeholder size, so that [`Manifest::has_grown`] stays true for it. If the
+    /// removal of the other segments is interrupted, the next recovery therefore examines it again.
     pub(crate) fn expect_merge(&self, base: Offset, len: u64, is_replaced: impl Fn(Offset) -> bool) -> Result<()> {
         let mut manifest = Manifest::read(&*self.storage, &self.directory)?;
         manifest.has_contiguous_tail = false;

@@ -1,7 +1,7 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! An unmanaged partition keeps everything in its own directory. If the directory is named `<topic>-<partition>`, the
-//! partition also uses some files of the parent directory:
+//! An *unmanaged* partition, which is one opened without a log, keeps everything in its own directory. If the directory
+//! is named `<topic>-<partition>`, the partition also uses some files of the parent directory:
 //!
 //! ```text
 //! <parent>/
@@ -889,6 +889,7 @@ pub(crate) fn is_own_file(entry: &DirEntry) -> bool {
         return false;
     }
     let name = entry.name.as_str();
+    // Recovery and replication save the data that they remove as `<base>.cut-<position>` or `<file>.kept`.
     let is_set_aside = name.split_once('.').is_some_and(|(base, suffix)| {
         SegmentFileName::parse_offset(base, "").is_some() && (suffix.starts_with("cut-") || suffix.ends_with(".kept"))
     });

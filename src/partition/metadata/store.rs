@@ -2,6 +2,9 @@
 //!
 //! A change is written before it takes effect in memory. The exception is the `has_producers` flag, which only has to
 //! be on disk when the next sync completes. On a full disk, a replica also defers changes to epochs without records.
+//!
+//! The *flags* record whether the log has ever had offset gaps, transactions or producers. With an *automatic* high
+//! watermark, the partition starts leader epochs by itself. With a *manual* one, the application or the cluster does.
 
 use std::sync::Arc;
 
@@ -180,6 +183,12 @@ impl MetadataStore {
         {
             epochs.truncate_from_end(self.end_of_records()?);
         }
+        self.assign_epochs(&mut epochs, chunk)?;
+        Ok(Some(epochs))
+    }
+
+    /// Adds the leader epochs that start in `chunk` to `epochs`. Fails if a batch contradicts the result.
+    fn assign_epochs(&self, epochs: &mut LeaderEpochCache, chunk: &[BatchHeader]) -> Result<()> {
         // The first batch of an empty log can start below the log start offset, where no epochs are kept.
         let start_of = |header: &BatchHeader| header.base_offset().max(self.published.log_end());
         for header in chunk {
@@ -197,7 +206,7 @@ impl MetadataStore {
                 return Err(Error::InvalidBatch { position: 0, reason });
             }
         }
-        Ok(Some(epochs))
+        Ok(())
     }
 
     /// Returns the offset after the last record. This is below the log end offset if an empty active segment follows a

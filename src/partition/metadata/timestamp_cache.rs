@@ -9,9 +9,9 @@
 //!  | base offset | size | modification time | largest timestamp, or -1 |
 //! ```
 //!
-//! An outdated entry would make lookups skip records. The file is therefore durably removed with every retraction of the
-//! manifest, which precedes any change to a sealed segment. Other programs do not remove it, so an entry also applies
-//! only to a `.log` file with the same size and modification time.
+//! An outdated entry would make lookups skip records. Before any sealed segment changes, the partition calls
+//! `ManifestWriter::retract`, which durably removes this file. Other programs do not remove it, so an entry also
+//! applies only to a `.log` file with the same size and modification time.
 
 use std::io::IoSlice;
 
@@ -53,7 +53,8 @@ pub(in crate::partition) fn save(dir: &PartitionDir, segments: &SegmentList) {
 }
 
 fn is_enabled(dir: &PartitionDir, segments: &SegmentList) -> bool {
-    // Without a manifest there are no retractions. And a lookup must not skip a segment that has lost data.
+    // Without a manifest, nothing would remove an outdated file. With corruption, the cache could make a lookup skip a
+    // segment that has lost data.
     segments.len() >= MIN_SEGMENTS && dir.manifest.is_some() && dir.corruption.findings().ranges.is_empty()
 }
 

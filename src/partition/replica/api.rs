@@ -156,7 +156,8 @@ impl Partition {
         }
     }
 
-    /// Returns the latest append as the leader, or write before a sync, that has failed since the previous call.
+    /// Returns the latest write that has failed since the previous call. This covers leader appends, and the writes
+    /// that precede a sync.
     pub(crate) fn take_failed_write(&self) -> Option<FailedWrite> {
         self.inner.health.take_failed_write()
     }
@@ -203,8 +204,9 @@ impl Partition {
         self.inner.retention.follow_log_start_offset(leader_start)
     }
 
-    /// Returns the latest leader epoch in which the part of `log` below `end` had caught up with its leader. That part
-    /// has every record that was committed in earlier epochs. Elections rank logs by this epoch.
+    /// Returns the latest leader epoch in which this replica had caught up with its leader, counting only the records
+    /// below `end`. Those records include everything that was committed in earlier epochs. Elections rank logs by this
+    /// epoch.
     pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
         // The epoch at the log start offset counts even without records, because retention may have deleted them.
         let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);

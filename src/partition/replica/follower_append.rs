@@ -46,7 +46,8 @@ impl Partition {
         let headers = parse_fetched_batches(batches, epoch)?;
         let mut remaining_bytes = batches;
         let mut remaining = headers.as_slice();
-        // The log end offset and the rewind count, once some of the batches have been appended.
+        // The writer lock is released for each sync before a roll. To detect a change by another thread during that
+        // time, this holds the log end offset and the number of truncations after the last appended chunk.
         let mut progress = None;
         loop {
             let mut writer = self.inner.writer.lock();

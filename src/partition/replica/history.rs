@@ -1,5 +1,8 @@
-//! The facts about a replica's past that its records do not show, and that it needs after it or another replica has
-//! lost data. They are stored in `history.taffrail`.
+//! Two facts that a replica stores in `history.taffrail`, because its records do not show them. Both matter after a
+//! replica has lost data:
+//!
+//! - The leader epoch in which it last caught up with its leader. An election ranks the replicas' logs by this epoch.
+//! - The offset below which tombstones may have been removed. A replica whose log ends below it may have missed some.
 
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::field_reader::FieldReader;

@@ -1,4 +1,8 @@
 //! Applies the retention rules and explicit deletion requests to the start of the log, subject to retention pins.
+//!
+//! A *pin* protects the records from an offset onwards. Each deletion first chooses a number of the oldest segments,
+//! and then calls `delete_oldest_segments`. It holds the *removal lock* throughout, which excludes other deletions,
+//! truncations and new pins. The *writer lock* also blocks appends, so it is released for the slow steps.
 
 use std::sync::Arc;
 
@@ -117,18 +121,27 @@ impl PartitionRetention {
     ) -> Result<Vec<DeletedSegment>> {
         self.health.check_writable()?;
         let (old_view, offsets) = self.published.load();
-        let accepted: Vec<_> =
-            self.deletable_segments(&old_view, offsets.log_end).take_while(|summary| predicate(summary)).collect();
+        let mut accepted = Vec::new();
+        for summary in self.deletable_segments(&old_view, offsets.log_end) {
+            if !predicate(&summary) {
+                break;
+            }
+            accepted.push(summary);
+        }
         let _removal = self.removal_lock.lock();
         let writer = self.lock_writer()?;
         writer.check_leader(/* expected epoch */ None)?;
         let view = self.published.view();
-        let deletable = self.deletable_segments(&view, self.published.log_end());
         // The predicate ran without locks, so delete only the leading segments that have not changed since.
-        let same_summaries = accepted.iter().zip(deletable).map(|(old, new)| *old == new);
-        let same_files = old_view.segments.iter().zip(view.segments.iter()).map(|(old, new)| Arc::ptr_eq(old, new));
-        let count =
-            same_summaries.zip(same_files).take_while(|&(same_summary, same_file)| same_summary && same_file).count();
+        let mut count = 0;
+        for summary in self.deletable_segments(&view, self.published.log_end()) {
+            let Some(old_segment) = old_view.segments.get(count) else { break };
+            let is_same_file = view.segments.index_of(old_segment) == Some(count);
+            if !is_same_file || accepted.get(count) != Some(&summary) {
+                break;
+            }
+            count += 1;
+        }
         drop((old_view, view)); // lets each deletion free its space at once
 
         let start = self.published.view().log_start;
@@ -150,6 +163,7 @@ impl PartitionRetention {
             drop(writer);
             skip_if_disk_full(self.flusher.flush())?;
             writer = self.lock_writer()?;
+            // Plan again, because the lock was released. Newer appends are unsynced, so they must not enlarge the plan.
             let count = plan.len();
             plan = self.deletion_plan(&writer, now, progress)?;
             plan.truncate(count);
@@ -364,6 +378,7 @@ impl PartitionRetention {
             if has_rolled {
                 break;
             }
+            // The active segment must be synced before it can roll.
             drop(writer);
             self.flusher.sync_for_roll()?;
             writer = self.lock_writer()?;

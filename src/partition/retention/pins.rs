@@ -27,6 +27,7 @@ impl RetentionPin {
 
 impl Drop for RetentionPin {
     fn drop(&mut self) {
+        // In a forked child process, the lock may never be released.
         if !self.registry.is_inherited() {
             self.registry.table.lock().offsets.remove(&self.id);
         }

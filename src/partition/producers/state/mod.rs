@@ -219,6 +219,8 @@ impl ProducerState {
                 reason: "the commit marker belongs to a later transaction than the open one",
             }));
         }
+        // Under V2, each marker bumps the producer epoch. A marker with the current epoch therefore repeats the
+        // previous one, and must not end a transaction that has started since.
         if version == TransactionVersion::V1 || epoch > producer.epoch {
             return Ok(true);
         }
