@@ -1,6 +1,9 @@
 //! Sends group requests to their coordinator, which may be on any node, and sends the heartbeats of the group members
 //! on this node.
 //!
+//! Consumers and admin calls use the [`GroupClient`]. Its [`CoordinatorRoute`] delivers the requests: by a direct call
+//! in a standalone log, and over the network in a cluster.
+//!
 //! In a cluster, requests are retried until their deadline. The methods that return a [`PendingReply`] and the `async`
 //! ones never block on another node. The others are for application threads, and give up after `api_timeout`.
 //!
@@ -95,8 +98,9 @@ impl GroupClient {
 
 /// Membership.
 impl GroupClient {
-    /// Prepares for a new member of `group`, and returns the seed for its ids. The seed is unique even if nodes share
-    /// a seed or restart with the same one.
+    /// Prepares for a new member of `group`, and returns the random seed from which it generates its member ids. No
+    /// other member gets the same seed, even if the application gives every node and every run the same
+    /// `LogBuilder::seed`.
     pub(crate) fn prepare_join(&self, group: &str) -> Result<u64> {
         self.env.check_open()?;
         self.route.prepare_write(self)?;
@@ -114,7 +118,9 @@ impl GroupClient {
 
     /// Sends a leave request, and waits until it is committed.
     pub(crate) fn leave(&self, leave: HeartbeatRequest) -> Result<()> {
-        self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), Box::new(|_| {}))?.wait()
+        let on_reply: OnReply = Box::new(|_| {});
+        let pending = self.begin(leave.into(), self.env.api_deadline(), |_| Ok(()), on_reply)?;
+        pending.wait()
     }
 
     /// Sends a leave request and ignores the result. If it fails, the member's session expires.
@@ -407,7 +413,8 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
     /// Returns how requests on this route behave.
     fn properties(&self) -> RouteProperties;
 
-    /// Prepares to [begin](Self::begin) a request that can create a group.
+    /// Must be called before [`Self::begin`] if the request can create a group. A standalone log creates the offsets
+    /// topic here.
     fn prepare_write(&self, client: &GroupClient) -> Result<()>;
 
     /// Derives a seed that no earlier member of `group` had, even if it started from the same `seed`.
@@ -444,7 +451,7 @@ pub(crate) trait CoordinatorRoute: Send + Sync {
     /// Blocks on a command that can remove `group`. Fails if the group does not exist.
     fn delete(&self, client: &GroupClient, group: &str, command: Command) -> Result<()>;
 
-    /// Sends a leave request, which no later join from this node overtakes.
+    /// Sends a leave request without waiting. It reaches the coordinator before any later join from this node.
     fn leave_in_background(&self, client: &Arc<GroupClient>, leave: HeartbeatRequest);
 
     /// Waits until the background leave requests no longer need other nodes.

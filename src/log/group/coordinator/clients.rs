@@ -1,10 +1,13 @@
-//! The group coordinator as Kafka clients use it. Clients find the coordinator themselves, so nothing is forwarded or
-//! retried here.
+//! Handles the group requests of Kafka clients, for the `wire` server. Clients find the coordinator themselves, so no
+//! request is forwarded to another node.
+//!
+//! A *shard* is the state machine for the groups in one partition of `__consumer_offsets`, and a *context* is the
+//! mutex-protected state that contains it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{GroupCoordinator, GroupRequest};
+use super::{GroupCoordinator, GroupRequest, VerifiedAt};
 use crate::error::{Error, GroupError, ProtocolError, Result, TransactionError};
 use crate::log::group::state_machine::{ClassicReply, ClassicRequest, Command, GroupSummary, OFFSETS_TOPIC, Reply};
 use crate::log::manager::local_topics::{LocalTopics, Target};
@@ -15,7 +18,9 @@ const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handles the requests of Kafka clients for the groups that this node coordinates.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ClientRequests<'a>(pub(super) &'a GroupCoordinator);
+pub(crate) struct ClientRequests<'a> {
+    pub(super) coordinator: &'a GroupCoordinator,
+}
 
 impl ClientRequests<'_> {
     /// Runs a command that writes no offsets.
@@ -23,12 +28,12 @@ impl ClientRequests<'_> {
     /// A client can learn of this node's election before the node starts to load the shard. It then gets
     /// [`GroupError::CoordinatorLoading`], because librdkafka does not retry an offset fetch after `NOT_COORDINATOR`.
     pub(crate) async fn execute(self, command: Command) -> Result<Reply> {
-        self.0.env.check_open()?;
+        self.coordinator.env.check_open()?;
         let request = GroupRequest::from(command);
         let group = request.group().to_owned();
-        let result = self.0.handle(request).await;
+        let result = self.coordinator.handle(request).await;
         if let Err(Error::Protocol(ProtocolError::NotCoordinator { partition })) = &result
-            && self.0.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
+            && self.coordinator.runtime.is_elected(partition.partition, METADATA_TIMEOUT).await
         {
             return Err(Error::Group(GroupError::CoordinatorLoading { group }));
         }
@@ -42,12 +47,15 @@ impl ClientRequests<'_> {
         command: Command,
         topic_ids: Vec<TopicId>,
     ) -> Result<impl Future<Output = Result<Reply>> + use<>> {
-        self.0.env.check_open()?;
+        self.coordinator.env.check_open()?;
         let request = GroupRequest { topic_ids, ..command.into() };
-        let runtime = Arc::clone(&self.0.runtime);
+        let runtime = Arc::clone(&self.coordinator.runtime);
         let group = request.group().to_owned();
-        let responder = self.0.submit(request)?;
-        Ok(async move { runtime.complete(runtime.local_context(&group)?, &responder).await })
+        let responder = self.coordinator.submit(request)?;
+        Ok(async move {
+            let context = runtime.local_context(&group)?;
+            runtime.complete(context, &responder).await
+        })
     }
 
     /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
@@ -61,10 +69,11 @@ impl ClientRequests<'_> {
         topic_ids: Vec<TopicId>,
         verify: impl Fn() -> F,
     ) -> Result<Reply> {
-        self.0.env.check_open()?;
+        self.coordinator.env.check_open()?;
         let request = GroupRequest { topic_ids, ..command.into() };
-        let context = self.0.runtime.local_context(request.group())?;
+        let context = self.coordinator.runtime.local_context(request.group())?;
         loop {
+            // These values let the shard detect an election or a marker that happens during the verification.
             let (epoch, seen_markers) = {
                 let context = context.lock();
                 let driver = &context.inner.driver;
@@ -75,44 +84,54 @@ impl ClientRequests<'_> {
                 (epoch, context.markers.count())
             };
             verify().await?;
-            let verified_at = Some((producer, seen_markers));
+            let verified_at = Some(VerifiedAt { producer, marker_count: seen_markers });
             let attempt = GroupRequest { coordinator_epoch: epoch, verified_at, ..request.clone() };
-            match self.0.submit_to_shard(context, attempt) {
-                Ok((responder, _)) => return self.0.runtime.complete(context, &responder).await,
+            match self.coordinator.submit_to_shard(context, attempt) {
+                Ok((responder, _)) => return self.coordinator.runtime.complete(context, &responder).await,
+                // A marker may have ended the transaction, so verify it again.
                 Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Runs a request of the classic protocol. A join or sync waits for the other members.
+    /// Runs a request of the classic protocol.
+    ///
+    /// If a join or sync must wait for other members, the shard replies with a ticket. This method waits until the
+    /// rebalance has progressed, and then submits the ticket to get the real reply.
     pub(crate) async fn classic(self, group: &str, mut request: ClassicRequest) -> Result<ClassicReply> {
-        let context = self.0.runtime.local_context(group)?;
+        let context = self.coordinator.runtime.local_context(group)?;
         loop {
             let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
-            // The command may have been queued behind a marker, and have run later without waking anyone.
-            self.0.with_context(context, self.0.env.now(), |_| {});
+            // If the command was queued behind a marker, it ran later, and the waiting members were not notified.
+            let now = self.coordinator.env.now();
+            self.coordinator.unlock_and_notify(context.lock(), now);
             let Reply::Classic(reply) = reply? else {
                 return Err(Error::Internal { reason: "expected a classic reply" });
             };
             let ClassicReply::Waiting(ticket) = *reply else { return Ok(*reply) };
-            let is_waiting = || {
-                self.0.env.check_open().is_ok()
-                    && context.lock().inner.driver.shard().is_some_and(|shard| shard.is_waiting(group, &ticket))
+            let can_resume = || {
+                if self.coordinator.env.check_open().is_err() {
+                    return true;
+                }
+                match context.lock().inner.driver.shard() {
+                    Some(shard) => !shard.is_waiting(group, &ticket),
+                    None => true,
+                }
             };
-            self.0.classic_progress.until(|| if is_waiting() { None } else { Some(()) }).await;
+            self.coordinator.classic_progress.until_true(can_resume).await;
             request = ClassicRequest::Resume(ticket);
         }
     }
 
     /// Returns the groups of all partitions that this node leads.
     pub(crate) async fn list(self, topics: &LocalTopics) -> Result<Vec<GroupSummary>> {
-        self.0.env.check_open()?;
+        self.coordinator.env.check_open()?;
         let Ok(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(Vec::new()) };
         let mut groups = Vec::new();
         for (index, route) in (0..).zip(&topic.routes) {
             if matches!(route.target(), Target::Local(_)) {
-                groups.extend(self.0.list(index).await?);
+                groups.extend(self.coordinator.list(index).await?);
             }
         }
         Ok(groups)

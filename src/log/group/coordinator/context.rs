@@ -35,7 +35,8 @@ pub(crate) struct GroupContext {
     seen_load_count: Option<u64>,
 }
 
-/// The producers of the latest transaction markers that were submitted to a shard.
+/// The producers of the latest transaction markers that were submitted to a shard. They show whether a transaction has
+/// ended between the verification of an offset commit and its write.
 #[derive(Debug, Default)]
 pub(super) struct RecentMarkers {
     /// Newest first.
@@ -58,8 +59,12 @@ impl RecentMarkers {
 
     /// Returns `true` if `producer` may have a marker after the first `count` markers.
     pub(super) fn has_since(&self, producer: ProducerId, count: u64) -> bool {
-        let newer = usize::try_from(self.count - count).unwrap_or(usize::MAX);
-        newer > self.producers.len() || self.producers.iter().take(newer).any(|other| *other == producer)
+        let newer_count = usize::try_from(self.count - count).unwrap_or(usize::MAX);
+        if newer_count > self.producers.len() {
+            // Some of the newer markers are forgotten, and any of them may be this producer's.
+            return true;
+        }
+        self.producers.iter().take(newer_count).any(|other| *other == producer)
     }
 }
 
@@ -129,15 +134,21 @@ impl GroupContext {
         self.update_metadata(metadata, now)
     }
 
+    /// Gives a loaded shard the current topics unless it has them, and the configuration if it was just loaded. Returns
+    /// the topics.
     pub(super) fn update_metadata(&mut self, metadata: &ShardMetadata, now: ClockReading) -> Arc<TopicsSnapshot> {
         // Refresh the topic cache even if the shard failed to load. Otherwise the scheduler would spin, because it runs
         // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
-        let applied = self.applied_metadata.as_ref().filter(|applied| applied.load_count == load_count);
-        let is_newly_loaded = applied.is_none();
-        if applied.is_some_and(|applied| Arc::ptr_eq(&applied.topics, &topics)) {
-            return topics;
+        let mut is_newly_loaded = true;
+        if let Some(applied) = &self.applied_metadata
+            && applied.load_count == load_count
+        {
+            if Arc::ptr_eq(&applied.topics, &topics) {
+                return topics;
+            }
+            is_newly_loaded = false;
         }
         self.applied_metadata = Some(AppliedMetadata { load_count, topics: Arc::clone(&topics) });
         if is_newly_loaded {
@@ -161,8 +172,8 @@ impl GroupContext {
         self.inner.step(now, input);
     }
 
-    /// Returns `true` if a join or sync of a classic group may have stopped waiting since the last call, which includes
-    /// that the shard was unloaded.
+    /// Returns `true` if the waiting joins and syncs of classic groups must be woken. That is the case if a rebalance
+    /// has progressed since the last call, or if the shard was loaded or unloaded.
     pub(super) fn take_wake_up(&mut self) -> bool {
         let load_count = self.inner.driver.load_count();
         let was_reloaded = self.seen_load_count != load_count;

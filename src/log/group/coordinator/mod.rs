@@ -38,7 +38,7 @@ use crate::log::state_machine::ProducerIdentity;
 use crate::partition::Partition;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 use crate::util::mutants;
-use crate::util::sync::{Mutex, Notify};
+use crate::util::sync::{Mutex, MutexGuard, Notify};
 
 pub(crate) use local_members::{LocalMember, LocalMemberId, LocalMembers};
 
@@ -93,7 +93,7 @@ impl GroupCoordinator {
 
     #[cfg(feature = "wire")]
     pub(crate) const fn for_clients(&self) -> clients::ClientRequests<'_> {
-        clients::ClientRequests(self)
+        clients::ClientRequests { coordinator: self }
     }
 
     /// Releases the joins and syncs that are waiting. The log must be marked as closed.
@@ -108,9 +108,9 @@ impl GroupCoordinator {
             let this = Arc::clone(self);
             self.runtime.start_shards(move |context| {
                 let now = this.env.now();
-                this.with_context(context, now, |context| {
-                    context.update_metadata(&this.shard_metadata, now);
-                });
+                let mut context = context.lock();
+                context.update_metadata(&this.shard_metadata, now);
+                this.unlock_and_notify(context, now);
             });
             return;
         }
@@ -192,8 +192,9 @@ impl GroupCoordinator {
         if limit.is_zero() {
             return Err(driver.unavailable_error());
         }
-        let interval = if shard.is_stable(group) { limit / 3 } else { Duration::ZERO };
-        response.heartbeat_interval = response.heartbeat_interval.min(interval.max(FAST_HEARTBEAT_INTERVAL));
+        let max_interval =
+            if shard.is_stable(group) { FAST_HEARTBEAT_INTERVAL.max(limit / 3) } else { FAST_HEARTBEAT_INTERVAL };
+        response.heartbeat_interval = response.heartbeat_interval.min(max_interval);
         response.session_timeout = response.session_timeout.min(limit);
         Ok(response)
     }
@@ -209,6 +210,7 @@ impl GroupCoordinator {
     /// Returns the groups in one partition of the offsets topic.
     pub(crate) async fn list(&self, partition: u32) -> Result<Vec<GroupSummary>> {
         let context = self.runtime.context_at(partition)?;
+        // A standalone log does not load the shard of an empty partition just to list it.
         let is_unused = {
             let driver = &context.lock().inner.driver;
             driver.is_standalone() && !driver.is_loaded() && !driver.needs_load()
@@ -221,8 +223,13 @@ impl GroupCoordinator {
     }
 
     pub(crate) fn loaded_group_count(&self) -> usize {
-        let contexts = self.runtime.contexts_if_initialized().iter();
-        contexts.filter_map(|context| context.lock().inner.driver.shard().map(GroupCoordinatorShard::group_count)).sum()
+        let mut count = 0;
+        for context in self.runtime.contexts_if_initialized() {
+            if let Some(shard) = context.lock().inner.driver.shard() {
+                count += shard.group_count();
+            }
+        }
+        count
     }
 
     /// Returns an error for each corrupt record or range that was skipped while loading the shards.
@@ -252,14 +259,13 @@ impl GroupCoordinator {
     ) -> Result<(Responder<Reply>, Option<MonotonicTime>)> {
         let responder = Responder::new(Completion::new());
         let now = self.env.now();
-        let mut validation = Ok(());
-        let deadline = self.with_context(context, now, |context| {
-            let topics = context.ensure_ready(&self.shard_metadata, now);
-            validation = request.check_conditions(context, &topics);
-            if validation.is_ok() {
-                context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
-            }
-        });
+        let mut context = context.lock();
+        let topics = context.ensure_ready(&self.shard_metadata, now);
+        let validation = request.check_conditions(&context, &topics);
+        if validation.is_ok() {
+            context.inner.step(now, Input::Command(request.command, Arc::clone(&responder)));
+        }
+        let deadline = self.unlock_and_notify(context, now);
         if let Err(error) = validation {
             self.runtime.schedule(deadline);
             return Err(error);
@@ -274,6 +280,7 @@ impl GroupCoordinator {
     pub(crate) fn delete_offsets_for_topic(&self, topic: &str) -> Result<()> {
         for context in self.runtime.contexts_if_initialized() {
             let mut has_offsets = context.lock().may_have_offsets_for(topic);
+            // One command deletes a limited number of offsets, so repeat it until none are left.
             while has_offsets {
                 mutants::inject!(OFFSETS_OUTLIVE_TOPIC, break);
                 let delete = Command::DeleteTopicOffsets { topic: topic.to_owned() };
@@ -306,8 +313,8 @@ impl GroupCoordinator {
         }
         let context = self.runtime.contexts_if_topic_exists().get(name.partition as usize)?;
         let responder = Arc::new(Completion::new());
-        // Do not use `with_context`. It notifies the local members of changes, which must wait because the caller holds
-        // the lock of a transaction coordinator shard.
+        // Do not call `unlock_and_notify`. Notifying the local members must wait, because the caller holds the lock of
+        // a transaction coordinator shard.
         context.lock().step(&self.shard_metadata, now, Input::Marker(marker, Arc::clone(&responder)));
         self.runtime.schedule_context(context);
         Some(responder)
@@ -328,21 +335,16 @@ impl GroupCoordinator {
     /// Updates the metadata of all shards, completes their finished writes and fires their expired timers.
     pub(crate) fn advance(&self, now: ClockReading) {
         for context in self.runtime.contexts_if_initialized() {
-            let deadline = self.with_context(context, now, |context| context.advance(&self.shard_metadata, now));
+            let mut context = context.lock();
+            context.advance(&self.shard_metadata, now);
+            let deadline = self.unlock_and_notify(context, now);
             self.runtime.schedule(deadline);
         }
     }
 
-    /// Runs `operation` on the locked context, then notifies the local members of any groups that changed. Returns the
-    /// context's next deadline.
-    fn with_context(
-        &self,
-        context: &Mutex<GroupContext>,
-        now: ClockReading,
-        operation: impl FnOnce(&mut GroupContext),
-    ) -> Option<MonotonicTime> {
-        let mut context = context.lock();
-        operation(&mut context);
+    /// Releases the lock, and then notifies the members whose groups have changed: those of classic groups that wait
+    /// in a join or sync, and those in this process. Returns the context's next deadline.
+    fn unlock_and_notify(&self, mut context: MutexGuard<'_, GroupContext>, now: ClockReading) -> Option<MonotonicTime> {
         let changed_groups = context.take_changed_groups();
         let wakes_waiters = context.take_wake_up();
         let deadline = context.deadline(now);
@@ -386,9 +388,18 @@ pub(crate) struct GroupRequest {
     /// The leader epoch that the sender expects. Without this check, an abandoned attempt could arrive after this node
     /// was elected again, and overwrite what another coordinator accepted in between.
     pub(crate) coordinator_epoch: Option<LeaderEpoch>,
-    /// A producer, and the number of markers that the shard had received when its transaction was verified. The request
-    /// fails with [`TransactionError::ConcurrentTransactions`] if a later marker may belong to that producer.
-    pub(crate) verified_at: Option<(ProducerId, u64)>,
+    /// Set for a Kafka client's transactional commit. The request fails with
+    /// [`TransactionError::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.
+    pub(crate) verified_at: Option<VerifiedAt>,
+}
+
+/// The point at which a producer's transaction was verified to be ongoing.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients need it"))]
+pub(crate) struct VerifiedAt {
+    producer: ProducerId,
+    /// The number of transaction markers that the shard had received by then.
+    marker_count: u64,
 }
 
 impl GroupRequest {
@@ -434,7 +445,7 @@ impl GroupRequest {
         if self.coordinator_epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
             return Err(driver.unavailable_error());
         }
-        if let Some((producer, marker_count)) = self.verified_at
+        if let Some(VerifiedAt { producer, marker_count }) = self.verified_at
             && context.markers.has_since(producer, marker_count)
         {
             return Err(Error::Transaction(TransactionError::ConcurrentTransactions));

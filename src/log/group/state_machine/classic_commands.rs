@@ -1,6 +1,7 @@
-//! Passes commands to classic groups, and turns the resulting records into events.
+//! Passes commands to groups that use Kafka's classic protocol, and turns the resulting records into events.
 //!
-//! A group has the records of only one protocol. Writing the first record of the other protocol deletes them.
+//! An empty group can switch between the classic protocol and the consumer protocol (KIP-848). The first record of the
+//! new protocol is written together with tombstones for the records of the old one.
 
 use std::sync::Arc;
 
@@ -84,6 +85,7 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limi
     events
 }
 
+/// Returns the events that store `record`, if there is one, and delete the group's records of the consumer protocol.
 fn write_events(state: &GroupCoordinatorShard, group: &str, record: Option<ClassicGroupRecord>) -> Vec<Event> {
     let Some(record) = record else { return Vec::new() };
     let mut events = match state.group(group) {

@@ -1,4 +1,6 @@
 //! Handles commands that commit, fetch, reset and delete offsets, and that delete groups.
+//!
+//! Each handler validates its command, and returns the events to write to `__consumer_offsets` and the reply.
 
 use super::heartbeat::{fenced_epoch_error, unfenced_member, unknown_member_error};
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
@@ -64,7 +66,11 @@ pub(super) fn fetch(
             continue;
         }
         let topic_id = state.topic_id(&partition.topic);
-        let is_current = !state.transient.uses_topic_ids || topic_id.is_some_and(|id| committed.applies_to(id));
+        // A cluster omits the offsets of a topic that has been deleted or recreated.
+        let is_current = match topic_id {
+            Some(id) => committed.applies_to(id),
+            None => !state.transient.uses_topic_ids,
+        };
         if is_current {
             fetched.push((partition, OffsetCommit { topic_id, ..committed.clone() }));
         }

@@ -1,4 +1,7 @@
-//! A group's members with their target and current assignments, as replayed from the log.
+//! A consumer group (KIP-848), as replayed from `__consumer_offsets`.
+//!
+//! Each member has three records: its details, the *target* assignment that the assignor computed for it, and its
+//! *current* assignment, which moves towards the target. They are applied one by one, so each of them is optional.
 
 use std::sync::Arc;
 
@@ -51,15 +54,6 @@ impl ConsumerGroupMember {
 
     pub(super) fn has_left_temporarily(&self) -> bool {
         self.current.as_ref().is_some_and(|current| current.presence == Presence::TemporarilyLeft)
-    }
-
-    /// Returns a copy of the member, with its current assignment replaced if `assignment` is set.
-    pub(super) fn with_assignment(&self, assignment: Option<&CurrentAssignment>) -> Self {
-        let mut member = self.clone();
-        if let Some(assignment) = assignment {
-            member.current = Some(assignment.clone());
-        }
-        member
     }
 
     pub(super) fn is_revoking(&self) -> bool {
@@ -249,6 +243,7 @@ impl ConsumerGroup {
         }
     }
 
+    /// Gives `instance_id` to the member that claimed it last, or forgets it if no member has it.
     fn update_instance_owner(&mut self, instance_id: String) {
         let mut latest = None;
         for (member_id, member) in &self.members {

@@ -6,7 +6,7 @@ use super::protocol::{
     GroupProtocol, GroupSnapshot, GroupState, GroupSummary, HeartbeatIntent, HeartbeatRequest, MemberDescription,
 };
 use super::state::GroupCoordinatorShard;
-use super::{Command, CommandResult, Reply, classic_commands, commits, expire, heartbeat, sweep};
+use super::{Command, CommandResult, Reply, classic_commands, client_heartbeat, commits, expire, heartbeat, sweep};
 use crate::clock::ClockReading;
 use crate::config::GroupConfig;
 use crate::error::Error;
@@ -15,7 +15,7 @@ use crate::util::collections::SortedSet;
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, command: Command) -> CommandResult {
     match command {
         Command::Heartbeat(request) => decide_heartbeat(state, now, *request),
-        Command::ClientHeartbeat(request) => heartbeat::decide_for_client(state, now, *request),
+        Command::ClientHeartbeat(request) => client_heartbeat::decide(state, now, *request),
         Command::Classic { group, request } => classic_commands::decide(state, now.wall, &group, *request),
         Command::PendingOffsets { group } => {
             let partitions = state.group(&group).map(|entry| entry.offsets.pending_partitions());

@@ -44,11 +44,13 @@ impl ExpiryCheck {
             None => retention_start.0.saturating_add(self.retention_ms),
         };
         let period_ms = expires_at.saturating_sub(retention_start.0);
-        expires_at <= self.now.0 && period_ms <= self.uptime_ms
+        let has_run_for_whole_period = period_ms <= self.uptime_ms;
+        expires_at <= self.now.0 && has_run_for_whole_period
     }
 }
 
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
+    // Take the resolver out, because it updates its cache while the loop borrows `state`.
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
     // The incarnation holds the time at which this coordinator was loaded.
@@ -70,6 +72,7 @@ pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Ve
     events
 }
 
+/// Returns the tombstones for a group's expired offsets, and for the group itself if nothing else is left of it.
 fn expire_group(
     name: &str,
     group: &GroupEntry,

@@ -1,4 +1,14 @@
-//! Handles heartbeats on the coordinator: joining, session renewal, reconciliation and leaving.
+//! Handles the heartbeats of the consumer protocol (KIP-848) on the coordinator.
+//!
+//! A heartbeat joins a group, keeps a session alive, or leaves. The first two take these steps:
+//!
+//! 1. Validate the request, and store the member's details if they are new.
+//! 2. If the members or subscriptions have changed, bump the group epoch and compute a new target assignment.
+//! 3. *Reconcile* the member: move its current assignment one step towards its target.
+//! 4. Renew its session, and build the response.
+//!
+//! A handler returns events, and does not apply them. If one step depends on the events of another, they are *staged*:
+//! applied to a copy of the group. Only the session timers, which are not persisted, are changed directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,19 +16,16 @@ use std::time::Duration;
 use super::consumer_group::{ConsumerGroup, ConsumerGroupMember};
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport,
-    ReconciliationPhase, Subscription,
+    Epoch, HeartbeatIntent, HeartbeatRequest, HeartbeatResponse, MemberDetails, MemberReport, ReconciliationPhase,
 };
 use super::reconcile::{CurrentAssignment, Presence};
 use super::staged_group::StagedGroup;
-use super::state::{GroupCoordinatorShard, MemberTimers, TransientState};
+use super::state::{GroupCoordinatorShard, TransientState};
 use super::validation::{check_details, check_group_id, check_name, check_timeout};
 use super::{CommandResult, Event, Reply};
 use crate::clock::ClockReading;
 use crate::error::{Error, GroupError, MembershipProblem, Result};
 
-/// Maximum number of departed members that the coordinator remembers so that it can reject their delayed joins.
-const MAX_DEPARTED_MEMBERS: usize = 10_000;
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
@@ -33,102 +40,7 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     }
 }
 
-/// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
-pub(super) fn decide_for_client(
-    state: &mut GroupCoordinatorShard,
-    now: ClockReading,
-    request: ClientHeartbeat,
-) -> CommandResult {
-    let ClientHeartbeat { group, member_id, intent, topics, pattern, owned, .. } = request;
-    check_ids(&group, &member_id)?;
-    let is_join = intent == HeartbeatIntent::Join;
-    let is_full_request = is_join || (request.rebalance_timeout.is_some() && owned.is_some());
-    let consumer_group = state.group(&group).map(|entry| &entry.consumer_group);
-    let member = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id));
-    if is_join && let Some(consumer_group) = consumer_group {
-        check_client_join(&group, &member_id, request.instance_id.as_ref(), consumer_group)?;
-    }
-    // A join inherits nothing from an earlier membership with the same id.
-    let stored = match member {
-        Some(member) if !is_join => member.details.as_deref().cloned().unwrap_or_default(),
-        _ => MemberDetails::default(),
-    };
-    let details = MemberDetails {
-        instance_id: request.instance_id.or(stored.instance_id),
-        rack: request.rack.or(stored.rack).filter(|rack| !rack.is_empty()),
-        client_id: request.client_id,
-        client_host: request.client_host,
-        subscription: Subscription {
-            topics: topics.unwrap_or(stored.subscription.topics),
-            pattern: pattern.or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty()),
-        },
-        assignor: request.assignor.or(stored.assignor),
-        rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
-        session_timeout: None,
-    };
-    let current = member.and_then(|member| member.current.as_ref());
-    let owned = client_owned_partitions(owned, intent, current);
-    // A client has one heartbeat in flight, on an ordered connection, so each counts as its latest.
-    let sequence = match state.transient.member_timers(&group, &member_id) {
-        Some(timers) => timers.last_sequence + 1,
-        None => 1,
-    };
-    let report = MemberReport { sequence, last_incarnation: Some(state.transient.incarnation), owned: owned.clone() };
-    let request = HeartbeatRequest { group, member_id, intent, details, report };
-    let (events, mut reply) = if is_join { add_member(state, now, request)? } else { decide(state, now, request)? };
-    let needs_assignment = is_full_request || !events.is_empty();
-    if needs_assignment
-        && let Reply::Heartbeat(response) = &mut reply
-        && response.assignment.is_none()
-    {
-        response.assignment = Some(owned);
-    }
-    Ok((events, reply))
-}
-
-/// Checks that a Kafka client may join an existing group with this member id and instance id.
-fn check_client_join(
-    group: &str,
-    member_id: &str,
-    instance_id: Option<&String>,
-    consumer_group: &ConsumerGroup,
-) -> Result<()> {
-    // As in Kafka, a client cannot take over the instance id of a member that has not left.
-    if let Some(instance_id) = instance_id
-        && let Some(owner_id) = consumer_group.instance_owner(instance_id)
-        && owner_id != member_id
-        && let Some(owner) = consumer_group.member(owner_id)
-        && !owner.has_left_temporarily()
-    {
-        return Err(fenced_instance_error(group, owner));
-    }
-    let member = consumer_group.member(member_id);
-    let changes_instance_id = member.is_some_and(|member| member.instance_id() != instance_id);
-    if changes_instance_id || consumer_group.is_replaced(member_id) {
-        return Err(fenced_epoch_error(group, member_id, Epoch(0)));
-    }
-    Ok(())
-}
-
-/// Returns the partitions that a Kafka client counts as owning. If it omitted them, these are all that it holds.
-fn client_owned_partitions(
-    reported: Option<PartitionSet>,
-    intent: HeartbeatIntent,
-    current: Option<&CurrentAssignment>,
-) -> PartitionSet {
-    let Some(current) = current else { return reported.unwrap_or_default() };
-    let held = current.assigned.union(&current.revoking);
-    let Some(reported) = reported else { return held };
-    let is_at_current_epoch = current.epoch().is_some_and(|epoch| intent == HeartbeatIntent::KeepAlive(epoch));
-    if is_at_current_epoch {
-        // A client may report a partition that it was about to acquire when the coordinator took it back.
-        reported.intersection(&held)
-    } else {
-        reported
-    }
-}
-
-fn check_ids(group: &str, member_id: &str) -> Result<()> {
+pub(super) fn check_ids(group: &str, member_id: &str) -> Result<()> {
     check_group_id(group)?;
     check_name(member_id, "member id must not be empty", "member id must not exceed 32,767 bytes")
 }
@@ -140,6 +52,7 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         let session_timeout = negotiate_session_timeout(details, &state.transient)?;
         return handle_duplicate_join(state, group, member_id, &member, report, session_timeout);
     }
+    // Member ids are never reused, so this join was delayed until after the member left.
     if state.transient.has_left(group, member_id) {
         return Err(unknown_member_error(group, member_id));
     }
@@ -147,27 +60,28 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
 }
 
 /// Adds a member that owns no partitions. If it is already in the group, it starts again with its target assignment.
-fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
+pub(super) fn add_member(
+    state: &mut GroupCoordinatorShard,
+    now: ClockReading,
+    request: HeartbeatRequest,
+) -> CommandResult {
     let HeartbeatRequest { group, member_id, details, report, .. } = request;
     if state.transient.classic.get(&group).is_some() {
         let reason = "its members use the classic protocol; stop them first, or use another group".to_owned();
         return Err(Error::Group(GroupError::InconsistentGroupProtocol { group, reason }));
     }
     let consumer_group = state.group(&group).map(|group| &group.consumer_group);
-    let existing = consumer_group.and_then(|consumer_group| consumer_group.member(&member_id)).cloned();
     check_details(&details)?;
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
     let details = to_persisted(details);
-    let previous_id = match (consumer_group, &details.instance_id) {
-        (Some(consumer_group), Some(instance_id)) => consumer_group.instance_owner(instance_id).cloned(),
-        _ => None,
-    };
     let limit = state.transient.config.max_members;
-    let grows_group = previous_id.is_none() && existing.is_none();
-    if grows_group && consumer_group.is_some_and(|consumer_group| consumer_group.assignable_members().count() >= limit)
+    if let Some(consumer_group) = consumer_group
+        && grows_group(consumer_group, &member_id, &details)
+        && consumer_group.assignable_members().count() >= limit
     {
         return Err(Error::Group(GroupError::GroupMaxSizeReached { group, limit }));
     }
+
     let mut staged = StagedGroup::new(&group, consumer_group, now.wall);
     if let Some(tombstone) = state.group(&group).and_then(|entry| entry.classic_tombstone(&group)) {
         staged.push(tombstone);
@@ -175,41 +89,54 @@ fn add_member(state: &mut GroupCoordinatorShard, now: ClockReading, request: Hea
     let Some(resolver) = &mut state.transient.resolver else {
         return Err(Error::Group(GroupError::CoordinatorLoading { group }));
     };
-    let event = Event::MemberMetadata {
-        group: group.clone(),
-        member_id: member_id.clone(),
-        details: Some(Arc::new(details.clone())),
-    };
-    staged.push(event);
-    let outcome = if let Some(existing) = existing {
-        let needs_rebalance = rejoin_affects_target(&existing, &details);
-        let assigned = existing.current.map(|current| current.assigned).unwrap_or_default();
-        init_assignment(&mut staged, &member_id, assigned);
-        JoinOutcome { needs_rebalance, removed_member_id: None }
-    } else if let Some(previous_id) = &previous_id {
-        replace_static_member(&mut staged, previous_id, &member_id, &details)
-    } else {
-        init_assignment(&mut staged, &member_id, PartitionSet::default());
-        JoinOutcome { needs_rebalance: true, removed_member_id: None }
-    };
+    let outcome = stage_join(&mut staged, &member_id, &details);
     if outcome.needs_rebalance {
         staged.bump_group_epoch();
     }
     staged.update_target_assignment(resolver);
     staged.reconcile(&member_id, Some(&PartitionSet::default()));
+    let update = MemberUpdate::from_staged(staged, &member_id);
+
     if let Some(removed_member_id) = outcome.removed_member_id {
         state.transient.record_departure(&group, &removed_member_id);
     }
     state.transient.renew_session(&group, &member_id, &report, session_timeout);
-    let reply = finish_heartbeat(
-        &mut state.transient,
-        &group,
-        &member_id,
-        staged.consumer_group.member(&member_id),
-        staged.has_assignment_change(),
-        &report,
-    );
-    Ok((staged.into_events(), reply))
+    let reply = finish_heartbeat(&mut state.transient, &group, &member_id, &update, &report);
+    Ok((update.events, reply))
+}
+
+/// Returns `true` if the joining member is neither in the group nor replaces a static member.
+fn grows_group(consumer_group: &ConsumerGroup, member_id: &str, details: &MemberDetails) -> bool {
+    consumer_group.member(member_id).is_none() && previous_instance_owner(consumer_group, details).is_none()
+}
+
+/// Returns the id of the member that has the instance id in `details`, if any.
+fn previous_instance_owner(consumer_group: &ConsumerGroup, details: &MemberDetails) -> Option<String> {
+    let instance_id = details.instance_id.as_ref()?;
+    consumer_group.instance_owner(instance_id).cloned()
+}
+
+/// Stages the details of a joining member, and the assignment that it starts with.
+fn stage_join(staged: &mut StagedGroup, member_id: &str, details: &MemberDetails) -> JoinOutcome {
+    let existing = staged.consumer_group.member(member_id).cloned();
+    let previous_id = previous_instance_owner(&staged.consumer_group, details);
+    stage_details(staged, member_id, details.clone());
+    if let Some(existing) = existing {
+        let needs_rebalance = rejoin_affects_target(&existing, details);
+        let assigned = existing.current.map(|current| current.assigned).unwrap_or_default();
+        init_assignment(staged, member_id, assigned);
+        JoinOutcome { needs_rebalance, removed_member_id: None }
+    } else if let Some(previous_id) = &previous_id {
+        replace_static_member(staged, previous_id, member_id, details)
+    } else {
+        init_assignment(staged, member_id, PartitionSet::default());
+        JoinOutcome { needs_rebalance: true, removed_member_id: None }
+    }
+}
+
+fn stage_details(staged: &mut StagedGroup, member_id: &str, details: MemberDetails) {
+    let details = Some(Arc::new(details));
+    staged.push(Event::MemberMetadata { group: staged.group_id(), member_id: member_id.to_owned(), details });
 }
 
 /// The effect of a join on the rest of the group.
@@ -233,6 +160,7 @@ fn handle_duplicate_join(
     if entry.consumer_group.is_replaced(member_id) {
         return Err(fenced_instance_error(group, member));
     }
+    // A retry is valid only if the member has made no progress since its join.
     let is_first_epoch = member
         .current
         .as_ref()
@@ -295,6 +223,7 @@ fn init_assignment(staged: &mut StagedGroup, member_id: &str, assigned: Partitio
     });
 }
 
+/// Handles a heartbeat from a member that has already joined, and whose member epoch is `epoch`.
 fn keep_alive(
     state: &mut GroupCoordinatorShard,
     now: ClockReading,
@@ -311,6 +240,7 @@ fn keep_alive(
     if state.transient.resolver.is_none() {
         return Err(Error::Group(GroupError::CoordinatorLoading { group }));
     }
+    // A delayed or duplicated heartbeat gets the current state, and changes nothing.
     if state.transient.is_stale_report(&group, &member_id, &report) {
         let reply = build_response(&state.transient, &group, &member_id, Some(current), &report);
         return Ok((Vec::new(), reply));
@@ -324,8 +254,8 @@ fn keep_alive(
     }
     let session_timeout = negotiate_session_timeout(&details, &state.transient)?;
     let details = to_persisted(details);
-    let has_changed = **old_details != details;
-    if has_changed {
+    let details_changed = **old_details != details;
+    if details_changed {
         check_details(&details)?;
     }
     // Sequence numbers are lost when the coordinator is reloaded, so a heartbeat from before the reload cannot be
@@ -333,49 +263,67 @@ fn keep_alive(
     // incarnation, that is, since the last load.
     let is_report_trusted = report.last_incarnation == Some(state.transient.incarnation);
     let owned = if is_report_trusted { Some(&report.owned) } else { None };
-    // Staging copies the group, which is unnecessary if only this member's current assignment can change.
-    let is_group_up_to_date = !has_changed && consumer_group.is_target_current();
-    if missed_epoch_bump || is_group_up_to_date {
-        let next_assignment = if missed_epoch_bump { None } else { consumer_group.next_assignment(&member_id, owned) };
-        let member = member.with_assignment(next_assignment.as_ref());
-        state.transient.renew_session(&group, &member_id, &report, session_timeout);
-        let reply = finish_heartbeat(
-            &mut state.transient,
-            &group,
-            &member_id,
-            Some(&member),
-            next_assignment.is_some(),
-            &report,
-        );
-        let mut events = Vec::new();
-        if let Some(current) = next_assignment {
-            events.push(Event::CurrentAssignment { group, member_id, current: Some(current) });
+
+    let update = if missed_epoch_bump {
+        MemberUpdate::unchanged(member)
+    } else if !details_changed && consumer_group.is_target_current() {
+        // Only this member's current assignment can change, so avoid staging, which copies the group.
+        match consumer_group.next_assignment(&member_id, owned) {
+            Some(assignment) => MemberUpdate::reassigned(&group, &member_id, member, assignment),
+            None => MemberUpdate::unchanged(member),
         }
-        return Ok((events, reply));
-    }
-    let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
-    if has_changed {
-        let needs_rebalance = affects_target(old_details, &details);
-        let details = Some(Arc::new(details));
-        staged.push(Event::MemberMetadata { group: group.clone(), member_id: member_id.clone(), details });
-        if needs_rebalance {
-            staged.bump_group_epoch();
+    } else {
+        let mut staged = StagedGroup::new(&group, Some(consumer_group), now.wall);
+        if details_changed {
+            let needs_rebalance = affects_target(old_details, &details);
+            stage_details(&mut staged, &member_id, details);
+            if needs_rebalance {
+                staged.bump_group_epoch();
+            }
         }
-    }
-    if let Some(resolver) = &mut state.transient.resolver {
-        staged.update_target_assignment(resolver);
-    }
-    staged.reconcile(&member_id, owned);
+        if let Some(resolver) = &mut state.transient.resolver {
+            staged.update_target_assignment(resolver);
+        }
+        staged.reconcile(&member_id, owned);
+        MemberUpdate::from_staged(staged, &member_id)
+    };
+
     state.transient.renew_session(&group, &member_id, &report, session_timeout);
-    let reply = finish_heartbeat(
-        &mut state.transient,
-        &group,
-        &member_id,
-        staged.consumer_group.member(&member_id),
-        staged.has_assignment_change(),
-        &report,
-    );
-    Ok((staged.into_events(), reply))
+    let reply = finish_heartbeat(&mut state.transient, &group, &member_id, &update, &report);
+    Ok((update.events, reply))
+}
+
+/// The events of a heartbeat, and their effect on the member that sent it.
+struct MemberUpdate {
+    /// The member once `events` are applied.
+    member: Option<ConsumerGroupMember>,
+    assignment_changed: bool,
+    events: Vec<Event>,
+}
+
+impl MemberUpdate {
+    fn unchanged(member: &ConsumerGroupMember) -> Self {
+        Self { member: Some(member.clone()), assignment_changed: false, events: Vec::new() }
+    }
+
+    fn reassigned(group: &str, member_id: &str, member: &ConsumerGroupMember, assignment: CurrentAssignment) -> Self {
+        let mut member = member.clone();
+        member.current = Some(assignment.clone());
+        let event = Event::CurrentAssignment {
+            group: group.to_owned(),
+            member_id: member_id.to_owned(),
+            current: Some(assignment),
+        };
+        Self { member: Some(member), assignment_changed: true, events: vec![event] }
+    }
+
+    fn from_staged(staged: StagedGroup, member_id: &str) -> Self {
+        Self {
+            member: staged.consumer_group.member(member_id).cloned(),
+            assignment_changed: staged.has_assignment_change(),
+            events: staged.into_events(),
+        }
+    }
 }
 
 /// Validates the member epoch. Returns `true` if the member still uses its previous epoch, because it missed the
@@ -399,6 +347,7 @@ fn check_epoch(
     Err(fenced_epoch_error(group, member_id, epoch))
 }
 
+/// Removes a member, or reserves the assignment of a static member that leaves temporarily. Ignores unknown members.
 fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &HeartbeatRequest) -> Vec<Event> {
     let HeartbeatRequest { group, member_id, intent, .. } = request;
     let Some(consumer_group) = state.group(group).map(|group| &group.consumer_group) else { return Vec::new() };
@@ -424,6 +373,7 @@ fn leave(state: &mut GroupCoordinatorShard, now: ClockReading, request: &Heartbe
         state.transient.record_temporary_leave(group, member_id);
     } else {
         staged.remove_member(member_id);
+        // A replaced static member has already passed its target to its successor, so no rebalance is needed.
         if !is_replaced {
             staged.bump_group_epoch();
         }
@@ -437,10 +387,10 @@ fn finish_heartbeat(
     transient: &mut TransientState,
     group: &str,
     member_id: &str,
-    member: Option<&ConsumerGroupMember>,
-    assignment_changed: bool,
+    update: &MemberUpdate,
     report: &MemberReport,
 ) -> Reply {
+    let member = update.member.as_ref();
     let elapsed = transient.clock.elapsed();
     if let Some(timers) = transient.member_timers_mut(group, member_id) {
         let rebalance_timeout = match member.and_then(|member| member.details.as_ref()) {
@@ -453,7 +403,7 @@ fn finish_heartbeat(
         let is_revoking = member.is_some_and(ConsumerGroupMember::is_revoking);
         if !is_revoking {
             timers.revocation_deadline = None;
-        } else if assignment_changed || timers.revocation_deadline.is_none() {
+        } else if update.assignment_changed || timers.revocation_deadline.is_none() {
             timers.revocation_deadline = Some(deadline);
         }
     }
@@ -518,7 +468,7 @@ pub(super) fn unfenced_member<'a>(
     Err(unknown_member_error(group, member_id))
 }
 
-fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
+pub(super) fn fenced_instance_error(group: &str, member: &ConsumerGroupMember) -> Error {
     Error::Group(GroupError::FencedInstanceId {
         group: group.to_owned(),
         instance: member.instance_id().cloned().unwrap_or_default(),
@@ -567,71 +517,4 @@ fn negotiate_session_timeout(details: &MemberDetails, transient: &TransientState
     let session_timeout = details.session_timeout.unwrap_or(max_timeout).min(max_timeout);
     check_timeout("session_timeout", session_timeout)?;
     Ok(session_timeout)
-}
-
-impl TransientState {
-    pub(super) fn member_timers(&self, group: &str, member_id: &str) -> Option<&MemberTimers> {
-        self.timers.get(group)?.get(member_id)
-    }
-
-    fn member_timers_mut(&mut self, group: &str, member_id: &str) -> Option<&mut MemberTimers> {
-        self.timers.get_mut(group)?.get_mut(member_id)
-    }
-
-    /// Returns whether this incarnation has already handled this heartbeat of the member, or a later one.
-    fn is_stale_report(&self, group: &str, member_id: &str, report: &MemberReport) -> bool {
-        self.member_timers(group, member_id).is_some_and(|timers| report.sequence <= timers.last_sequence)
-    }
-
-    /// Renews the member's session. Call this only for the heartbeat with the member's highest sequence number so far.
-    fn renew_session(&mut self, group: &str, member_id: &str, report: &MemberReport, session_timeout: Duration) {
-        let group_timers = self.timers.entry(group.to_owned()).or_default();
-        let previous = group_timers.get(member_id);
-        // An earlier response may have granted a longer session, which the member relies on until this response
-        // arrives. The deadline therefore never moves earlier.
-        let mut session_deadline = self.clock.elapsed() + session_timeout;
-        if let Some(previous) = previous {
-            session_deadline = session_deadline.max(previous.session_deadline);
-        }
-        let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);
-        group_timers.insert(
-            member_id.to_owned(),
-            MemberTimers { last_sequence: report.sequence, session_timeout, session_deadline, revocation_deadline },
-        );
-    }
-
-    fn record_temporary_leave(&mut self, group: &str, member_id: &str) {
-        let elapsed = self.clock.elapsed();
-        if let Some(timers) = self.member_timers_mut(group, member_id) {
-            timers.session_deadline = elapsed + timers.session_timeout;
-            timers.revocation_deadline = None;
-        }
-    }
-
-    /// Drops the member's timers, and remembers its id for two session timeouts in order to reject delayed joins.
-    pub(super) fn record_departure(&mut self, group: &str, member_id: &str) {
-        if let Some(group_timers) = self.timers.get_mut(group) {
-            group_timers.remove(member_id);
-            if group_timers.is_empty() {
-                self.timers.remove(group);
-            }
-        }
-        let elapsed = self.clock.elapsed();
-        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
-            self.departed.retain(|_, expires_at| *expires_at > elapsed);
-        }
-        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
-            self.departed.pop_first();
-        }
-        self.departed.insert(departed_key(group, member_id), elapsed + 2 * self.config.session_timeout);
-    }
-
-    fn has_left(&self, group: &str, member_id: &str) -> bool {
-        let expires_at = self.departed.get(&departed_key(group, member_id));
-        expires_at.is_some_and(|expires_at| *expires_at > self.clock.elapsed())
-    }
-}
-
-fn departed_key(group: &str, member_id: &str) -> String {
-    format!("{group}\0{member_id}")
 }

@@ -220,16 +220,7 @@ impl MemberStateMachine {
                 self.queue_leave(HeartbeatIntent::Leave);
                 self.rejoin(now);
             }
-            Err(
-                error @ (Error::Group(
-                    GroupError::FencedInstanceId { .. }
-                    | GroupError::GroupMaxSizeReached { .. }
-                    | GroupError::InconsistentGroupProtocol { .. },
-                )
-                | Error::InvalidName { .. }
-                | Error::Request(RequestError::InvalidPattern { .. })
-                | Error::InvalidConfig { .. }),
-            ) => {
+            Err(error) if is_fatal(&error) => {
                 self.queue_leave(HeartbeatIntent::Leave);
                 self.mark_partitions_lost();
                 self.state = State::Failed(error);
@@ -261,6 +252,7 @@ impl MemberStateMachine {
         }
         let AssignmentChanges { revoked, assigned, .. } = self.assignment_diff(now);
         let revoked = revoked.intersection(ready_to_revoke);
+        // Report a revocation at once, and abandon any heartbeat in flight, which still lists the partitions as owned.
         if !revoked.is_empty() {
             self.next_heartbeat = now;
             self.in_flight = None;
@@ -387,6 +379,7 @@ impl MemberStateMachine {
         is_past_deadline && !self.owned.is_subset(&self.offered)
     }
 
+    /// Returns the time of the next regular heartbeat, or of the retry if one is in flight.
     fn heartbeat_deadline(&self) -> MonotonicTime {
         let Some(in_flight) = &self.in_flight else { return self.next_heartbeat };
         let exponent = self.retries.min(MAX_BACKOFF_EXPONENT);
@@ -434,6 +427,7 @@ impl MemberStateMachine {
         }
     }
 
+    /// Returns the changes that turn `owned` into `offered`, or none while the member has no valid lease.
     fn assignment_diff(&self, now: MonotonicTime) -> AssignmentChanges {
         if !self.has_pending_changes || !self.has_valid_lease(now) {
             return AssignmentChanges::default();
@@ -483,4 +477,18 @@ impl MemberStateMachine {
 /// Generates a member id in Kafka's format, a base64url-encoded UUID.
 fn generate_member_id(random: &mut Random) -> String {
     TopicId(random.uuid()).to_string()
+}
+
+/// Returns `true` if neither a retry nor a new member id can resolve a heartbeat's error.
+const fn is_fatal(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Group(
+            GroupError::FencedInstanceId { .. }
+                | GroupError::GroupMaxSizeReached { .. }
+                | GroupError::InconsistentGroupProtocol { .. }
+        ) | Error::InvalidName { .. }
+            | Error::Request(RequestError::InvalidPattern { .. })
+            | Error::InvalidConfig { .. }
+    )
 }

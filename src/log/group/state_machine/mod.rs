@@ -76,6 +76,7 @@
 mod assign;
 mod classic;
 mod classic_commands;
+mod client_heartbeat;
 mod codec;
 mod commits;
 mod consumer_group;

@@ -10,7 +10,7 @@ use super::Event;
 use super::classic::{ClassicGroup, ClassicGroupRecord, ClassicGroups, Ticket};
 use super::consumer_group::ConsumerGroup;
 use super::offsets::{OffsetCommit, OffsetStore};
-use super::protocol::{GroupState, Incarnation};
+use super::protocol::{GroupState, Incarnation, MemberReport};
 use super::stepped_clock::SteppedClock;
 use super::topics::TopicResolver;
 use crate::clock::{ClockReading, JumpDetector, MonotonicTime};
@@ -19,6 +19,9 @@ use crate::log::state_machine::{EventContext, ProducerIdentity};
 use crate::record::control::TransactionResult;
 use crate::types::{Offset, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
+
+/// Maximum number of departed members that the coordinator remembers so that it can reject their delayed joins.
+const MAX_DEPARTED_MEMBERS: usize = 10_000;
 
 /// Coordinates the groups of one `__consumer_offsets` partition.
 #[derive(Debug, Default)]
@@ -96,6 +99,79 @@ pub(super) struct TransientState {
     pub(super) next_tick: MonotonicTime,
     /// Time of the next check for expired offsets.
     pub(super) next_expiry: MonotonicTime,
+}
+
+impl TransientState {
+    pub(super) fn member_timers(&self, group: &str, member_id: &str) -> Option<&MemberTimers> {
+        self.timers.get(group)?.get(member_id)
+    }
+
+    pub(super) fn member_timers_mut(&mut self, group: &str, member_id: &str) -> Option<&mut MemberTimers> {
+        self.timers.get_mut(group)?.get_mut(member_id)
+    }
+
+    /// Returns whether this incarnation has already handled this heartbeat of the member, or a later one.
+    pub(super) fn is_stale_report(&self, group: &str, member_id: &str, report: &MemberReport) -> bool {
+        self.member_timers(group, member_id).is_some_and(|timers| report.sequence <= timers.last_sequence)
+    }
+
+    /// Renews the member's session. Call this only for the heartbeat with the member's highest sequence number so far.
+    pub(super) fn renew_session(
+        &mut self,
+        group: &str,
+        member_id: &str,
+        report: &MemberReport,
+        session_timeout: Duration,
+    ) {
+        let group_timers = self.timers.entry(group.to_owned()).or_default();
+        let previous = group_timers.get(member_id);
+        // An earlier response may have granted a longer session, which the member relies on until this response
+        // arrives. The deadline therefore never moves earlier.
+        let mut session_deadline = self.clock.elapsed() + session_timeout;
+        if let Some(previous) = previous {
+            session_deadline = session_deadline.max(previous.session_deadline);
+        }
+        let revocation_deadline = previous.and_then(|timers| timers.revocation_deadline);
+        group_timers.insert(
+            member_id.to_owned(),
+            MemberTimers { last_sequence: report.sequence, session_timeout, session_deadline, revocation_deadline },
+        );
+    }
+
+    pub(super) fn record_temporary_leave(&mut self, group: &str, member_id: &str) {
+        let elapsed = self.clock.elapsed();
+        if let Some(timers) = self.member_timers_mut(group, member_id) {
+            timers.session_deadline = elapsed + timers.session_timeout;
+            timers.revocation_deadline = None;
+        }
+    }
+
+    /// Drops the member's timers, and remembers its id for two session timeouts in order to reject delayed joins.
+    pub(super) fn record_departure(&mut self, group: &str, member_id: &str) {
+        if let Some(group_timers) = self.timers.get_mut(group) {
+            group_timers.remove(member_id);
+            if group_timers.is_empty() {
+                self.timers.remove(group);
+            }
+        }
+        let elapsed = self.clock.elapsed();
+        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
+            self.departed.retain(|_, expires_at| *expires_at > elapsed);
+        }
+        if self.departed.len() >= MAX_DEPARTED_MEMBERS {
+            self.departed.pop_first();
+        }
+        self.departed.insert(departed_key(group, member_id), elapsed + 2 * self.config.session_timeout);
+    }
+
+    pub(super) fn has_left(&self, group: &str, member_id: &str) -> bool {
+        let expires_at = self.departed.get(&departed_key(group, member_id));
+        expires_at.is_some_and(|expires_at| *expires_at > self.clock.elapsed())
+    }
+}
+
+fn departed_key(group: &str, member_id: &str) -> String {
+    format!("{group}\0{member_id}")
 }
 
 /// A member's session state. Deadlines are measured on the coordinator's [`SteppedClock`].

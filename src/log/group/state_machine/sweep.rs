@@ -1,5 +1,11 @@
-//! Background work: removes expired members, and updates groups and offsets after topic changes. Such an update is
-//! called a *sweep*, and may be spread over several commands.
+//! The group coordinator's background work.
+//!
+//! - A *tick* runs periodically, and removes the members that have missed a deadline.
+//! - A *sweep* follows a change of the topic metadata. It deletes the offsets of deleted topics, and starts a rebalance
+//!   in the groups whose subscribed partitions have changed.
+//!
+//! Each function returns the events to write. One command writes a limited number of them, so a large sweep continues
+//! in the following ticks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +38,10 @@ pub(super) fn update_topics(
     // from `deleted_topics` if its old offsets are gone, so that the sweep does not delete offsets committed for the
     // new topic.
     let mut unfinished = std::mem::take(&mut state.transient.deleted_topics);
-    unfinished.retain(|name| !topics.0.contains_key(name) || state.has_offsets_for_topic(name));
+    unfinished.retain(|name| {
+        let is_recreated = topics.0.contains_key(name);
+        !is_recreated || state.has_offsets_for_topic(name)
+    });
     state.transient.deleted_topics.extend(unfinished);
     state.transient.deleted_topics.extend(deleted);
     state.transient.resolver = Some(TopicResolver::new(topics));
@@ -115,21 +124,11 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
             continue;
         }
         let consumer_group = state.group(group).map(|entry| &entry.consumer_group);
-        let mut staged = StagedGroup::new(group, consumer_group, timestamp);
-        let mut needs_rebalance = false;
+        let staged = StagedGroup::new(group, consumer_group, timestamp);
+        events.extend(removal_events(staged, &expired));
         for member_id in expired {
-            if staged.consumer_group.member(&member_id).is_some() {
-                if !staged.consumer_group.is_replaced(&member_id) {
-                    needs_rebalance = true;
-                }
-                staged.remove_member(&member_id);
-            }
             removed.push((group.clone(), member_id));
         }
-        if needs_rebalance {
-            staged.bump_group_epoch();
-        }
-        events.extend(staged.into_events());
         // Another group needs room for at least one member's tombstones and an epoch bump.
         if events.len() + TOMBSTONES_PER_MEMBER + 1 > MAX_RECORDS_PER_COMMAND {
             break;
@@ -141,9 +140,29 @@ fn remove_expired_members(state: &mut GroupCoordinatorShard, timestamp: Timestam
     events
 }
 
+/// Returns the events that remove members from a group, and that start a rebalance if one is needed.
+fn removal_events(mut staged: StagedGroup, member_ids: &[String]) -> Vec<Event> {
+    let mut needs_rebalance = false;
+    for member_id in member_ids {
+        if staged.consumer_group.member(member_id).is_none() {
+            continue;
+        }
+        // A replaced static member has already passed its target assignment to its successor.
+        if !staged.consumer_group.is_replaced(member_id) {
+            needs_rebalance = true;
+        }
+        staged.remove_member(member_id);
+    }
+    if needs_rebalance {
+        staged.bump_group_epoch();
+    }
+    staged.into_events()
+}
+
 /// Bumps the epoch of groups with an outdated target assignment and removes the offsets of deleted topics. Offsets are
 /// removed even if no topic metadata has arrived yet. Returns at most `limit` events.
 fn sweep(state: &mut GroupCoordinatorShard, timestamp: Timestamp, limit: usize) -> Vec<Event> {
+    // Take the resolver out, because it updates its cache while the loop borrows `state`.
     let mut resolver = state.transient.resolver.take();
     let mut events = Vec::new();
     for (name, group) in state.groups() {

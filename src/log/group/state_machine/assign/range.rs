@@ -45,10 +45,11 @@ fn assign_topic(
 ) {
     let member_count = u32::try_from(members.len()).unwrap_or(u32::MAX).max(1);
     let base_share = partitions / member_count;
-    let mut extra = partitions % member_count;
+    let mut extras_left = partitions % member_count;
     let mut is_assigned = vec![false; partitions as usize];
     // The members that may need more partitions, each with the number that it lacks for the base share.
     let mut unfilled = Vec::new();
+    // First, each member retains as many of its previous partitions as it may.
     for member in members {
         let mut owned = Vec::new();
         for partition in subscriptions[*member].previous_target.for_topic(id) {
@@ -57,8 +58,8 @@ fn assign_topic(
             }
         }
         let mut retained = u32::try_from(owned.len()).unwrap_or(u32::MAX).min(base_share);
-        if owned.len() > base_share as usize && extra > 0 {
-            extra -= 1;
+        if owned.len() > base_share as usize && extras_left > 0 {
+            extras_left -= 1;
             retained += 1;
         } else {
             unfilled.push((*member, base_share - retained));
@@ -68,10 +69,11 @@ fn assign_topic(
             targets[*member].insert(id, partition);
         }
     }
+    // Then the remaining partitions are handed out in ascending ranges.
     let mut unassigned = (0..partitions).filter(|partition| !is_assigned[*partition as usize]);
     for (member, mut missing) in unfilled {
-        if extra > 0 {
-            extra -= 1;
+        if extras_left > 0 {
+            extras_left -= 1;
             missing += 1;
         }
         for partition in unassigned.by_ref().take(missing as usize) {

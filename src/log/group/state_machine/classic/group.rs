@@ -1,4 +1,13 @@
-//! The members and the rebalances of one classic group. All times are on the coordinator's stepped clock.
+//! The members and the rebalances of one group that uses Kafka's classic protocol (`JoinGroup` and `SyncGroup`).
+//!
+//! A rebalance has two phases. In `Preparing`, the group waits for all members to join. In `Completing`, it waits for
+//! the leader's sync, which contains the assignment.
+//!
+//! No method blocks. A join or sync that must wait returns a [`Ticket`], which the caller later passes to
+//! [`ClassicGroup::resume`] to get the response. No method writes either: the group collects [`Effects`], which its
+//! coordinator carries out.
+//!
+//! Times such as `now` are durations since the coordinator was loaded, not counting stalls of the process.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -198,7 +207,8 @@ impl ClassicGroup {
         member.is_some_and(|member| member.is_waiting && member.ticket == ticket.number)
     }
 
-    /// Handles a join that may grow the group by at most `free_bytes`.
+    /// Handles a join that may grow the group by at most `free_bytes`. The sender is a new member, a static member that
+    /// has restarted, or a current member that joins again.
     pub(super) fn join(
         &mut self,
         request: JoinRequest,
@@ -220,7 +230,7 @@ impl ClassicGroup {
             session_deadline: now + request.session_timeout,
             ..Member::default()
         };
-        let mut is_unchanged = false;
+        let mut has_same_protocols = false;
         let mut previous_size = 0;
         if let Some(previous_id) = &previous_id
             && let Some(previous) = self.members.get(previous_id)
@@ -228,10 +238,11 @@ impl ClassicGroup {
             member.instance_id.clone_from(&previous.instance_id);
             member.assignment = previous.assignment.clone();
             member.sync_deadline = previous.sync_deadline;
-            is_unchanged = previous.protocols == member.protocols;
+            has_same_protocols = previous.protocols == member.protocols;
             previous_size = previous.size(previous_id);
         }
         self.check_growth(member.size(&member_id), previous_size, free_bytes)?;
+        // A new dynamic member only receives its id, and must join again with it (KIP-394).
         if is_first_join && member.instance_id.is_none() && request.requires_member_id {
             self.pending.insert(member_id.clone(), member.session_deadline);
             return Ok(ClassicReply::MemberIdRequired(member_id));
@@ -239,41 +250,34 @@ impl ClassicGroup {
 
         let name = MemberName { member_id: member_id.clone(), instance_id: member.instance_id.clone() };
         let was_leader = previous_id.is_some() && self.leader == previous_id;
-        if let Some(previous_id) = &previous_id {
-            let previous = self.members.remove(previous_id);
-            if previous.is_some_and(|previous| previous.is_waiting) {
-                self.effects.wakes_waiters = true;
-            }
-        }
         if was_leader {
             self.leader = Some(member_id.clone());
         }
-        self.pending.remove(&member_id);
-        self.members.insert(member_id.clone(), member);
+        self.insert_member(&member_id, member, previous_id.as_ref());
         self.protocol_type = protocol_type;
         match previous_id {
+            // The member is new.
             None => self.delay_initial_rebalance(config, now),
             // A static member has restarted, and has a new member id.
             Some(previous_id) if is_first_join => {
-                if self.phase == Phase::Stable && self.select_protocol() == self.protocol {
-                    // It takes over its assignment without a rebalance.
+                let keeps_assignment = self.phase == Phase::Stable && self.select_protocol() == self.protocol;
+                if keeps_assignment {
                     self.effects.needs_write = true;
-                    let mut response = self.join_response(&member_id);
-                    response.skip_assignment = was_leader && request.can_skip_assignment;
-                    if was_leader && !request.can_skip_assignment {
-                        // An older client must not learn that it leads, or it would compute an assignment in vain.
-                        response.leader = previous_id;
-                        response.members = Vec::new();
-                    }
+                    let response = if was_leader {
+                        self.restarted_leader_response(&member_id, previous_id, request.can_skip_assignment)
+                    } else {
+                        self.join_response(&member_id)
+                    };
                     return Ok(ClassicReply::Joined(response));
                 }
                 self.effects.renamed = Some(name.clone());
             }
+            // A current member joins again. If it only missed its response, no rebalance is needed.
             Some(_) => {
                 let missed_response = match self.phase {
-                    Phase::Completing => is_unchanged,
+                    Phase::Completing => has_same_protocols,
                     // In a stable group, the leader rejoins in order to start a rebalance.
-                    Phase::Stable => is_unchanged && !was_leader,
+                    Phase::Stable => has_same_protocols && !was_leader,
                     Phase::Empty | Phase::Preparing { .. } => false,
                 };
                 if missed_response {
@@ -283,6 +287,36 @@ impl ClassicGroup {
         }
         self.start_rebalance(now);
         Ok(self.await_join(name, now))
+    }
+
+    /// Adds a member, in place of the one with `previous_id` if that is given.
+    fn insert_member(&mut self, member_id: &str, member: Member, previous_id: Option<&String>) {
+        if let Some(previous_id) = previous_id {
+            let previous = self.members.remove(previous_id);
+            if previous.is_some_and(|previous| previous.is_waiting) {
+                self.effects.wakes_waiters = true;
+            }
+        }
+        self.pending.remove(member_id);
+        self.members.insert(member_id.to_owned(), member);
+    }
+
+    /// Returns the response for a static leader that has restarted, and that must not compute a new assignment.
+    fn restarted_leader_response(
+        &self,
+        member_id: &str,
+        previous_id: String,
+        can_skip_assignment: bool,
+    ) -> JoinResponse {
+        let mut response = self.join_response(member_id);
+        if can_skip_assignment {
+            response.skip_assignment = true;
+        } else {
+            // A client that predates KIP-814 computes an assignment if it is the leader, so name its old id instead.
+            response.leader = previous_id;
+            response.members = Vec::new();
+        }
+        response
     }
 
     /// Starts or extends the time for which the first rebalance of an empty group waits for more new members.
@@ -334,6 +368,7 @@ impl ClassicGroup {
         others.all(|(_, member)| member.supports(protocol))
     }
 
+    /// Fails if replacing `removed` bytes with `added` bytes exceeds the group's size limit or `free_bytes`.
     fn check_growth(&self, added: usize, removed: usize, free_bytes: usize) -> Result<()> {
         let growth = added.saturating_sub(removed);
         let size = self.size();
@@ -360,6 +395,7 @@ impl ClassicGroup {
         }
     }
 
+    /// Marks the member as waiting, and returns its ticket. `generation` is `None` for a join, and set for a sync.
     fn issue_ticket(&mut self, name: MemberName, generation: Option<Epoch>) -> Ticket {
         self.last_ticket += 1;
         if let Some(member) = self.members.get_mut(&name.member_id) {
@@ -413,6 +449,7 @@ impl ClassicGroup {
         Ok(())
     }
 
+    /// Continues the join or sync that returned `ticket`. Returns a ticket again if the member must keep waiting.
     pub(super) fn resume(&mut self, ticket: Ticket, now: Duration) -> Result<ClassicReply> {
         let member_id = self.find(&ticket.member).map_err(|problem| self.name_error(&ticket.member, problem))?;
         let is_latest_ticket = self.members.get(member_id).is_some_and(|member| member.ticket == ticket.number);
@@ -422,13 +459,15 @@ impl ClassicGroup {
         if self.is_waiting(&ticket) {
             return Ok(ClassicReply::Waiting(ticket));
         }
-        match (ticket.generation, self.phase) {
-            // The next rebalance began before the member learned of the last one.
-            (None, Phase::Preparing { .. }) => Ok(self.await_join(ticket.member, now)),
-            (None, _) => Ok(ClassicReply::Joined(self.join_response(member_id))),
-            (Some(generation), Phase::Stable) if generation == self.generation => Ok(self.sync_response(member_id)),
-            (Some(_), _) => Err(self.rebalance_error()),
+        if let Some(sync_generation) = ticket.generation {
+            let has_assignment = self.phase == Phase::Stable && sync_generation == self.generation;
+            return if has_assignment { Ok(self.sync_response(member_id)) } else { Err(self.rebalance_error()) };
         }
+        if let Phase::Preparing { .. } = self.phase {
+            // The next rebalance began before the member learned of the last one, so its join counts for the new one.
+            return Ok(self.await_join(ticket.member, now));
+        }
+        Ok(ClassicReply::Joined(self.join_response(member_id)))
     }
 
     pub(super) fn heartbeat(&mut self, member: &MemberIdentity, now: Duration) -> Result<()> {
@@ -510,6 +549,7 @@ impl ClassicGroup {
         earliest
     }
 
+    /// Starts a rebalance if there are fewer members than `previous_count`, and ends the join phase if it is over.
     fn after_removal(&mut self, previous_count: usize, now: Duration) {
         if self.members.len() < previous_count {
             self.effects.wakes_waiters = true;
@@ -538,10 +578,11 @@ impl ClassicGroup {
         if self.has_members() && !is_complete && now < deadline {
             return;
         }
-        // A static member stays until its session expires.
+        // Remove the members that have not joined. A static member stays until its session expires.
         self.members.retain(|_, member| member.is_waiting || member.instance_id.is_some());
         let leader = self.select_leader();
         let deadline = now + self.rebalance_timeout();
+        // If only absent static members are left, none can lead, so keep waiting.
         if leader.is_none() && self.has_members() {
             self.phase = Phase::Preparing { earliest_end: None, deadline };
             return;
@@ -623,6 +664,7 @@ impl ClassicGroup {
         }
         let instance_owner = self.members.iter().find(|(_, member)| member.instance_id == *instance_id);
         match instance_owner {
+            // A static member that has restarted knows only its instance id.
             Some((id, _)) if member_id.is_empty() => Ok(id),
             Some(_) => Err(NameProblem::Fenced),
             None => Err(NameProblem::Unknown),

@@ -1,4 +1,9 @@
-//! The classic groups of one coordinator that have members, and the limit on their memory.
+//! Holds the classic groups of one coordinator in memory, passes requests to them, and limits their total size.
+//!
+//! A group without members or issued member ids is *idle*, and exists only as its record in `__consumer_offsets`. To
+//! change a group, [`ClassicGroups`] takes it out of the map or restores it from that record, and afterwards puts it
+//! back unless it is idle. This keeps the total size up to date. A [`Ticket`] stands for a join or sync that waits for
+//! other members.
 
 use std::time::Duration;
 

@@ -1,10 +1,17 @@
 //! Undoes unnecessary partition moves after balancing.
 //!
-//! If the members have different subscriptions, balancing can move more partitions than necessary. A member's *load* is
-//! its partition count, and a *class* is a set of topics with the same subscribers. The graph below has a node for each
-//! member, each class and each load. The cost of an edge is the change in the number of moved partitions, so a cycle
-//! with a negative cost is a way to move fewer partitions. The load nodes let a cycle swap the loads of two members,
-//! which leaves the balance unchanged:
+//! If the members have different subscriptions, balancing can move more partitions than necessary. This step of the
+//! uniform assignor treats the assignment as a minimum-cost flow, and improves it by *cycle cancelling*:
+//!
+//! 1. Build a graph of the possible transfers. An edge costs the change in the number of *moved* partitions, which are
+//!    those that are not with their previous owner.
+//! 2. Find a cycle whose total cost is negative. Each member on it gives one partition and receives one, so the balance
+//!    stays the same while fewer partitions are moved.
+//! 3. Carry out the cycle's transfers, and repeat.
+//!
+//! The graph has a node for each member, and for each *class*: a set of topics with the same subscribers. It also has a
+//! node for each *load*, or partition count. Through such a node, a member with n partitions can gain one while a
+//! member with n + 1 loses one, which is just as balanced.
 //!
 //! ```text
 //!  edge                  cost     meaning
@@ -35,25 +42,31 @@ impl Plan {
             return;
         }
         while let Some(cycle) = self.find_negative_cycle() {
-            let member_count = self.load.len();
-            let class_nodes = member_count..member_count + self.classes.len();
             // Choose all partitions before moving any, because the cycle was found in the current assignment.
-            let mut transfers = Vec::new();
-            for (index, edge) in cycle.iter().enumerate() {
-                let next = cycle[(index + 1) % cycle.len()];
-                if let Some(partition) = edge.partition {
-                    transfers.push((partition, edge.to));
-                } else if class_nodes.contains(&edge.to) {
-                    let class = edge.to - member_count;
-                    if let Some(partition) = self.pick_for_transfer(edge.from, class, next.to) {
-                        transfers.push((partition, next.to));
-                    }
-                }
-            }
-            for (partition, to) in transfers {
-                self.set_owner(partition, to);
+            for (partition, new_owner) in self.transfers_along(&cycle) {
+                self.set_owner(partition, new_owner);
             }
         }
+    }
+
+    /// Returns the partitions that `cycle` transfers, each with its new owner. Edges of load nodes transfer nothing.
+    fn transfers_along(&self, cycle: &[Edge]) -> Vec<(usize, usize)> {
+        let member_count = self.load.len();
+        let class_nodes = member_count..member_count + self.classes.len();
+        let mut transfers = Vec::new();
+        for (index, edge) in cycle.iter().enumerate() {
+            if let Some(partition) = edge.partition {
+                transfers.push((partition, edge.to));
+            } else if class_nodes.contains(&edge.to) {
+                // This edge and the next form the path member -> class -> receiver.
+                let class = edge.to - class_nodes.start;
+                let receiver = cycle[(index + 1) % cycle.len()].to;
+                if let Some(partition) = self.pick_for_transfer(edge.from, class, receiver) {
+                    transfers.push((partition, receiver));
+                }
+            }
+        }
+        transfers
     }
 
     /// Returns the edges of a negative cycle in order, using Bellman-Ford with every node as a source.
@@ -63,6 +76,7 @@ impl Plan {
         if edges.iter().all(|edge| edge.cost >= 0) {
             return None;
         }
+        // For each node, the cost and the last edge of the cheapest known path that ends there.
         let mut cost = vec![0; node_count];
         let mut predecessors = vec![None; node_count];
         loop {
@@ -78,6 +92,7 @@ impl Plan {
             if has_converged {
                 return None;
             }
+            // The cheapest paths can form a cycle only if its cost is negative.
             if let Some(cycle) = find_cycle(&predecessors) {
                 return Some(cycle);
             }
@@ -89,6 +104,7 @@ impl Plan {
         let first_class_node = self.load.len();
         let first_load_node = first_class_node + self.classes.len();
         let mut edges = Vec::new();
+        // Member to member: a moved partition returns to its previous owner.
         for (index, partition) in self.partitions.iter().enumerate() {
             if let Some(owner) = partition.owner
                 && let Some(previous_owner) = partition.previous_owner
@@ -97,6 +113,7 @@ impl Plan {
                 edges.push(Edge { from: owner, to: previous_owner, cost: -1, partition: Some(index) });
             }
         }
+        // Member to class: releasing a partition is free if one of them has moved anyway.
         for (member, assigned) in self.assigned.iter().enumerate() {
             for (class, partitions) in assigned {
                 let has_moved =
@@ -105,11 +122,13 @@ impl Plan {
                 edges.push(Edge { from: member, to: first_class_node + class, cost, partition: None });
             }
         }
+        // Class to member: any subscriber can receive the released partition.
         for (class, subscribers) in self.classes.iter().enumerate() {
             for member in subscribers {
                 edges.push(Edge { from: first_class_node + class, to: *member, cost: 0, partition: None });
             }
         }
+        // Member to load and load to member: two members whose loads differ by one can swap them.
         for (member, load) in self.load.iter().enumerate() {
             edges.push(Edge { from: member, to: first_load_node + load, cost: 0, partition: None });
             if *load > 0 {
@@ -120,7 +139,7 @@ impl Plan {
     }
 }
 
-/// Finds a cycle among the predecessor edges.
+/// Finds a cycle by walking backwards along the predecessor edges from each node, until a walk meets itself.
 fn find_cycle(predecessors: &[Option<Edge>]) -> Option<Vec<Edge>> {
     // The start of the walk that first visited each node.
     let mut visited_from = vec![None; predecessors.len()];

@@ -14,9 +14,8 @@
 
 mod minimize_moves;
 
-use std::cmp::Reverse;
-
 use super::super::partition_set::PartitionSet;
+use super::super::topics::AssignableTopic;
 use super::{MemberSubscription, SubscribedTopics};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -75,64 +74,66 @@ enum PathSearch {
 }
 
 impl Plan {
+    /// Creates a plan in which each member has only the partitions that it retains (step 1).
     pub(super) fn new(subscriptions: &[MemberSubscription], topics: &SubscribedTopics<'_>) -> Self {
-        let mut rack_indexes: SortedMap<&str, usize> = SortedMap::new();
-        for subscription in subscriptions {
-            let Some(rack) = subscription.rack.as_deref() else { continue };
-            let next = rack_indexes.len();
-            rack_indexes.entry(rack).or_insert(next);
-        }
-        let mut racks = Vec::with_capacity(subscriptions.len());
+        let rack_indexes = number_racks(subscriptions);
+        let mut plan = Self {
+            partitions: Vec::new(),
+            classes: Vec::new(),
+            assigned: vec![SortedMap::new(); subscriptions.len()],
+            load: vec![0; subscriptions.len()],
+            racks: Vec::with_capacity(subscriptions.len()),
+            visits: 0,
+        };
         for subscription in subscriptions {
             let rack = subscription.rack.as_deref();
-            racks.push(rack.and_then(|rack| rack_indexes.get(rack).copied()));
+            plan.racks.push(rack.and_then(|rack| rack_indexes.get(rack).copied()));
         }
-        let mut subscribers: SortedMap<TopicId, Vec<usize>> = SortedMap::new();
-        for (index, subscription) in subscriptions.iter().enumerate() {
-            for topic in &subscription.topics {
-                if topics.contains_key(topic) {
-                    subscribers.entry(*topic).or_default().push(index);
-                }
-            }
-        }
-        let mut class_by_subscribers: SortedMap<Vec<usize>, usize> = SortedMap::new();
-        let mut partitions = Vec::new();
-        let mut first_index: SortedMap<TopicId, usize> = SortedMap::new();
-        for (topic, members) in subscribers {
-            let next = class_by_subscribers.len();
-            let class = *class_by_subscribers.entry(members).or_insert(next);
-            first_index.insert(topic, partitions.len());
-            for index in 0..topics[&topic].partitions {
-                let mut racks = Vec::new();
-                if let Some(replica_racks) = topics[&topic].racks.get(index as usize) {
-                    for rack in replica_racks {
-                        if let Some(rack_index) = rack_indexes.get(rack.as_str()) {
-                            racks.push(*rack_index);
-                        }
-                    }
-                }
-                partitions.push(PlannedPartition { topic, index, class, racks, previous_owner: None, owner: None });
-            }
-        }
-        let mut classes = vec![Vec::new(); class_by_subscribers.len()];
-        for (members, class) in class_by_subscribers {
-            classes[class] = members;
-        }
-        let assigned = vec![SortedMap::new(); subscriptions.len()];
-        let load = vec![0; subscriptions.len()];
-        let mut plan = Self { partitions, classes, assigned, load, racks, visits: 0 };
+        let topic_starts = plan.add_partitions(subscriptions, topics, &rack_indexes);
         for (member, subscription) in subscriptions.iter().enumerate() {
             for (topic, index) in subscription.previous_target.iter() {
                 // Skip the partition if the member has unsubscribed, or if it no longer exists.
                 if subscription.topics.contains(&topic)
-                    && let Some(first_index) = first_index.get(&topic)
+                    && let Some(topic_start) = topic_starts.get(&topic)
                     && index < topics[&topic].partitions
                 {
-                    plan.retain(member, first_index + index as usize);
+                    plan.retain(member, topic_start + index as usize);
                 }
             }
         }
         plan
+    }
+
+    /// Fills in `partitions` and `classes`. Returns the position in `partitions` at which each topic starts.
+    fn add_partitions(
+        &mut self,
+        subscriptions: &[MemberSubscription],
+        topics: &SubscribedTopics<'_>,
+        rack_indexes: &SortedMap<&str, usize>,
+    ) -> SortedMap<TopicId, usize> {
+        let mut class_by_subscribers: SortedMap<Vec<usize>, usize> = SortedMap::new();
+        let mut topic_starts = SortedMap::new();
+        for (topic, members) in subscribers_by_topic(subscriptions, topics) {
+            let next_class = class_by_subscribers.len();
+            let class = *class_by_subscribers.entry(members).or_insert(next_class);
+            topic_starts.insert(topic, self.partitions.len());
+            for index in 0..topics[&topic].partitions {
+                let racks = replica_racks(topics[&topic], index, rack_indexes);
+                self.partitions.push(PlannedPartition {
+                    topic,
+                    index,
+                    class,
+                    racks,
+                    previous_owner: None,
+                    owner: None,
+                });
+            }
+        }
+        self.classes = vec![Vec::new(); class_by_subscribers.len()];
+        for (members, class) in class_by_subscribers {
+            self.classes[class] = members;
+        }
+        topic_starts
     }
 
     /// Keeps `partition` with `member`, its previous owner. Does nothing if the partition already has an owner.
@@ -143,6 +144,7 @@ impl Plan {
         }
     }
 
+    /// Gives each partition without an owner to its least loaded subscriber (step 2).
     pub(super) fn assign_unowned(&mut self) {
         let mut unassigned: Vec<Vec<usize>> = vec![Vec::new(); self.classes.len()];
         for (index, partition) in self.partitions.iter().enumerate() {
@@ -165,23 +167,28 @@ impl Plan {
         }
     }
 
+    /// Moves partitions away from the most loaded members until no path improves the balance (step 3).
     pub(super) fn balance(&mut self) {
         // A member is settled once a failed path search has visited it, because no transfer can improve its load. Later
         // searches skip settled members.
         let mut is_settled = vec![false; self.load.len()];
         loop {
             let mut most_loaded = None;
+            let mut max_load = 0;
             let mut min_load = usize::MAX;
             for (member, &load) in self.load.iter().enumerate() {
-                if !is_settled[member] {
-                    // On a tie, take the member with the lowest index.
-                    most_loaded = most_loaded.max(Some((load, Reverse(member))));
-                    min_load = min_load.min(load);
+                if is_settled[member] {
+                    continue;
                 }
+                if most_loaded.is_none() || load > max_load {
+                    most_loaded = Some(member);
+                    max_load = load;
+                }
+                min_load = min_load.min(load);
             }
-            let Some((_, Reverse(from))) = most_loaded else { return };
+            let Some(from) = most_loaded else { return };
             self.visits += self.load.len();
-            if self.load[from] < min_load + 2 {
+            if max_load < min_load + 2 {
                 return;
             }
             match self.find_transfer_path(from, &is_settled) {
@@ -272,6 +279,7 @@ impl Plan {
             }
         }
         for partition in mismatched {
+            // An earlier swap may have fixed this partition too.
             if !self.is_rack_mismatched(partition) {
                 continue;
             }
@@ -354,4 +362,43 @@ fn trace_path(end: usize, predecessors: &[Option<Transfer>]) -> Vec<Transfer> {
         to = transfer.from;
     }
     path
+}
+
+/// Gives an index to each rack that has a member.
+fn number_racks(subscriptions: &[MemberSubscription]) -> SortedMap<&str, usize> {
+    let mut rack_indexes = SortedMap::new();
+    for subscription in subscriptions {
+        let Some(rack) = subscription.rack.as_deref() else { continue };
+        let next_index = rack_indexes.len();
+        rack_indexes.entry(rack).or_insert(next_index);
+    }
+    rack_indexes
+}
+
+/// Returns the indexes of the racks that have both a member and a replica of the partition.
+fn replica_racks(topic: &AssignableTopic, partition: u32, rack_indexes: &SortedMap<&str, usize>) -> Vec<usize> {
+    let Some(rack_names) = topic.racks.get(partition as usize) else { return Vec::new() };
+    let mut racks = Vec::new();
+    for name in rack_names {
+        if let Some(index) = rack_indexes.get(name.as_str()) {
+            racks.push(*index);
+        }
+    }
+    racks
+}
+
+/// Returns the members that subscribe to each existing topic, in ascending order.
+fn subscribers_by_topic(
+    subscriptions: &[MemberSubscription],
+    topics: &SubscribedTopics<'_>,
+) -> SortedMap<TopicId, Vec<usize>> {
+    let mut subscribers: SortedMap<TopicId, Vec<usize>> = SortedMap::new();
+    for (member, subscription) in subscriptions.iter().enumerate() {
+        for topic in &subscription.topics {
+            if topics.contains_key(topic) {
+                subscribers.entry(*topic).or_default().push(member);
+            }
+        }
+    }
+    subscribers
 }
