@@ -131,20 +131,24 @@ impl ProducerIdManager {
     pub(crate) fn allocate_unused(&self) -> Result<ProducerId> {
         loop {
             let id = self.allocate()?;
-            if !self.controller.imports_partitions() {
-                return Ok(id);
-            }
-            let topics = self.topics.snapshot();
-            let mut is_used = false;
-            for topic in topics.values() {
-                for partition in topic.local_partitions() {
-                    is_used = is_used || partition.has_producer(id);
-                }
-            }
+            let is_used = self.controller.imports_partitions() && self.has_producer_state(id);
             if !is_used {
                 return Ok(id);
             }
         }
+    }
+
+    /// Returns `true` if any local partition knows the producer.
+    fn has_producer_state(&self, id: ProducerId) -> bool {
+        let topics = self.topics.snapshot();
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                if partition.has_producer(id) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Skips past the highest producer id in any partition, which may have been copied from another log.

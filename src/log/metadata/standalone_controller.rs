@@ -98,7 +98,7 @@ impl StandaloneController {
     }
 
     pub(crate) fn lock_even_if_closed(&self) -> AdminGuard<'_> {
-        AdminGuard { client: self, reconciled: self.admin_lock.lock() }
+        AdminGuard { controller: self, reconciled: self.admin_lock.lock() }
     }
 
     /// Reconciles, and returns the first error for a topic that still exists. Two kinds of failure do not prevent
@@ -108,10 +108,12 @@ impl StandaloneController {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
         for (topic, error) in failures {
-            if image.topic(&topic).is_none() || self.log_manager.topics().check_available(&topic).is_err() {
+            let is_deleted = image.topic(&topic).is_none();
+            if is_deleted || self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
-            if !error.is_disk_full() || !self.log_manager.log_dir().is_unwritten(&topic)? {
+            let can_create_later = error.is_disk_full() && self.log_manager.log_dir().is_unwritten(&topic)?;
+            if !can_create_later {
                 return Err(error);
             }
             trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
@@ -211,14 +213,14 @@ impl StandaloneController {
 
 /// Holds the admin lock.
 pub(crate) struct AdminGuard<'a> {
-    client: &'a StandaloneController,
+    controller: &'a StandaloneController,
     reconciled: MutexGuard<'a, ReconciledImage>,
 }
 
 impl AdminGuard<'_> {
     /// Commits a command and then reconciles, whatever the reply is. Returns the results of both steps.
     pub(crate) fn execute(&mut self, command: Command) -> (Result<Reply>, TopicErrors) {
-        let reply = self.client.call(command);
+        let reply = self.controller.call(command);
         let failures = self.reconcile();
         (reply, failures)
     }
@@ -236,11 +238,11 @@ impl AdminGuard<'_> {
     /// Updates the local partitions unless they already match the metadata. Returns an error for each topic that could
     /// not be updated. The next call retries those topics.
     pub(crate) fn reconcile(&mut self) -> TopicErrors {
-        let StandaloneController { metadata, log_manager, .. } = self.client;
+        let StandaloneController { metadata, log_manager, .. } = self.controller;
         if self.reconciled.as_ref().is_some_and(|image| metadata.is_latest(image)) {
             return TopicErrors::new();
         }
-        let mut failures = self.client.remove_deleted_topics();
+        let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
         if failures.is_empty() {

@@ -1,15 +1,20 @@
 //! The persistent state of a quorum member, rebuilt from the records of the metadata partition.
 //!
-//! ```text
-//!  records   H1  e0 e1 e2  H2  e1' e2'  H2 S1 e2'  e3'      H = hard state, e = entry, e' = entry of a later epoch
-//!                   └──┴── overwritten                      S1 = snapshot up to entry 1
-//!  result    hard state 2, snapshot 1, entries 2' 3'
-//! ```
+//! The partition is append-only, whereas Raft overwrites entries. A later record therefore overrides earlier ones:
+//!
+//! | Record | Entries in the Raft log afterwards |
+//! |---|---|
+//! | entries 0, 1 and 2 of epoch 1 | 0, 1 and 2 of epoch 1 |
+//! | entry 1 of epoch 2 | 0 of epoch 1, and 1 of epoch 2 |
+//! | snapshot marker for entry 0 | 1 of epoch 2 |
+//!
+//! A *snapshot marker* is a record that names the last entry in a snapshot. A third kind of record stores the *hard
+//! state*: the current epoch (Raft's term) and this node's vote in it.
 //!
 //! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
 //! advances to that copy. After a crash, the log start offset can revert to the start of its segment, so a replay may
-//! begin at any record before the copy, and miss the first entries. [`RaftLogLoader::finish`] checks that a *snapshot
-//! marker* covers those entries. It is a record that names the last entry in a snapshot.
+//! begin at any record before the copy, and miss the first entries. [`RaftLogLoader::finish`] checks that a snapshot
+//! marker covers those entries.
 //!
 //! Invariants:
 //!
@@ -180,6 +185,7 @@ impl RaftLog {
         {
             return Err(format!("entry {id} is already covered by snapshot {snapshot}"));
         }
+        // A replay can begin at any entry, so a gap before the first one is left for `validate` to check.
         if index > self.end_index() && !self.entries.is_empty() {
             return Err(format!("entry {id} leaves a gap: expected index {}", self.end_index()));
         }
@@ -225,6 +231,7 @@ impl RaftLog {
             self.entries.drain(..covered.min(self.entries.len()));
             self.start_index = next;
         } else if last_included.index >= self.start_index {
+            // The log ends before the snapshot or conflicts with it, so none of its entries can be kept.
             self.entries.clear();
             self.start_index = next;
         }

@@ -234,7 +234,7 @@ impl QuorumController {
         for input in inputs {
             match input {
                 Input::Command(command, responder) => self.submit(now, *command, responder),
-                Input::Message(from, message) => self.step(now.monotonic, from, &message),
+                Input::Message(from, message) => self.receive_message(now.monotonic, from, &message),
                 Input::ChangeVoters(change, responder) => responder.complete(self.change_voters(change)),
                 Input::Resign => {
                     if let Some(leader) = &self.leadership {
@@ -259,7 +259,7 @@ impl QuorumController {
         if !self.has_failed() {
             return;
         }
-        self.resign(&self.not_leader());
+        self.step_down();
         self.failure = None;
         if let Err(error) = self.reload() {
             self.fail(error);
@@ -277,11 +277,12 @@ impl QuorumController {
         Ok(())
     }
 
-    fn not_leader(&self) -> Error {
+    fn not_leader_error(&self) -> Error {
         self.failure.clone().unwrap_or(Error::Protocol(ProtocolError::NotController { node: self.node_id }))
     }
 
-    fn step(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
+    /// Passes a message from another voter to the quorum. An invalid message is only logged.
+    fn receive_message(&mut self, now: MonotonicTime, from: NodeId, message: &[u8]) {
         if let Some(leader) = &mut self.previous_leader
             && leader.node == from
         {
@@ -298,7 +299,7 @@ impl QuorumController {
     }
 
     fn change_voters(&mut self, change: VoterChange) -> Result<Reply> {
-        let Some(leader) = &self.leadership else { return Err(self.not_leader()) };
+        let Some(leader) = &self.leadership else { return Err(self.not_leader_error()) };
         let epoch = leader.epoch;
         let node = match change {
             VoterChange::Add(key) => key.node_id,
@@ -306,7 +307,7 @@ impl QuorumController {
         };
         match self.quorum.change_voters(epoch, change) {
             Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
-            Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader()),
+            Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader_error()),
             Err(VoterChangeError::Rejected(reason)) => {
                 Err(Error::Cluster(ClusterError::InvalidVoterChange { node, reason }))
             }
@@ -330,6 +331,7 @@ impl QuorumController {
         }
     }
 
+    /// Proposes a command, and defers its reply until everything that the leader has proposed so far is committed.
     fn submit(&mut self, now: ClockReading, command: Command, responder: Responder) {
         if self.leadership.as_ref().is_some_and(|leader| leader.deferred.len() >= MAX_DEFERRED_REPLIES) {
             responder.complete(Err(Error::Protocol(ProtocolError::NodeUnavailable { node: self.node_id })));
@@ -345,15 +347,15 @@ impl QuorumController {
     /// Runs a command on the leader's image, and proposes the resulting events as one entry. Returns the uncommitted
     /// reply.
     fn propose(&mut self, now: ClockReading, command: Command) -> Result<Reply> {
-        let Some(leader) = &mut self.leadership else { return Err(self.not_leader()) };
+        let Some(leader) = &mut self.leadership else { return Err(self.not_leader_error()) };
         let Decision { events, reply, .. } = leader.image.decide(now, command);
         if events.is_empty() {
             return reply;
         }
         let Ok(index) = self.quorum.propose(leader.epoch, encode_entry(&events)) else {
             self.quorum.resign(leader.epoch, None);
-            self.resign(&self.not_leader());
-            return Err(self.not_leader());
+            self.step_down();
+            return Err(self.not_leader_error());
         };
         for event in &events {
             leader.image.apply(EventContext { offset: index, timestamp: None, producer: None }, event);
@@ -364,16 +366,22 @@ impl QuorumController {
 
     /// Discards the leader's uncommitted state, and fails the waiting commands with `error`. Those commands may still
     /// be committed later.
-    fn resign(&mut self, error: &Error) {
+    fn step_down_with(&mut self, error: &Error) {
         let Some(leader) = self.leadership.take() else { return };
         for deferred in leader.deferred {
             deferred.responder.complete(Err(error.clone()));
         }
     }
 
+    /// Like [`Self::step_down_with`], with the error that tells callers that this node is not the controller.
+    fn step_down(&mut self) {
+        self.step_down_with(&self.not_leader_error());
+    }
+
+    /// Stops the quorum until [`Self::recover`] is called.
     fn fail(&mut self, error: Error) {
         trace::warn(self.metadata_log.path(), || format!("the controller stopped, and will reload its log: {error}"));
-        self.resign(&error);
+        self.step_down_with(&error);
         self.quorum.on_storage_error(error.clone());
         self.unsynced = None;
         self.failure.get_or_insert(error);
@@ -406,7 +414,7 @@ impl QuorumController {
             Output::Persist(persist) => self.persist(&persist)?,
             Output::Committed { range } => self.commit(range)?,
             Output::Leadership { epoch, leader } => {
-                self.resign(&self.not_leader());
+                self.step_down();
                 match leader {
                     Some(leader) if leader == self.node_id => self.become_leader(now, epoch),
                     Some(node) => {
@@ -447,6 +455,7 @@ impl QuorumController {
         Ok(entries)
     }
 
+    /// Publishes the entries that the quorum has reported as committed.
     fn commit(&mut self, range: Range<Offset>) -> Result<()> {
         let entries = self.entries(range.start.max(self.committed_end)..range.end)?;
         // An entry from a later epoch comes from a successor, and may have replaced one of this node's proposals.
@@ -455,7 +464,7 @@ impl QuorumController {
             && let Some(last) = entries.last()
             && last.epoch > leader.epoch
         {
-            self.resign(&self.not_leader());
+            self.step_down();
         }
         self.publish(&entries)?;
         self.committed_end = self.committed_end.max(range.end);
@@ -466,6 +475,7 @@ impl QuorumController {
         self.feed.append(entries).map_err(|(index, reason)| self.metadata_log.corruption_error(index, reason))
     }
 
+    /// Sends the deferred replies whose entries are committed.
     fn release_replies(&mut self) {
         let Some(leader) = &mut self.leadership else { return };
 
@@ -475,9 +485,10 @@ impl QuorumController {
         }
     }
 
+    /// Replaces the stored state and the image with a snapshot from the leader.
     fn install_snapshot(&mut self, last_included: EntryId, voter_set: Option<VoterSet>, bytes: &[u8]) -> Result<()> {
         let image = decode_snapshot(&self.metadata_log, last_included, bytes)?;
-        self.resign(&self.not_leader());
+        self.step_down();
         let raft_log = self.log_after_snapshot(RaftRecord::Snapshot(last_included, voter_set))?;
         self.metadata_log.install_snapshot(&raft_log, last_included, bytes)?;
         self.raft_log = raft_log;
@@ -488,10 +499,14 @@ impl QuorumController {
 
     /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so the next round retries a failure.
     fn maybe_snapshot(&mut self) {
-        if self.committed_end < self.raft_log.start_index().plus(self.feed.snapshot_interval()) {
+        let is_due = self.committed_end >= self.raft_log.start_index().plus(self.feed.snapshot_interval());
+        if !is_due {
             // A snapshot from the leader may have replaced the one that failed.
             self.snapshot_error = None;
-        } else if self.failure.is_none() && self.feed.end() == self.committed_end {
+            return;
+        }
+        // The snapshot is taken from the feed, which must not be ahead of the local log.
+        if self.failure.is_none() && self.feed.end() == self.committed_end {
             self.snapshot_error = self.take_snapshot().err();
         }
     }
@@ -505,6 +520,7 @@ impl QuorumController {
 
     fn take_snapshot(&mut self) -> Result<()> {
         let Some((last_included, bytes)) = self.feed.snapshot() else { return Ok(()) };
+        // The feed may have moved ahead of the local log since the caller checked.
         if last_included.index >= self.committed_end {
             return Ok(());
         }
@@ -515,6 +531,7 @@ impl QuorumController {
         Ok(())
     }
 
+    /// Returns a copy of the Raft log without the entries that the snapshot marker `record` covers.
     fn log_after_snapshot(&self, record: RaftRecord) -> Result<RaftLog> {
         let mut raft_log = self.raft_log.clone();
         if let Err(reason) = raft_log.apply(record) {

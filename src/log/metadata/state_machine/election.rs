@@ -1,16 +1,24 @@
-//! Elects a leader by comparing logs, for a partition that has no trusted replica running.
+//! Elects a leader by comparing logs, for a partition whose ISR and eligible leaders (KIP-966) are all gone or down.
 //!
-//! The *candidates* are the eligible leaders and the untrusted replicas. Each of them has all committed records, unless
-//! it has lost data. Fewer than `min.insync.replicas` replicas may lose data, so one of that many candidates is intact.
+//! An *untrusted* replica is a former member of those sets that may have lost data, for example because it crashed. The
+//! *candidates* are the eligible leaders and the untrusted replicas. Each of them once had all committed records.
+//!
+//! 1. The running replicas report their logs to the controller, which collects them in a [`LogComparison`].
+//! 2. The durability guarantee assumes that fewer than `min.insync.replicas` replicas lose data. Once that many
+//!    candidates have reported, or all if there are fewer, one of them is taken to be intact. The best of their logs
+//!    wins a clean election, unless they all show signs of a loss.
+//! 3. Otherwise the controller waits for more reports. If waiting cannot help, or the operator allows it, the best log
+//!    of any replica wins an unclean election, and the possible loss is reported.
 //!
 //! Logs are ranked by the latest leader epoch in which the replica caught up, and then by their end offset. A log that
-//! ranks at least as high as an intact one has all committed records too. The epoch of the last record would not do: a
-//! leader can commit records of earlier epochs without appending any, and an old copy of another replica may have an
-//! uncommitted record from an epoch in between.
+//! ranks at least as high as an intact one has all committed records too.
+//!
+//! Ranking by the epoch of the last record would be wrong. An old copy of a replica with one uncommitted record of
+//! epoch 2 would beat a log whose records of epoch 1 were committed in epoch 3.
 
 use super::partition::PartitionChange;
 use super::{Event, LogComparison, MetadataImage, PartitionImage, ReplicaLog, TopicImage};
-use crate::types::Offset;
+use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
 
 /// The outcome of a comparison.
@@ -56,42 +64,30 @@ fn choose(
     if partition.state.leader.is_some() || partition.state.leader_epoch != comparison.leader_epoch {
         return None;
     }
-    // A log does not change while there is no leader, but it can when its node restarts.
-    let mut logs = Vec::new();
-    for (node, node_epoch) in image.available_replicas(partition) {
-        let log = comparison.logs.iter().find(|log| log.node == node && log.node_epoch == node_epoch);
-        if let Some(log) = log {
-            logs.push(*log);
-        }
-    }
-
-    // A high watermark from before the latest known loss may refer to records that were given up.
-    let loss_epoch = topic.accepted_loss_epoch(comparison.partition);
-    let mut committed_offset = Offset::ZERO;
-    for log in &logs {
-        if log.caught_up_epoch >= loss_epoch {
-            committed_offset = committed_offset.max(log.high_watermark);
-        }
-    }
+    let logs = current_logs(image, partition, comparison);
+    let committed_offset = highest_committed_offset(&logs, topic.accepted_loss_epoch(comparison.partition));
     let shows_loss = |log: &ReplicaLog| partition.is_suspect(log.node) || log.end_offset < committed_offset;
 
     let candidates = partition.candidates();
-    let mut reports = logs.clone();
-    reports.retain(|log| candidates.contains(&log.node));
+    let mut candidate_logs = logs.clone();
+    candidate_logs.retain(|log| candidates.contains(&log.node));
     let mut required_reports = candidates.len().min(topic.min_insync_replicas() as usize);
     mutants::inject!(CLUSTER_ELECTS_FIRST_REPORT, required_reports = 1);
-    if reports.len() >= required_reports && !reports.iter().all(shows_loss) {
+    let has_enough_reports = candidate_logs.len() >= required_reports;
+    let all_show_loss = candidate_logs.iter().all(shows_loss);
+    if has_enough_reports && !all_show_loss {
         // A corrupt range that only this replica has could never be repaired, so prefer a log that has none.
-        if reports.iter().any(|log| !log.is_corrupt && !shows_loss(log)) {
-            reports.retain(|log| !log.is_corrupt);
+        if candidate_logs.iter().any(|log| !log.is_corrupt && !shows_loss(log)) {
+            candidate_logs.retain(|log| !log.is_corrupt);
         }
-        let log = best_log(&reports, committed_offset)?;
+        let log = best_log(&candidate_logs, committed_offset)?;
         return Some(Winner { log, is_unclean: false });
     }
 
     // No candidate is known to be intact, so the other replicas are considered too.
     let log = best_log(&logs, committed_offset)?;
-    let all_candidates_reported = reports.len() == candidates.len();
+    let all_candidates_reported = candidate_logs.len() == candidates.len();
+    // If the best log is empty, even a replica that is not a candidate is worth waiting for.
     let absent_replica_may_be_better = log.end_offset == Offset::ZERO && logs.len() < partition.state.replicas.len();
     let is_unavoidable = all_candidates_reported && !absent_replica_may_be_better;
     if is_unavoidable || accepts_loss || topic.config.unclean_leader_election {
@@ -99,6 +95,32 @@ fn choose(
     } else {
         None
     }
+}
+
+/// Returns the reported logs of the available replicas whose nodes have not restarted since they reported. Without a
+/// leader, only a restart can change a log.
+fn current_logs(image: &MetadataImage, partition: &PartitionImage, comparison: &LogComparison) -> Vec<ReplicaLog> {
+    let mut logs = Vec::new();
+    for (node, node_epoch) in image.available_replicas(partition) {
+        let log = comparison.logs.iter().find(|log| log.node == node && log.node_epoch == node_epoch);
+        if let Some(log) = log {
+            logs.push(*log);
+        }
+    }
+    logs
+}
+
+/// Returns the highest high watermark in `logs`. Ignores the logs that have not caught up since the data loss in
+/// `loss_epoch`, because their high watermarks may cover records that were given up then.
+fn highest_committed_offset(logs: &[ReplicaLog], loss_epoch: Option<LeaderEpoch>) -> Offset {
+    let mut committed_offset = Offset::ZERO;
+    for log in logs {
+        // `None` is less than any epoch, so every log counts if there was no loss.
+        if log.caught_up_epoch >= loss_epoch {
+            committed_offset = committed_offset.max(log.high_watermark);
+        }
+    }
+    committed_offset
 }
 
 /// Returns the log with the highest rank. Among equal logs, this is the first.

@@ -1,4 +1,8 @@
 //! Handles changes to the leaders and ISRs of existing partitions.
+//!
+//! The changes come from a leader's `AlterPartition` request, a node's report of failed replicas, a preferred leader
+//! election, or a change of `min.insync.replicas` or of the active nodes. Each handler edits a [`PartitionChange`],
+//! which elects the leader and bumps the epochs, and returns the new partition states as events.
 
 use super::partition::PartitionChange;
 use super::{
@@ -58,7 +62,7 @@ pub(super) fn alter_partition(
     node_epoch: u64,
     requests: &[IsrChange],
 ) -> ControllerResult {
-    image.node_in_epoch(node, node_epoch)?;
+    image.node_in_epoch(node, node_epoch)?; // Rejects a request from an earlier run of the node.
     let mut changes = Changes::new(image);
     let mut results = Vec::with_capacity(requests.len());
     for request in requests {
@@ -143,7 +147,7 @@ pub(super) fn report_replicas(
     node_epoch: u64,
     reports: &[ReplicaReport],
 ) -> ControllerResult {
-    image.node_in_epoch(node, node_epoch)?;
+    image.node_in_epoch(node, node_epoch)?; // Rejects a request from an earlier run of the node.
     let mut changes = Changes::new(image);
     for &ReplicaReport { topic_id, partition, condition } in reports {
         let Some(current) = image.partition(topic_id, partition) else { continue };
@@ -161,7 +165,7 @@ fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: Re
         ReplicaCondition::Corrupt => change.hand_over_leadership(node),
         ReplicaCondition::Unwritable => change.remove_unwritable(node),
         ReplicaCondition::Offline | ReplicaCondition::Incomplete => {
-            change.disqualify(node);
+            change.mark_suspect(node);
             change.set_offline(node, condition == ReplicaCondition::Offline);
             // A fetch from before the failure must not bring the replica back into the ISR. After a restart, the new
             // node epoch invalidates such a fetch. A report leaves the node epoch unchanged, so start a new leader

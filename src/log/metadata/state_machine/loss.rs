@@ -1,4 +1,13 @@
 //! Handles the commands that report or acknowledge the loss of committed records.
+//!
+//! The controller keeps a [`LossReport`] for each affected partition until an operator acknowledges it. A loss is
+//! identified by the leader epoch that it started, and is found in one of two ways:
+//!
+//! - After an unclean election, the replicas report the offsets that are gone ([`report_loss`]).
+//! - After a clean election, a follower finds that it has committed records that the leader lacks
+//!   ([`report_divergence`]).
+//!
+//! Each handler takes the partition as its topic id and index, and returns the events to commit.
 
 use std::ops::Range;
 
@@ -43,11 +52,15 @@ pub(super) fn report_divergence(
     let mut report = previous_report.including(offsets.start, Some(offsets.end));
     let active_nodes = image.active_nodes();
     let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
+    // Remove the follower from the ISR.
     change.set_isr(&|node| *node != follower && current.state.isr.contains(node));
 
-    // The loss is identified by a new leader epoch, in which the follower cannot have caught up. Acknowledging that
-    // epoch then allows the follower to truncate.
-    let is_new_loss = report.detected_epoch <= report.acknowledged_epoch || report != previous_report;
+    // `None` is less than any epoch.
+    let has_unacknowledged_divergence = report.detected_epoch > report.acknowledged_epoch;
+    let adds_offsets = report != previous_report;
+    let is_new_loss = adds_offsets || !has_unacknowledged_divergence;
+    // A new loss starts a new leader epoch, in which the follower cannot have caught up. Once the operator acknowledges
+    // that epoch, the follower may truncate its log.
     if is_new_loss {
         change.bump_leader_epoch();
     }

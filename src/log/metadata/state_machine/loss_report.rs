@@ -1,4 +1,7 @@
 //! The offsets that a partition may have lost.
+//!
+//! The controller stores a report after an unclean election, or if a follower finds that the leader lacks committed
+//! records. Further losses widen the report, until an operator acknowledges them.
 
 use crate::types::{LeaderEpoch, Offset};
 

@@ -33,6 +33,8 @@ const MAX_HOST_BYTES: usize = 255;
 /// The longest session timeout that the metadata log can encode.
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
 
+/// Registers a node that has started. It is fenced at first, so it leaves all ISRs. Its replicas stay eligible as
+/// leaders only if the node is trusted.
 pub(super) fn register(
     image: &mut MetadataImage,
     now: MonotonicTime,
@@ -50,6 +52,7 @@ pub(super) fn register(
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
+    // A directory that lacks a registration which the node had already stored must have been restored from a copy.
     let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
     let mut is_trusted = match previous {
         Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
@@ -57,17 +60,10 @@ pub(super) fn register(
     };
     mutants::inject!(CLUSTER_TRUSTS_STALE_EPOCH, is_trusted |= previous_run.clean_node_epoch.is_some());
     let has_other_directory = is_new_directory || (is_old_copy && !is_trusted);
-    // Detect a second process that uses the same node id. Such a process must have a different directory: a directory
-    // is locked while in use, so a registration from the same directory proves that the previous incarnation has
-    // stopped.
-    if has_other_directory && image.sessions.is_live(node, now) {
-        // `DuplicateNodeId` makes the new node stop if the error persists, so return it only if the previous
-        // incarnation has contacted this controller. Otherwise the previous incarnation is only presumed to be running,
-        // so the new node should retry.
-        if image.sessions.is_presumed(node) {
-            return Err(Error::Protocol(ProtocolError::NodeUnavailable { node }));
-        }
-        return Err(Error::Cluster(ClusterError::DuplicateNodeId { node }));
+    // A directory is locked while in use, so a registration from the same directory proves that the previous process
+    // has stopped. With another directory, two processes may be using the same node id.
+    if has_other_directory {
+        check_previous_process_stopped(image, node, now)?;
     }
     image.sessions.renew(&registration, now);
 
@@ -79,13 +75,26 @@ pub(super) fn register(
         change.set_offline(node, /* is_offline */ false);
         let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
         if has_other_directory || may_have_lost_records {
-            change.disqualify(node);
+            change.mark_suspect(node);
         } else if !is_trusted {
             change.distrust(node);
         }
     });
     events.extend(partition_events);
     Ok((events, Reply::Registered { node_epoch }))
+}
+
+/// Fails if the process that last registered as `node` still has a session.
+fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: MonotonicTime) -> Result<()> {
+    if !image.sessions.is_live(node, now) {
+        return Ok(());
+    }
+    // A new controller presumes that every active node is running. Until the previous process has really contacted it,
+    // the new one should retry. `DuplicateNodeId` would make it stop if the error persists.
+    if image.sessions.is_presumed(node) {
+        return Err(Error::Protocol(ProtocolError::NodeUnavailable { node }));
+    }
+    Err(Error::Cluster(ClusterError::DuplicateNodeId { node }))
 }
 
 fn check_registration(image: &MetadataImage, registration: &Registration) -> Result<()> {
@@ -137,7 +146,9 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
     // topics.
     let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
-    if heartbeat.stored_version >= node.epoch && node.stored_epoch != node.epoch {
+    // A node epoch is the metadata version that first contains the registration, so the two are comparable.
+    let has_stored_registration = heartbeat.stored_version >= node.epoch;
+    if has_stored_registration && node.stored_epoch != node.epoch {
         events.push(Event::RegistrationStored { node: id });
     }
     let metadata_version = image.version_after(&events);

@@ -5,8 +5,9 @@
 //! committed without that replica. Until the leader learns of the ISR change, it still waits for the replica.
 //! Afterwards, its ISR is too small to advance the high watermark.
 //!
-//! A member of the ISR or the ELR that may have lost data becomes an *untrusted* replica. If no member is left, or
-//! none is running, the untrusted replicas' logs are compared (see the `election` module).
+//! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
+//! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
+//! running, the untrusted replicas' logs are compared (see the `election` module).
 //!
 //! Invariants:
 //!
@@ -140,7 +141,8 @@ impl PartitionImage {
     }
 }
 
-/// Computes the next state of a partition, like Kafka's `PartitionChangeBuilder`.
+/// Computes the next state of a partition, like Kafka's `PartitionChangeBuilder`. The caller makes any number of edits,
+/// and then calls [`Self::finish`], which restores the invariants and bumps the epochs.
 pub(super) struct PartitionChange<'a> {
     current: &'a PartitionImage,
     next: PartitionImage,
@@ -277,7 +279,7 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Like [`Self::distrust`], for a replica that shows signs of a loss.
-    pub(super) fn disqualify(&mut self, node: NodeId) {
+    pub(super) fn mark_suspect(&mut self, node: NodeId) {
         self.distrust(node);
         if self.next.untrusted_replicas.contains(&node) {
             self.next.suspect_replicas = self.next.subset_with(&self.next.suspect_replicas, node);
@@ -308,8 +310,10 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Removes a replica that cannot store records from the ISR, if the other members can commit records without it.
-    /// Otherwise the replica stays, because no write could succeed either way, whereas the high watermark of a new
-    /// leader could not reach the committed records. This also ends the elections when every replica is full.
+    ///
+    /// Otherwise the replica stays. Removing it would not let any write succeed, and could hide committed records: a
+    /// new leader cannot advance its high watermark while the ISR is too small. Keeping it also stops the leadership
+    /// from going round in circles when every replica's disk is full.
     pub(super) fn remove_unwritable(&mut self, node: NodeId) {
         let others = self.next.subset_without(&self.next.state.isr, node);
         if others.len() >= self.min_isr.max(1) {

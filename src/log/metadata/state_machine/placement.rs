@@ -101,10 +101,12 @@ fn candidates(image: &MetadataImage, topic_id: TopicId) -> Vec<Candidate> {
     nodes
 }
 
+/// Starts the assignment of one partition with the node that leads the fewest partitions, preferring active nodes.
 fn place_leader(nodes: &mut [Candidate]) -> Option<Assignment> {
     let other_node_count = nodes.len().saturating_sub(1).max(1);
     let rank = |node: &Candidate| (node.is_fenced, node.leader_count_in_topic, node.leader_count, node.replica_count);
     let (index, leader) = nodes.iter_mut().enumerate().min_by_key(|(_, node)| rank(node))?;
+    // Start right after the leader, and one node further for each partition that it already leads.
     let search_start = index + 1 + leader.leader_count % other_node_count;
     leader.leader_count_in_topic += 1;
     leader.leader_count += 1;
@@ -112,6 +114,7 @@ fn place_leader(nodes: &mut [Candidate]) -> Option<Assignment> {
     Some(Assignment { replicas: vec![index], search_start })
 }
 
+/// Adds the unused node with the lowest rank to `assignment`. On a tie, the first one from `search_start` wins.
 fn place_follower(nodes: &mut [Candidate], assignment: &mut Assignment) {
     let rank = |index: &usize| {
         let node = &nodes[*index];

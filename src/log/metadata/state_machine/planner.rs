@@ -228,21 +228,21 @@ impl<'a> Planner<'a> {
     fn balance(&mut self, role: Role, scope: Scope) {
         let mut nodes = self.assignable.clone();
         nodes.retain(|node| self.is_active(*node));
-        // `exhausted` holds the pairs of nodes for which no move was found. Later moves can change that, so these pairs
-        // are searched again once no other pair is left.
+        // A move can make another one possible between nodes that the pass has given up on.
+        let mut has_moved = true;
+        while has_moved {
+            has_moved = self.balance_pass(role, scope, &mut nodes);
+        }
+    }
+
+    /// Evens out pairs of nodes, and gives up on each pair for which no move is found. Returns whether anything moved.
+    fn balance_pass(&mut self, role: Role, scope: Scope, nodes: &mut [NodeId]) -> bool {
         let mut exhausted = SortedSet::new();
         let mut has_moved = false;
         loop {
-            sort_by_key(&mut nodes, |node| (self.load(role, *node), *node));
-            let Some((from, to)) = self.find_uneven_pair(role, &nodes, &exhausted) else {
-                if !has_moved {
-                    return;
-                }
-                has_moved = false;
-                exhausted.clear();
-                continue;
-            };
-            let moves = self.find_moves(role, from, to, &nodes, scope);
+            sort_by_key(nodes, |node| (self.load(role, *node), *node));
+            let Some((from, to)) = self.find_uneven_pair(role, nodes, &exhausted) else { return has_moved };
+            let moves = self.find_moves(role, from, to, nodes, scope);
             if moves.is_empty() {
                 exhausted.insert((from, to));
             }

@@ -25,6 +25,7 @@ pub(super) fn enable_cluster(
     }
     check_capacity(image, 0)?;
     let initial = PartitionImage::new(node, /* followers */ &[], leader_epoch);
+    // No node is active yet, so this turns `node` from the leader into an eligible leader.
     let partition = PartitionChange::new(&initial, /* min_isr */ 1, /* active_nodes */ &[]).finish();
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {
@@ -111,6 +112,7 @@ pub(super) fn create_partitions(
         // Every assignment starts with its preferred leader.
         let Some((leader, followers)) = replicas.split_first() else { continue };
         let initial = PartitionImage::new(*leader, followers, LeaderEpoch(0));
+        // Take the replicas on fenced nodes out of the ISR.
         let partition = PartitionChange::new(&initial, min_isr, &active_nodes).finish();
         partitions.push((index, partition));
     }
