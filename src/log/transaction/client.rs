@@ -1,4 +1,7 @@
 //! Sends producers' requests to the coordinator of their transactional id, on this node or another.
+//!
+//! A parameter named `id` is a transactional id. The coordinator's *mode* delivers the requests: by a direct call in a
+//! standalone log, and over the network in a cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -73,7 +76,8 @@ impl TransactionClient {
         // Validate before sending, because some invalid values cannot be encoded in a request.
         validate_id(id)?;
         validate_timeout(timeout)?;
-        expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: None })?)
+        let request = TxnRequest::InitProducerId { timeout, expected: None };
+        self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
     }
 
     /// Returns a new producer id and epoch for `producer`, unless another producer has acquired the transactional id
@@ -91,7 +95,8 @@ impl TransactionClient {
             Err(error) if is_rejection(&error) => {}
             result => return result,
         }
-        expect_identity(self.call_blocking(id, TxnRequest::InitProducerId { timeout, expected: Some(producer) })?)
+        let request = TxnRequest::InitProducerId { timeout, expected: Some(producer) };
+        self.request_identity(id, request, self.env.api_deadline(), /* attempts */ &mut 0)
     }
 
     /// Adds partitions to the producer's transaction. This is idempotent and fails once the transaction has ended, so
@@ -181,30 +186,18 @@ impl TransactionClient {
     ) -> Result<ProducerIdentity> {
         let mut attempts = 0;
         let deadline = self.env.api_deadline();
-        let mut send = || {
-            let call = self.call(id, TxnRequest::EndTxn { producer, outcome }, deadline, &mut attempts);
-            expect_identity(self.scheduler.block_on(call)??)
-        };
-        let result = match send() {
-            // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
-            Err(error) if is_storage_failure(&error) => send(),
-            other => other,
-        };
-        if outcome == TransactionResult::Aborted {
-            return result;
+        let request = TxnRequest::EndTxn { producer, outcome };
+        let mut result = self.request_identity(id, request, deadline, &mut attempts);
+        // A failed write makes the coordinator reload its state from the log, so one retry may succeed.
+        if result.as_ref().is_err_and(is_storage_failure) {
+            result = self.request_identity(id, request, deadline, &mut attempts);
         }
-        let Err(error) = result else { return result };
-        // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
-        // then no longer knows that result, so its rejection does not prove that the commit failed.
-        let may_hide_commit = attempts > 1
-            && matches!(
-                error,
-                Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
-            );
-        if is_rejection(&error) && !may_hide_commit {
-            return Err(error);
+        match result {
+            Err(error) if outcome == TransactionResult::Committed && !proves_commit_failed(&error, attempts) => {
+                Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) })
+            }
+            result => result,
         }
-        Err(Error::CommitOutcomeUnknown { cause: Arc::new(error) })
     }
 
     /// Starts to abort the producer's transaction. Later transactions have other epochs and are not affected.
@@ -225,8 +218,16 @@ impl TransactionClient {
         self.scheduler.executor().spawn(abort).detach();
     }
 
-    fn call_blocking(&self, id: &str, request: TxnRequest<'_>) -> Result<Reply> {
-        self.scheduler.block_on(self.call(id, request, self.env.api_deadline(), /* attempts */ &mut 0))?
+    /// Blocks on [`Self::call`], for a request whose reply is a producer id and epoch.
+    fn request_identity(
+        &self,
+        id: &str,
+        request: TxnRequest<'_>,
+        deadline: MonotonicTime,
+        attempts: &mut u64,
+    ) -> Result<ProducerIdentity> {
+        let reply = self.scheduler.block_on(self.call(id, request, deadline, attempts))?;
+        expect_identity(reply?)
     }
 
     /// Runs a request, and counts in `attempts` how often it was sent.
@@ -269,7 +270,7 @@ impl ScheduledTask for TransactionClient {
     /// Waits for the aborts of dropped transactions, which would otherwise block `read_committed` consumers until the
     /// transaction timeout.
     fn drain(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.abort_finished.until(|| (self.pending_aborts.load(Ordering::Acquire) == 0).then_some(())))
+        Box::pin(self.abort_finished.until_true(|| self.pending_aborts.load(Ordering::Acquire) == 0))
     }
 }
 
@@ -285,6 +286,20 @@ const fn is_rejection(error: &Error) -> bool {
                     | TransactionError::InvalidTransactionState { .. }
             )
     )
+}
+
+/// Returns `true` if a commit that was sent `attempts` times and ended with `error` has certainly not taken effect.
+const fn proves_commit_failed(error: &Error, attempts: u64) -> bool {
+    // An earlier attempt may have committed before another producer acquired the transactional id. The coordinator
+    // then no longer knows that result, so its rejection proves nothing.
+    let has_lost_id = matches!(
+        error,
+        Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
+    );
+    if has_lost_id && attempts > 1 {
+        return false;
+    }
+    is_rejection(error)
 }
 
 /// Returns `true` if the coordinator failed to write its state.

@@ -1,6 +1,9 @@
 //! One shard of the transaction coordinator, and the markers that it is sending.
 //!
 //! A *shard* is the coordinator state for one partition of `__transaction_state`.
+//!
+//! A transaction is *prepared* once its result is decided. The shard then asks for its markers to be written. The
+//! context starts their delivery, polls it, and tells the shard to complete the transaction once all are committed.
 
 use std::sync::Arc;
 
@@ -99,6 +102,7 @@ impl TransactionContext {
         for action in self.inner.driver.actions(now) {
             match action {
                 Action::WriteMarkers { id, producer, outcome, partitions, is_epoch_bumped } => {
+                    // The shard repeats this action until the transaction is complete, so send the markers only once.
                     if self.prepared.get(&id).is_some_and(|transaction| transaction.producer == producer) {
                         continue;
                     }
@@ -167,8 +171,10 @@ impl CoordinatorKind for TransactionContext {
         if !driver.is_standalone() && driver.committed_shard().is_none() {
             return None;
         }
-        let markers = self.prepared.values().map(|transaction| &transaction.markers).chain(&self.hanging_markers);
-        markers.filter_map(|markers| markers.deadline()).chain(self.inner.deadline(now)).min()
+        let prepared_markers = self.prepared.values().map(|transaction| &transaction.markers);
+        let all_markers = prepared_markers.chain(&self.hanging_markers);
+        let next_marker_poll = all_markers.filter_map(|markers| markers.deadline()).min();
+        [next_marker_poll, self.inner.deadline(now)].into_iter().flatten().min()
     }
 
     fn inner_mut(&mut self) -> &mut CoordinatorContext<TransactionCoordinatorShard, Reply> {

@@ -1,6 +1,7 @@
 //! The transaction coordinator of a node. It serves the shards whose partitions this node leads.
 //!
-//! A *shard* is the coordinator state for one partition of `__transaction_state`.
+//! A *shard* is the coordinator state for one partition of `__transaction_state`. A *context* holds one shard, and the
+//! markers that are being sent for it.
 //!
 //! A producer gets its reply once the decision to commit or abort is committed. The coordinator then sends the markers,
 //! and completes the transaction. If it stops before that, whichever node loads the shard next sends them again.
@@ -10,10 +11,11 @@ use std::time::Duration;
 
 use super::context::{PendingMarkers, TransactionContext};
 use super::request::TxnRequest;
-use super::state_machine::Reply;
+use super::state_machine::{Command, Reply};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result, TransactionError};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
+use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::metadata::producer_ids::ProducerIdManager;
 use crate::log::runtime::environment::Environment;
@@ -79,19 +81,14 @@ impl TransactionCoordinator {
         let mut marker_waits = 0;
         loop {
             let context = self.mode.prepare_context(self, id)?;
-            let responder = {
-                let mut context = context.lock();
-                let driver = &context.inner.driver;
-                if epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
-                    return Err(driver.unavailable_error());
-                }
-                context.submit(self.env.now(), id, request.to_command(id, new_producer_id))
-            };
+            let responder = self.submit(context, id, request.to_command(id, new_producer_id), epoch)?;
             match self.runtime.complete(context, &responder).await {
+                // The shard cannot allocate producer ids, so get one and submit the request again.
                 Ok(Reply::NeedsProducerId) => {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
+                // The previous transaction is not complete, so wait for its markers and submit the request again.
                 Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {
                     if marker_waits == MAX_MARKER_WAITS {
                         return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
@@ -123,8 +120,24 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Returns the result of the transaction that `producer` has open in `partition`, or `None` if shard `index` has yet
-    /// to end it. A transaction that the shard does not know counts as aborted.
+    /// Submits a command to the shard, unless `epoch` is given and differs from the coordinator epoch.
+    fn submit(
+        &self,
+        context: &Mutex<TransactionContext>,
+        id: &str,
+        command: Command,
+        epoch: Option<LeaderEpoch>,
+    ) -> Result<Responder<Reply>> {
+        let mut context = context.lock();
+        let driver = &context.inner.driver;
+        if epoch.is_some_and(|epoch| epoch != driver.coordinator_epoch()) {
+            return Err(driver.unavailable_error());
+        }
+        Ok(context.submit(self.env.now(), id, command))
+    }
+
+    /// Decides how to end a transaction that `producer` has left open in `partition`, according to shard `index`.
+    /// Returns `None` if the shard still tracks the transaction and will end it. An unknown transaction is aborted.
     pub(crate) async fn resolve(
         &self,
         index: u32,
@@ -138,13 +151,13 @@ impl TransactionCoordinator {
         let driver = &context.lock().inner.driver;
         // Uncommitted state is safe to use, because a transaction completes only after its result is committed.
         let shard = driver.shard().ok_or_else(|| driver.unavailable_error())?;
-        let mut transactions = shard.transactions().map(|(_, transaction)| &transaction.metadata);
-        let owner = transactions
-            .find(|owner| owner.producer_id == producer.id || owner.previous_producer_id == Some(producer.id));
-        match owner {
-            Some(owner) => Ok(owner.resolve_hanging_txn(producer, partition)),
-            None => Ok(Some(TransactionResult::Aborted)),
+        for (_, transaction) in shard.transactions() {
+            let metadata = &transaction.metadata;
+            if metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id) {
+                return Ok(metadata.resolve_hanging_txn(producer, partition));
+            }
         }
+        Ok(Some(TransactionResult::Aborted))
     }
 
     /// Advances every context if the earliest deadline has passed.

@@ -1,4 +1,8 @@
 //! The permission to start a transaction in a partition (KIP-890).
+//!
+//! A batch that arrives after its transaction's marker would open a transaction that nothing ends. To prevent this, a
+//! leader sets a [`VerificationGuard`], asks the coordinator whether the transaction is ongoing, and only then appends.
+//! A marker that arrives in between clears the guard, so the append fails.
 
 use crate::log::state_machine::ProducerIdentity;
 use crate::partition::Partition;

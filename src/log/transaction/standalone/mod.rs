@@ -2,6 +2,9 @@
 //!
 //! The thread that ends a transaction appends its markers, but does not sync them. They are synced in the background,
 //! or by the next request for the same transactional id. No request waits for a timer or a background thread.
+//!
+//! A *shard* is the coordinator state for one partition of `__transaction_state`, and a *context* holds one shard and
+//! its pending markers. To *advance* a context is to do all of its work that needs no waiting.
 
 mod local_markers;
 mod startup_check;
@@ -26,7 +29,7 @@ use crate::log::runtime::executor::BoxFuture;
 use crate::types::{ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
 
-/// The mode of a log that has every shard and every partition.
+/// The [`TransactionMode`] of a standalone log, in which all shards and all partitions are local.
 pub(crate) struct StandaloneTransactions {
     targets: Arc<MarkerTargets>,
     startup_check: StartupCheck,
@@ -60,14 +63,19 @@ impl StandaloneTransactions {
     ///
     /// The next command for `id` then completes the transaction, in the same append as its own events.
     fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
+        // Make the decision to commit or abort durable, and start to write the markers.
         sync_shard(coordinator, context);
         coordinator.advance(context);
+
+        // Wait until the group coordinator has appended the markers for `__consumer_offsets`.
         let writes = context.lock().unsynced_writes(id);
         for write in &writes {
             if let WriteState::Delegated(responder) = &write.state {
                 self.targets.groups.wait_for_marker(write.replica.partition().name(), responder);
             }
         }
+
+        // Collect the results of those appends, and sync all markers.
         coordinator.advance(context);
         let writes = context.lock().unsynced_writes(id);
         for write in &writes {
@@ -162,5 +170,8 @@ impl TransactionMode for StandaloneTransactions {
 /// Loads the shard if necessary, and syncs its pending writes.
 fn sync_shard(coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>) {
     coordinator.advance(context);
-    while coordinator.runtime().drive_one_write(context) {}
+    let mut had_write = true;
+    while had_write {
+        had_write = coordinator.runtime().drive_one_write(context);
+    }
 }

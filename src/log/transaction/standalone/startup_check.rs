@@ -1,7 +1,13 @@
-//! Ends *hanging* transactions: those that are open in a partition at startup, but that no shard will end.
+//! Ends *hanging* transactions: those that are open in a partition at startup, but that the coordinator will not end.
 //!
 //! This happens when a power loss drops a marker from an unsynced topic after the coordinator has completed the
-//! transaction. The coordinator's decision is used if it is still known; otherwise the transaction is aborted.
+//! transaction. A standalone log repairs it in three steps:
+//!
+//! 1. List the open transactions of all partitions.
+//! 2. Look up each producer in the *shards*, which hold the coordinator's state for one partition of
+//!    `__transaction_state` each.
+//! 3. Unless a shard still tracks the transaction, write a marker. It carries the coordinator's decision if that is
+//!    still known, and otherwise aborts the transaction.
 
 use std::sync::Arc;
 
@@ -9,14 +15,14 @@ use super::local_markers::{LocalMarkers, MarkerTargets};
 use crate::log::coordinator::runtime::CoordinatorRuntime;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::group::state_machine::OFFSETS_TOPIC;
-use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::context::TransactionContext;
 use crate::log::transaction::marker_write::WriteState;
+use crate::log::transaction::state_machine::TransactionMetadata;
 use crate::partition::{OpenTransaction, Partition};
 use crate::record::control::{TransactionResult, TransactionVersion};
-use crate::types::{ProducerEpoch, TopicPartition};
+use crate::types::{ProducerEpoch, ProducerId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 use crate::util::trace;
@@ -62,12 +68,16 @@ impl StartupCheck {
     pub(super) fn list_open_transactions(&self) {
         let topics = self.targets.topics.snapshot();
         let image = self.metadata.image();
-        let is_managed = |topic: &&Arc<Topic>| image.topic(&topic.name).is_some_and(|metadata| !metadata.imported);
         let mut open_transactions = Vec::new();
-        for topic in topics.values().filter(is_managed) {
+        for topic in topics.values() {
+            let Some(metadata) = image.topic(&topic.name) else { continue };
+            if metadata.imported {
+                continue;
+            }
             for (index, partition) in (0..).zip(topic.local_partitions()) {
                 for transaction in partition.open_transactions() {
-                    if transaction.producer_id < image.next_producer_id() || &*topic.name == OFFSETS_TOPIC {
+                    let is_allocated_here = transaction.producer_id < image.next_producer_id();
+                    if is_allocated_here || &*topic.name == OFFSETS_TOPIC {
                         let name = TopicPartition { topic: topic.name.to_string(), partition: index };
                         open_transactions.push((name, transaction));
                     }
@@ -86,49 +96,78 @@ impl StartupCheck {
         if unchecked.is_empty() {
             return;
         }
+        let known = KnownProducers::collect(contexts);
+        // A hanging transaction may belong to no shard, so the first context delivers all their markers.
+        let Some(context) = contexts.first() else { return };
+        for (name, transaction) in std::mem::take(&mut *unchecked) {
+            let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.epoch };
+            let result = match known.by_id.get(&producer.id) {
+                Some(metadata) => metadata.resolve_hanging_txn(producer, &name),
+                None if known.has_all_shards => Some(TransactionResult::Aborted),
+                None => {
+                    unchecked.push((name, transaction));
+                    continue;
+                }
+            };
+            // Without a result, the shard will end the transaction itself.
+            if let Some(result) = result {
+                self.queue_marker(context, name, producer, result);
+                runtime.schedule_context(context);
+            }
+        }
+    }
+
+    /// Queues the marker that ends the hanging transaction of `producer` in partition `name`.
+    fn queue_marker(
+        &self,
+        context: &Mutex<TransactionContext>,
+        name: TopicPartition,
+        producer: ProducerIdentity,
+        result: TransactionResult,
+    ) {
+        trace::warn(self.targets.env.directory(), || {
+            format!("ending hanging transaction of producer {} in {name} with result {result:?}", producer.id.0)
+        });
+        // The marker bumps the epoch (KIP-890). At the maximum epoch it cannot, so it uses the older protocol.
+        let version = if producer.epoch.0 < i16::MAX { TransactionVersion::V2 } else { TransactionVersion::V1 };
+        let producer = ProducerIdentity { epoch: ProducerEpoch(producer.epoch.0.saturating_add(1)), ..producer };
+        let coordinator_epoch = context.lock().inner.driver.coordinator_epoch();
+        let marker = TxnMarkerEntry { producer, result, version, coordinator_epoch };
+        let markers = LocalMarkers::new(&self.targets, marker, vec![name]);
+        context.lock().hanging_markers.push(Box::new(markers));
+    }
+}
+
+/// The committed state of the shards, by producer id.
+struct KnownProducers {
+    by_id: SortedMap<ProducerId, TransactionMetadata>,
+    /// `false` if a shard with records was left out, because it is not loaded or has uncommitted changes.
+    has_all_shards: bool,
+}
+
+impl KnownProducers {
+    fn collect(contexts: &[Mutex<TransactionContext>]) -> Self {
         let is_empty = |partition: &Partition| partition.log_end_offset() == partition.log_start_offset();
-        let mut by_producer = SortedMap::new();
+        let mut by_id = SortedMap::new();
         let mut has_all_shards = true;
         for context in contexts {
             let context = context.lock();
-            match context.inner.driver.committed_shard() {
-                Some(shard) => {
-                    for (_, transaction) in shard.transactions() {
-                        let metadata = &transaction.metadata;
-                        by_producer.insert(metadata.producer_id, metadata.clone());
-                        if let Some(previous_id) = metadata.previous_producer_id {
-                            by_producer.insert(previous_id, metadata.clone());
-                        }
-                    }
+            let driver = &context.inner.driver;
+            let Some(shard) = driver.committed_shard() else {
+                if !driver.partition().is_some_and(is_empty) {
+                    has_all_shards = false;
                 }
-                None if context.inner.driver.partition().is_some_and(is_empty) => {}
-                None => has_all_shards = false,
-            }
-        }
-        let Some(context) = contexts.first() else { return };
-        for (name, transaction) in std::mem::take(&mut *unchecked) {
-            let OpenTransaction { producer_id, epoch } = transaction;
-            if !has_all_shards && !by_producer.contains_key(&producer_id) {
-                unchecked.push((name, transaction));
                 continue;
-            }
-            let identity = ProducerIdentity { id: producer_id, epoch };
-            let result = match by_producer.get(&producer_id) {
-                Some(metadata) => metadata.resolve_hanging_txn(identity, &name),
-                None => Some(TransactionResult::Aborted),
             };
-            let Some(result) = result else { continue };
-            trace::warn(self.targets.env.directory(), || {
-                format!("ending hanging transaction of producer {} in {name} with result {result:?}", producer_id.0)
-            });
-            let version = if epoch.0 < i16::MAX { TransactionVersion::V2 } else { TransactionVersion::V1 };
-            let producer = ProducerIdentity { epoch: ProducerEpoch(epoch.0.saturating_add(1)), ..identity };
-            let coordinator_epoch = context.lock().inner.driver.coordinator_epoch();
-            let marker = TxnMarkerEntry { producer, result, version, coordinator_epoch };
-            let markers = LocalMarkers::new(&self.targets, marker, vec![name]);
-            context.lock().hanging_markers.push(Box::new(markers));
-            runtime.schedule_context(context);
+            for (_, transaction) in shard.transactions() {
+                let metadata = &transaction.metadata;
+                by_id.insert(metadata.producer_id, metadata.clone());
+                if let Some(previous_id) = metadata.previous_producer_id {
+                    by_id.insert(previous_id, metadata.clone());
+                }
+            }
         }
+        Self { by_id, has_all_shards }
     }
 }
 

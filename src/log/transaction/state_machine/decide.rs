@@ -1,5 +1,12 @@
 //! Command handlers of the transaction coordinator. Each returns events and a reply, or an error. The only state that
 //! they modify is deadlines. A string named `id` is a transactional id.
+//!
+//! A *bump* increments the producer epoch, which fences the previous one. It happens when a producer acquires the id,
+//! and when a transaction ends (KIP-890). A request with the previous epoch may thus be a retry, or come from a
+//! producer that timed out or was replaced. The [`BumpReason`] tells these cases apart.
+//!
+//! The maximum epoch is *reserved* for markers, and is never given to a producer. One below it, the epochs are
+//! *exhausted*, and the producer needs a new producer id for its next transaction.
 
 use std::time::Duration;
 
@@ -38,6 +45,8 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
     }
 }
 
+/// Gives the transactional id to a producer, after aborting any ongoing transaction. `expected` is the producer's
+/// current identity if it is reinitializing (KIP-360), and `None` if it is new.
 fn init_producer_id(
     shard: &TransactionCoordinatorShard,
     now: ClockReading,
@@ -158,6 +167,7 @@ fn add_partitions(
     Ok((vec![update_event(id, next, None)], Reply::Done))
 }
 
+/// Decides the result of a transaction, and replies with the producer's identity for the next one.
 fn end_txn(
     shard: &TransactionCoordinatorShard,
     now: ClockReading,
@@ -196,6 +206,7 @@ fn end_txn(
     Ok((vec![event], Reply::Identity(next_identity)))
 }
 
+/// Decides the result of a transaction without a bump, for a client that predates KIP-890.
 fn end_txn_in_epoch(
     shard: &TransactionCoordinatorShard,
     now: ClockReading,
@@ -246,6 +257,7 @@ fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> b
     owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
 }
 
+/// Answers a request to end a transaction whose result is already decided. See [`is_end_retry`].
 fn handle_end_retry(
     id: &str,
     transaction: &TransactionEntry,
@@ -253,31 +265,34 @@ fn handle_end_retry(
     outcome: TransactionResult,
 ) -> CommandResult {
     let metadata = &transaction.metadata;
-    // A request to commit a timed-out transaction fails with the timeout. A request to abort it matches the result of
-    // the timeout, so the code below treats that request like a retried abort.
-    if outcome == TransactionResult::Committed && is_timed_out(transaction, producer) {
+    let wants_commit = outcome == TransactionResult::Committed;
+    let was_aborted = matches!(
+        metadata.state,
+        TransactionState::Prepared(TransactionResult::Aborted) | TransactionState::Complete(TransactionResult::Aborted)
+    );
+    let has_timed_out = is_timed_out(transaction, producer);
+    // Only a commit fails here. A request to abort a timed-out transaction is treated like a retried abort.
+    if wants_commit && has_timed_out {
         return Err(timed_out_error(id, metadata));
     }
+    if wants_commit && was_aborted {
+        return Err(Error::Transaction(TransactionError::TransactionAborted));
+    }
     match metadata.state {
+        // The markers are still being written, so the producer must retry.
         TransactionState::Prepared(decided) if decided == outcome => {
             Err(Error::Transaction(TransactionError::ConcurrentTransactions))
         }
         // The maximum epoch is never given to a producer, so the caller must reinitialize.
-        TransactionState::Complete(_) if metadata.is_epoch_reserved() && is_timed_out(transaction, producer) => {
-            Err(timed_out_error(id, metadata))
+        TransactionState::Complete(_) if metadata.is_epoch_reserved() => {
+            if has_timed_out {
+                Err(timed_out_error(id, metadata))
+            } else if transaction.bump_reason == BumpReason::Unknown {
+                Err(Error::Transaction(TransactionError::TransactionAborted))
+            } else {
+                Err(fenced_error(metadata, producer))
+            }
         }
-        TransactionState::Prepared(TransactionResult::Aborted)
-        | TransactionState::Complete(TransactionResult::Aborted)
-            if outcome == TransactionResult::Committed =>
-        {
-            Err(Error::Transaction(TransactionError::TransactionAborted))
-        }
-        TransactionState::Complete(_)
-            if metadata.is_epoch_reserved() && transaction.bump_reason == BumpReason::Unknown =>
-        {
-            Err(Error::Transaction(TransactionError::TransactionAborted))
-        }
-        TransactionState::Complete(_) if metadata.is_epoch_reserved() => Err(fenced_error(metadata, producer)),
         TransactionState::Complete(decided) if decided == outcome => {
             Ok((Vec::new(), Reply::Identity(identity(metadata))))
         }
@@ -287,6 +302,7 @@ fn handle_end_retry(
     }
 }
 
+/// Completes a prepared transaction whose markers are written, and switches to the next producer id if there is one.
 fn complete(
     shard: &TransactionCoordinatorShard,
     now: ClockReading,

@@ -223,9 +223,11 @@ impl TransactionMetadata {
             {
                 None
             }
+            // This is the transaction that completed last, and the partition has lost its marker.
             TransactionState::Complete(outcome) if self.bumps_epoch() && self.is_successor_of(producer) => {
                 Some(outcome)
             }
+            // The result is no longer known.
             _ => Some(TransactionResult::Aborted),
         }
     }
