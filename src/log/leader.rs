@@ -1,4 +1,7 @@
 //! Retries an operation against the current leader of a partition.
+//!
+//! A client describes the partition in a [`LeaderCall`], and supplies a function that makes one attempt. The call looks
+//! up the leader in this node's metadata before each attempt, so it follows the partition through elections.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -33,6 +36,7 @@ impl Leader {
         }
     }
 
+    /// Returns `true` in a standalone log, where the leader never changes.
     fn is_permanent(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| !replica.can_lose_leadership())
     }
@@ -66,6 +70,7 @@ pub(crate) const fn is_routing_error(error: &Error) -> bool {
     )
 }
 
+/// Makes one attempt of an operation against the given leader.
 type Attempt<'a, T> = Box<dyn FnMut(Leader) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
 /// An operation on the leader of a partition.
@@ -96,8 +101,8 @@ impl<'a> LeaderCall<'a> {
         loop {
             let (tried_epoch, error) = match self.leader() {
                 Ok(leader) => {
-                    let give_up = async { Err(self.give_up_on(&leader).await) };
-                    let result = race(attempt(leader.clone()), give_up).await;
+                    let timeout = async { Err(self.wait_until_abandoned(&leader).await) };
+                    let result = race(attempt(leader.clone()), timeout).await;
                     // Never retry in a standalone log, which has no other leader or newer metadata to wait for.
                     if leader.is_permanent() {
                         return result;
@@ -110,6 +115,7 @@ impl<'a> LeaderCall<'a> {
                 Err(error @ Error::Cluster(ClusterError::LeaderNotAvailable { .. })) => (None, error),
                 Err(error) => return Err(error),
             };
+            // Back off, but retry at once if the leader epoch changes, or if the partition gains or loses its leader.
             let retry_at = self.executor.now().after(backoff.next_delay()).min(self.deadline);
             let new_epoch = self.wait_for(|leader| leader.map(|leader| leader.epoch) != tried_epoch);
             let has_new_epoch = self.executor.timeout_at(retry_at, new_epoch).await.is_some();
@@ -128,7 +134,7 @@ impl<'a> LeaderCall<'a> {
 
     /// Returns a timeout error once the deadline passes or a remote leader is replaced. A change of a local leader is
     /// ignored, because the attempt itself fails if the replica loses its leadership.
-    async fn give_up_on(&self, leader: &Leader) -> Error {
+    async fn wait_until_abandoned(&self, leader: &Leader) -> Error {
         let is_replaced = |current: Option<Leader>| match current {
             Some(current) => current.node != leader.node,
             None => true,
@@ -143,6 +149,7 @@ impl<'a> LeaderCall<'a> {
         Error::Cluster(ClusterError::RequestTimedOut { node: leader.node })
     }
 
+    /// Waits until `condition` holds for the partition's current leader, which is `None` if there is no leader.
     async fn wait_for(&self, condition: impl Fn(Option<Leader>) -> bool) {
         self.topics.changed().until_true(|| condition(self.leader().ok())).await;
     }

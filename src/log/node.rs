@@ -180,7 +180,7 @@ impl Node {
             Arc::clone(topics),
             Arc::clone(&controller),
         ));
-        let groups = Arc::new(GroupCoordinator::new(
+        let group_coordinator = Arc::new(GroupCoordinator::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
             Arc::clone(&metadata),
@@ -189,8 +189,8 @@ impl Node {
             group_config,
         ));
         let transaction_mode = match &peers {
-            Some(peers) => peers.connect_transactions(&groups),
-            None => Box::new(StandaloneTransactions::new(&env, &metadata, topics, &groups)),
+            Some(peers) => peers.connect_transactions(&group_coordinator),
+            None => Box::new(StandaloneTransactions::new(&env, &metadata, topics, &group_coordinator)),
         };
         let coordinator = TransactionCoordinator::new(
             Arc::clone(&env),
@@ -206,10 +206,11 @@ impl Node {
         );
         let transactions = Arc::new(TransactionClient::new(Arc::clone(&env), Arc::clone(&scheduler), coordinator));
         let route = match &peers {
-            Some(peers) => peers.connect_groups(&groups, &controller),
-            None => Box::new(LocalRoute { coordinator: Arc::clone(&groups) }),
+            Some(peers) => peers.connect_groups(&group_coordinator, &controller),
+            None => Box::new(LocalRoute { coordinator: Arc::clone(&group_coordinator) }),
         };
-        let groups = GroupClient::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(topics), route, groups);
+        let groups =
+            GroupClient::new(Arc::clone(&env), Arc::clone(&scheduler), Arc::clone(topics), route, group_coordinator);
         if let Some(peers) = &peers {
             peers.serve_appends(&transactions);
         }
@@ -239,6 +240,7 @@ impl Node {
         }
     }
 
+    /// Opens the partitions of a standalone log, and then starts the coordinators and the background threads.
     fn start_components(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
         if let ControllerMode::Standalone(controller) = self.controller.mode() {
             controller.start(self.env.node_id(), meta, cluster_id)?;
@@ -317,12 +319,14 @@ impl Node {
             *closing_thread = Some(std::thread::current().id());
             return Some(guard);
         }
+        // Another call is closing the node. It joins the background threads, so none of them may wait for it.
         let holder = *closing_thread;
         drop(closing_thread);
         if self.scheduler.is_background_thread() {
             return None;
         }
         let holder = holder?;
+        // `begin` returns `None` if the holder is this thread, or is itself waiting for this thread.
         let _wait = ThreadWait::begin(holder)?;
         Some(self.close_lock.lock())
     }

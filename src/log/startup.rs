@@ -1,4 +1,11 @@
 //! Locks and validates the log directory, and loads what the components need from it.
+//!
+//! [`open_standalone`] shows the steps. A node of a cluster takes the same ones, but loads its metadata differently:
+//!
+//! 1. Lock the directory and check `meta.properties`.
+//! 2. [`Startup::begin`] removes the clean-shutdown file, so that a crash from now on leads to recovery.
+//! 3. Load the metadata log. If that fails, [`Startup::abort`] restores the clean-shutdown file.
+//! 4. [`Startup::finish`] creates the [`BaseComponents`], on which the `Node` builds all others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -127,11 +134,13 @@ impl<'a> Startup<'a> {
         BaseComponents { env, scheduler, metadata, log_manager: Arc::new(log_manager), meta, was_clean }
     }
 
+    /// Loads the metadata log, and checks that it belongs to a standalone log with the expected cluster id.
     fn load_standalone(&self, node_id: NodeId) -> Result<QuorumController> {
         let controller = MetadataLog::open(&self.log_dir, &self.checkpoints, &self.options.clock)
             .and_then(|log| QuorumController::open(log, node_id))
             .map_err(|error| as_metadata_error(&self.log_dir, error))?;
         let image = controller.image();
+        // The log was converted to a cluster, but no node has registered since.
         if image.is_cluster() && image.nodes().next().is_none() {
             return Err(self.log_dir.error(LogDirProblem::UnfinishedConversion));
         }

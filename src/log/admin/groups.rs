@@ -10,6 +10,7 @@ use crate::log::group::state_machine::{
 use crate::log::manager::local_topics::TopicNames;
 use crate::log::node::Node;
 use crate::types::{IsolationLevel, Offset, Timestamp, TopicId, TopicPartition, named_variants};
+use crate::util::collections::SortedMap;
 
 /// A summary of a consumer group, returned by [`Log::list_groups`](crate::Log::list_groups).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -144,7 +145,8 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     for offset in node.groups().fetch_offsets(name, None, /* require_stable */ false)? {
         offsets.push(group_offset(offset));
     }
-    let is_unknown = |(id, _)| node.local_topics().get_by_id(id).is_err();
+    // Assignments contain topic ids. If the coordinator knows a newer topic than this node, fetch its name.
+    let is_unknown = |(topic_id, _partitions)| node.local_topics().get_by_id(topic_id).is_err();
     if description.members.iter().any(|member| member.target.topics().any(is_unknown)) {
         node.sync_metadata();
     }
@@ -152,6 +154,7 @@ pub(crate) fn describe(node: &Node, name: &str) -> Result<GroupDescription> {
     Ok(group_description(description, &TopicNames::new(&topics), offsets))
 }
 
+/// Implements `Log::reset_group_offsets`: computes the new offset of each selected partition, and commits them all.
 pub(crate) fn reset_offsets(
     node: &Node,
     name: &str,
@@ -160,34 +163,16 @@ pub(crate) fn reset_offsets(
 ) -> Result<Vec<(TopicPartition, Offset)>> {
     // The selection must include topics and partitions that were just created on another node.
     node.sync_metadata();
-    let mut new_offsets = Vec::new();
     let current_offsets = node.groups().committed_offsets(name)?;
-    let selected = match selector {
-        PartitionSelector::All => {
-            // If there are no offsets, the group might not exist. `describe` returns an error in that case.
-            if current_offsets.is_empty() {
-                node.groups().describe(name)?;
-            }
-            current_offsets.keys().cloned().collect()
-        }
-        PartitionSelector::Topic(topic) => {
-            let count = node.find_topic(topic, None)?.partition_count();
-            let mut partitions = Vec::new();
-            for index in 0..count {
-                partitions.push(TopicPartition::from((topic, index)));
-            }
-            partitions
-        }
-        PartitionSelector::Partition(topic, partition) => {
-            vec![TopicPartition { topic: topic.to_owned(), partition }]
-        }
-    };
+    let selected = select_partitions(node, name, selector, &current_offsets)?;
     let mut topic_ids = Vec::new();
     for partition in &selected {
         let topic = node.find_topic(&partition.topic, Some(partition.partition))?;
         topic_ids.push(topic.id);
     }
+
     let ranges = target.allowed_ranges(node, &selected, &topic_ids)?;
+    let mut new_offsets = Vec::new();
     for (partition, (start, end)) in selected.into_iter().zip(ranges) {
         let current_offset = || match current_offsets.get(&partition) {
             Some(offset) => Ok(*offset),
@@ -205,6 +190,35 @@ pub(crate) fn reset_offsets(
     }
     node.groups().reset_offsets(name, (commits, &topic_ids))?;
     Ok(new_offsets)
+}
+
+/// Returns the partitions that `selector` names. `All` stands for those in which the group has committed offsets.
+fn select_partitions(
+    node: &Node,
+    group: &str,
+    selector: PartitionSelector<'_>,
+    current_offsets: &SortedMap<TopicPartition, Offset>,
+) -> Result<Vec<TopicPartition>> {
+    match selector {
+        PartitionSelector::All => {
+            // If there are no offsets, the group might not exist. `describe` returns an error in that case.
+            if current_offsets.is_empty() {
+                node.groups().describe(group)?;
+            }
+            Ok(current_offsets.keys().cloned().collect())
+        }
+        PartitionSelector::Topic(topic) => {
+            let count = node.find_topic(topic, None)?.partition_count();
+            let mut partitions = Vec::new();
+            for index in 0..count {
+                partitions.push(TopicPartition::from((topic, index)));
+            }
+            Ok(partitions)
+        }
+        PartitionSelector::Partition(topic, partition) => {
+            Ok(vec![TopicPartition { topic: topic.to_owned(), partition }])
+        }
+    }
 }
 
 impl OffsetResetTarget {

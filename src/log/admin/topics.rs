@@ -1,4 +1,4 @@
-//! The results of topic administration.
+//! The results of topic administration, and the implementation of `Log::describe_topic`.
 
 use crate::config::{ConfigDifference, TopicConfig};
 use crate::error::{Error, Result};
@@ -56,7 +56,10 @@ pub struct PartitionsAdded {
     pub new_count: u32,
 }
 
+/// Combines a topic's metadata with the statistics from the leaders of its partitions.
 pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription> {
+    // This also catches up with the controller if the topic is unknown. A failure is ignored, because a topic whose
+    // partitions are not open can still be described from the metadata.
     let topic = node.find_topic(name, None).ok();
     node.check_open()?;
     let image = node.metadata().image();
@@ -64,7 +67,10 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
     let mut partitions = Vec::new();
     let mut unavailable = SortedMap::new();
     let mut uncleanable = Vec::new();
-    if let Some(topic) = topic.filter(|topic| topic.id == metadata.id) {
+    // The ids differ if the topic was recreated between the two lookups.
+    if let Some(topic) = topic
+        && topic.id == metadata.id
+    {
         let mut queries = Vec::new();
         for index in 0..topic.partition_count() {
             queries.push(PartitionQuery::new(topic.id, index, None));
@@ -86,6 +92,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
             }
         }
     }
+    // An unavailable topic has no open partitions, so all of them report the same error.
     if let Err(error) = node.local_topics().check_available(name) {
         for index in 0..metadata.config.partitions {
             partitions.push(PartitionStats::default());

@@ -1,7 +1,11 @@
 //! The runtime shared by the group and transaction coordinators.
 //!
-//! Each [`CoordinatorKind`] has a state topic. Each of its partitions has one state machine (a shard), kept in a
-//! mutex-protected context. A group id or transactional id hashes to one context ([`CoordinatorRuntime::context_for`]).
+//! Each [`CoordinatorKind`] stores its state in a *state topic*: `__consumer_offsets` or `__transaction_state`.
+//!
+//! - A *shard* is the state machine for one partition of that topic. It is *loaded* by replaying the partition.
+//! - A [`ShardDriver`] passes commands to a shard, and appends the resulting records to the partition.
+//! - A *context* holds one driver and its uncommitted writes behind a mutex. Each group id or transactional id hashes
+//!   to one context.
 //!
 //! In a standalone log, a caller that needs a reply syncs the shard's pending writes itself, while other callers sleep.
 //! This is called *driving* the shard. Once the caller has its reply, it wakes another caller to take over, so no
@@ -104,10 +108,9 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
 
     /// Returns the context that owns `key`, or a retriable error if this node does not know the state topic yet.
     pub(crate) fn local_context(&self, key: &str) -> Result<&Mutex<K>> {
-        let count = match self.contexts_if_topic_exists().len() {
-            0 => K::partition_count(self.env.cluster()) as usize,
-            count => count,
-        };
+        let contexts = self.contexts_if_topic_exists();
+        // Without the topic, use its future partition count, so that the error names the right partition.
+        let count = if contexts.is_empty() { K::partition_count(self.env.cluster()) as usize } else { contexts.len() };
         self.context_at(shard_index(key, count))
     }
 
@@ -153,29 +156,23 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     ) -> Result<T> {
         let executor = self.scheduler.executor();
         let mut backoff = self.env.backoff();
-        let mut isr_error = None;
+        let mut previous_error = None;
         loop {
             let call = LeaderCall { executor, topics: &self.topics, topic: topic.id, partition: index, deadline };
-            match call.run(self.env.backoff(), &mut attempt).await {
-                Err(
-                    error @ Error::Cluster(
-                        ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. },
-                    ),
-                ) => {
-                    // If an earlier attempt appended its records, keep that error, because they may still be committed.
-                    let error = match isr_error {
-                        Some(earlier @ Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })) => earlier,
-                        _ => error,
-                    };
-                    let retry_at = executor.now().after(backoff.next_delay());
-                    if retry_at >= deadline {
-                        return Err(error);
-                    }
-                    isr_error = Some(error);
-                    executor.sleep_until(retry_at).await;
-                }
+            let mut error = match call.run(self.env.backoff(), &mut attempt).await {
+                Err(error) if is_isr_too_small(&error) => error,
                 result => return result,
+            };
+            // If an earlier attempt appended its records, keep that error, because they may still be committed.
+            if let Some(earlier @ Error::Cluster(ClusterError::NotEnoughReplicasAfterAppend { .. })) = previous_error {
+                error = earlier;
             }
+            let retry_at = executor.now().after(backoff.next_delay());
+            if retry_at >= deadline {
+                return Err(error);
+            }
+            previous_error = Some(error);
+            executor.sleep_until(retry_at).await;
         }
     }
 
@@ -222,16 +219,8 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
     pub(crate) async fn confirm_leadership(&self, context: &Mutex<K>, time: MonotonicTime) -> Result<()> {
         let executor = self.scheduler.executor();
         let load_count = context.lock().inner_mut().driver.load_count();
-        let confirmed_at = || {
-            let mut context = context.lock();
-            let driver = &mut context.inner_mut().driver;
-            let confirmed_at = driver.replica().and_then(|replica| replica.leadership_confirmed_at(executor.now()));
-            driver.unload_if_unavailable();
-            let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
-            if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
-        };
         // Stop waiting once the leadership is confirmed as of `time`, or the shard has been unloaded.
-        let is_decided = || match confirmed_at() {
+        let is_decided = || match self.last_confirmation(context, load_count) {
             Ok(Some(confirmed_at)) => confirmed_at >= time,
             Ok(None) => false,
             Err(_) => true,
@@ -239,8 +228,22 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         // The caller's own deadline limits the wait.
         self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), &is_decided).await;
         // Fail if the shard was unloaded during the wait.
-        confirmed_at()?;
+        self.last_confirmation(context, load_count)?;
         Ok(())
+    }
+
+    /// Returns the latest time at which this node is known to have led the shard's partition. Fails unless the shard
+    /// has stayed loaded since its driver returned `load_count`.
+    fn last_confirmation(&self, context: &Mutex<K>, load_count: Option<u64>) -> Result<Option<MonotonicTime>> {
+        let mut context = context.lock();
+        let driver = &mut context.inner_mut().driver;
+        let confirmed_at = match driver.replica() {
+            Some(replica) => replica.leadership_confirmed_at(self.scheduler.executor().now()),
+            None => None,
+        };
+        driver.unload_if_unavailable();
+        let is_still_loaded = load_count.is_some() && driver.load_count() == load_count;
+        if is_still_loaded { Ok(confirmed_at) } else { Err(driver.unavailable_error()) }
     }
 
     /// Returns whether the controller's current metadata makes this node the leader of a partition of the state topic.
@@ -325,6 +328,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         }
     }
 
+    /// Returns the contexts. The first call creates one for each partition of the state topic, with no shard loaded.
     fn get_or_init(&self, topic: &Topic) -> &[Mutex<K>] {
         let new_context = |index| {
             let standalone = match topic.replica(index) {
@@ -349,11 +353,12 @@ struct ShardTask<K> {
 }
 
 impl<K: CoordinatorKind> ShardTask<K> {
+    /// Waits until this node leads the partition, serves the shard until that leadership ends, and starts over.
     async fn run(self) {
         let topics_changed = self.runtime.topics.changed();
         loop {
             let (replica, epoch) = topics_changed.until(|| self.leadership()).await;
-            let resigned = topics_changed.until(|| if self.is_leader(&replica, epoch) { None } else { Some(()) });
+            let resigned = topics_changed.until_true(|| !self.is_leader(&replica, epoch));
             race(resigned, self.lead(&replica, epoch)).await;
             self.unload(&not_coordinator::<K>(self.index));
         }
@@ -416,15 +421,12 @@ impl<K: CoordinatorKind> ShardTask<K> {
     /// Completes the committed writes whenever the replica changes. Returns once the shard is unloaded, either by this
     /// task or by a request, which fires `unloaded`.
     async fn complete_writes_until_unloaded(&self, replica: &Replica, unloaded: &Notify) {
-        let unloaded_by_this_task = replica.changed().until(|| {
+        let complete_writes = replica.changed().until_true(|| {
             let is_loaded = self.poll_writes();
-            if is_loaded { None } else { Some(()) }
+            !is_loaded
         });
-        let unloaded_elsewhere = unloaded.until(|| {
-            let is_loaded = self.context().lock().inner_mut().driver.shard().is_some();
-            if is_loaded { None } else { Some(()) }
-        });
-        race(unloaded_by_this_task, unloaded_elsewhere).await;
+        let unloaded_by_request = unloaded.until_true(|| !self.context().lock().inner_mut().driver.is_loaded());
+        race(complete_writes, unloaded_by_request).await;
     }
 
     /// Completes the committed writes. Returns `true` if the shard is still loaded.
@@ -432,7 +434,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
         self.update(|context, now| {
             context.poll_writes(now);
             context.driver.unload_if_unavailable();
-            context.driver.shard().is_some()
+            context.driver.is_loaded()
         })
     }
 
@@ -440,6 +442,7 @@ impl<K: CoordinatorKind> ShardTask<K> {
         self.update(|context, _| context.driver.fail(reason));
     }
 
+    /// Runs `change` on the locked context. Then calls the coordinator's listener, and reschedules the context.
     fn update<T>(&self, change: impl FnOnce(&mut CoordinatorContext<K::Shard, K::Reply>, ClockReading) -> T) -> T {
         let context = self.context();
         let output = change(context.lock().inner_mut(), self.runtime.env.now());
@@ -508,6 +511,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         }
     }
 
+    /// Returns the earliest time at which a write must be polled, a load must be retried, or a shard timer expires.
     pub(crate) fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
         let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
         let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
@@ -520,6 +524,13 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
 /// Returns the index of the state topic partition that owns `key`.
 pub(crate) fn shard_index(key: &str, partition_count: usize) -> u32 {
     partition_for(key, u32::try_from(partition_count).unwrap_or(u32::MAX))
+}
+
+const fn is_isr_too_small(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::NotEnoughReplicasAfterAppend { .. })
+    )
 }
 
 fn not_coordinator<K: CoordinatorKind>(index: u32) -> Error {

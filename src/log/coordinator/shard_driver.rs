@@ -43,7 +43,7 @@ const MAX_WAITING_REQUESTS: usize = 10_000;
 /// Delivers the result of a request to its caller.
 pub(crate) type Responder<R> = Arc<Completion<Result<R>>>;
 
-/// An input to [`ShardDriver::step`].
+/// An input to [`ShardDriver::step`]. `C` is the shard's command, and `R` is its reply to a successful command.
 pub(crate) enum Input<C, R> {
     Command(C, Responder<R>),
     /// Load the shard unless it is already loaded.
@@ -69,7 +69,8 @@ pub(crate) struct PendingWrite {
     pub(crate) ticket: AppendTicket,
 }
 
-/// Loads a coordinator shard from its partition, and appends the shard's events to it.
+/// Loads a coordinator shard from its partition, and appends the shard's events to it. `M` is the state machine, and
+/// `R` is its reply to a successful command.
 #[derive(Debug)]
 pub(crate) struct ShardDriver<M: CoordinatorShard<Reply = Result<R>>, R> {
     source: ShardSource,
@@ -94,6 +95,7 @@ enum ShardSource {
     },
 }
 
+/// A shard that is loaded.
 struct ActiveShard<M: CoordinatorShard<Reply = Result<R>>, R> {
     replica: Arc<Replica>,
     runner: StateMachineRunner<M, Responder<R>>,
@@ -211,8 +213,12 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
 
     /// Wakes one thread that is waiting for a reply, if there is any.
     pub(crate) fn wake_one_waiter(&self) {
-        if let Some(active) = &self.active {
-            active.runner.find_responder(|responder| responder.wake());
+        let Some(active) = &self.active else { return };
+        for responder in active.runner.responders() {
+            let had_waiter = responder.wake();
+            if had_waiter {
+                return;
+            }
         }
     }
 
@@ -364,7 +370,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         let token = WriteToken { load_count: self.load_count, end_offset };
         let replica = self.replica()?;
         let result = replica.poll_committed(ticket);
-        // Only the group coordinator has `SKIPS_CORRUPT_RECORDS` set.
+        // An injected bug for tests. Its argument tells the group coordinator from the transaction coordinator.
         if mutants::coordinator_commits_early(M::SKIPS_CORRUPT_RECORDS) {
             self.on_committed(end_offset);
             return None;
@@ -465,6 +471,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         responder: &MarkerResponder,
     ) -> Option<PendingWrite> {
         let active = self.active.as_mut()?;
+        // `write` appends two markers if it must first abort an earlier transaction. The shard applies each of them,
+        // and waits for the last one to be committed.
         let mut last_append = None;
         let result = marker.write(active.replica.partition(), Some(active.epoch), now, |appended, txn_result| {
             let offsets = appended.offsets.clone();
@@ -513,10 +521,11 @@ impl<M: CoordinatorShard<Reply = Result<R>>, R> ActiveShard<M, R> {
     /// Checking now is sufficient, because the events are appended before the next marker can fence the producer.
     fn submit(&mut self, now: ClockReading, command: M::Command, responder: Responder<R>) {
         let partition = self.replica.partition();
-        let reject_fenced = |producer: ProducerIdentity| {
-            let error = partition.check_producer_epoch(producer.id, producer.epoch).err()?;
-            Some(Err(error))
-        };
+        let reject_fenced =
+            |producer: ProducerIdentity| match partition.check_producer_epoch(producer.id, producer.epoch) {
+                Ok(()) => None,
+                Err(error) => Some(Err(error)),
+            };
         self.runner.submit(now, command, responder, reject_fenced);
     }
 }

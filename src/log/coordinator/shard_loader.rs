@@ -29,9 +29,11 @@ pub(crate) struct LoadedShard<M> {
     open_transactions: SortedMap<ProducerId, ProducerEpoch>,
 }
 
+/// Replays `partition` up to its log end offset, including the records that are not committed yet.
 pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
-    // When space is short, compaction can remove the marker or tombstone of a record that was just replayed, and the
-    // replay must start over. That ends, because the partition gets no new records until its shard is loaded.
+    // When disk space is short, compaction removes markers and tombstones early. If it does so during the replay, the
+    // shard may have seen a record but not its marker or tombstone, so the replay starts over. The loop terminates,
+    // because the partition gets no new records until its shard is loaded.
     loop {
         let removal_count = partition.early_removal_count();
         let loaded = replay_partition(partition)?;
@@ -131,11 +133,12 @@ impl<M: CoordinatorShard + Default> LoadedShard<M> {
     /// Ends the producer's open transaction with `result`. If the marker belongs to a later transaction, the open
     /// transaction's own marker was missed, so it is aborted instead.
     fn replay_marker(&mut self, offset: Offset, producer: ProducerIdentity, result: TransactionResult) {
-        let matches_epoch = |open_epoch: ProducerEpoch| {
-            producer.epoch == open_epoch || producer.epoch.0 == open_epoch.0.wrapping_add(1)
-        };
         let open_epoch = self.open_transactions.remove(&producer.id);
-        let is_later_transaction = open_epoch.is_some_and(|open_epoch| !matches_epoch(open_epoch));
+        // A transaction's own marker has the epoch of its records, or the next one.
+        let is_later_transaction = match open_epoch {
+            Some(open_epoch) => producer.epoch != open_epoch && producer.epoch.0 != open_epoch.0.wrapping_add(1),
+            None => false,
+        };
         let result = if is_later_transaction { TransactionResult::Aborted } else { result };
         self.shard.end_transaction(offset, producer, result);
     }

@@ -119,6 +119,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
             self.state_machine.apply(EventContext { offset, timestamp: Some(now.wall), producer }, &event);
             self.pending_events.push_back(PendingEvent { producer, event });
         }
+        // The reply may reflect any event that has been applied, so it waits until the latest one is committed.
         let required_offset = if !self.pending_events.is_empty() {
             self.next_event_offset()
         } else if self.in_flight {
@@ -138,6 +139,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         if self.in_flight {
             return None;
         }
+        // A record batch has one producer, so take only the leading events that share it.
         let producer = self.pending_events.front()?.producer;
         let count = self.pending_events.iter().take_while(|pending| pending.producer == producer).count();
         let base_offset = self.next_batch_offset;
@@ -165,9 +167,9 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         self.deferred.len()
     }
 
-    /// Searches the deferred replies in order, and returns the first responder that satisfies `predicate`.
-    pub(crate) fn find_responder(&self, predicate: impl Fn(&A) -> bool) -> Option<&A> {
-        self.deferred.iter().map(|deferred| &deferred.responder).find(|responder| predicate(responder))
+    /// Returns the responders of the deferred replies, in command order.
+    pub(crate) fn responders(&self) -> impl Iterator<Item = &A> {
+        self.deferred.iter().map(|deferred| &deferred.responder)
     }
 
     /// Records that all offsets below `end` are committed.

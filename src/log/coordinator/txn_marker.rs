@@ -47,6 +47,8 @@ impl TxnMarkerEntry {
         if self.version == TransactionVersion::V2
             && let Some(open_epoch) = partition.open_transaction_epoch(self.producer.id)
         {
+            // With KIP-890, the open transaction's own marker would have the next epoch. If this marker has an even
+            // higher epoch, it belongs to a later transaction.
             let abort_epoch = ProducerEpoch(open_epoch.0.saturating_add(1));
             if abort_epoch < self.producer.epoch {
                 let appended = self.append(partition, leader_epoch, TransactionResult::Aborted, abort_epoch, now)?;
@@ -58,7 +60,9 @@ impl TxnMarkerEntry {
                 on_append(&appended, self.result);
                 Ok(Some(appended.ticket()))
             }
+            // The partition has seen a later producer epoch, so this marker is obsolete.
             Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
+            // `append` would have retried if the transaction were open, so there is nothing to end.
             Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {
                 Ok(None)
             }

@@ -1,4 +1,14 @@
 //! The interface through which a consumer fetches from other nodes.
+//!
+//! The consumer implements [`Assignment`] and [`AssignedPartition`], and the `cluster` layer implements [`Prefetcher`].
+//! They work together in each of the consumer's polls:
+//!
+//! 1. Each assigned partition states its [`Demand`]: the offset lookup or fetch that it needs next.
+//! 2. [`Prefetcher::send`] groups the demands by node, and starts the requests in the background.
+//! 3. [`Prefetcher::receive`] stores each result in its partition, where it stays until a poll returns it.
+//!
+//! An `index` is a partition's position in the assignment, not its number within its topic. An *idle poll* is one that
+//! is waiting for records.
 
 use std::task::Waker;
 
@@ -14,7 +24,8 @@ pub(crate) trait Prefetcher: Send + Sync {
     /// still in flight wake the idle poll when they complete.
     fn receive(&mut self, assignment: &mut dyn Assignment) -> bool;
 
-    /// Records a partition's demand. Call this whenever the demand changes and the assignment's revision does not.
+    /// Reads the demand of one partition again. Call this whenever a demand changes but [`Assignment::revision`] does
+    /// not.
     fn update(&mut self, assignment: &dyn Assignment, index: usize);
 
     /// Starts the requests that `assignment` needs and cancels the others. Call [`Self::receive`] before waiting.
@@ -34,7 +45,8 @@ pub(crate) struct PrefetchOptions {
 
 /// The partitions that a consumer reads.
 pub(crate) trait Assignment {
-    /// Returns a counter that changes whenever the indexes or the demands of any partitions may have changed.
+    /// Returns a counter that changes whenever the indexes or the demands of any partitions may have changed. The
+    /// prefetcher then reads all demands again.
     fn revision(&self) -> u64;
     fn bump_revision(&mut self);
     /// Makes the next poll try a partition that has received a result.
@@ -55,7 +67,8 @@ pub(crate) trait AssignedPartition {
     /// Returns the lookup that the partition needs, if any.
     fn lookup_query(&self) -> Option<PartitionQuery<Lookup>>;
 
-    /// Stores the result of the query in [`Demand::Fetch`].
+    /// Stores the result of the query in [`Demand::Fetch`]. `receive_round` is a counter that increases each time the
+    /// prefetcher delivers results.
     fn accept_fetch(
         &mut self,
         result: Result<RawFetch>,
@@ -68,24 +81,30 @@ pub(crate) trait AssignedPartition {
     fn accept_lookup(&mut self, result: Result<Offset>);
 }
 
-/// What a partition needs from the node that serves it.
+/// The request that a partition needs next from the node that serves it.
 #[derive(Clone, Copy)]
 pub(crate) enum Demand {
+    /// The partition needs an offset to start from, for example after a seek.
     Lookup {
         query: PartitionQuery<Lookup>,
+        /// Whether an earlier attempt of this lookup failed.
         is_retry: bool,
     },
+    /// The partition needs records.
     Fetch {
         query: PartitionQuery<FetchSpec>,
-        /// The `receive_round` in which the partition last received records.
+        /// The `receive_round` in which the partition last received records. A new fetch session puts the partitions
+        /// that have waited longest first (KIP-74).
         last_served_round: u64,
-        /// Whether the node had nothing more to return.
+        /// Whether the fetch may wait for new records, because the previous one returned all that the node had.
         can_long_poll: bool,
     },
-    /// No request, until a poll has returned the buffered result. An error or a partly returned result has zero bytes.
+    /// The partition needs no request until a poll has returned its buffered result.
     Buffered {
+        /// The size of the result, or zero if it is an error or a poll has already returned a part of it.
         bytes: usize,
     },
+    /// The partition needs no request, for example because it is paused.
     Nothing,
 }
 

@@ -123,35 +123,38 @@ impl ReadService {
         &self.losses
     }
 
+    /// Looks up an offset for each query, like Kafka's `ListOffsets`.
     pub(crate) async fn list_offsets(
         &self,
         queries: &[PartitionQuery<OffsetSpec>],
         isolation: IsolationLevel,
     ) -> Vec<Result<Offset>> {
-        let look_up = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
-        self.look_up(queries, |spec| spec != OffsetSpec::Earliest, look_up).await
+        let find = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
+        let depends_on_end = |spec| spec != OffsetSpec::Earliest;
+        self.look_up(queries, depends_on_end, find).await
     }
 
-    /// Calls `find` with the local leader of each query. If `uses_end` returns `true` for a query, its result is
-    /// returned only if the leader's end offsets were up to date.
+    /// Calls `find` with the local leader of each query. `depends_on_end` tells whether a query's result depends on the
+    /// end of the log. Such a query fails unless the leader's high watermark is known to be up to date.
     pub(crate) async fn look_up<T: Copy + Send + Sync + 'static, R: Send + 'static>(
         &self,
         queries: &[PartitionQuery<T>],
-        uses_end: fn(T) -> bool,
+        depends_on_end: fn(T) -> bool,
         find: impl Fn(&Partition, T) -> Result<R> + Send + 'static,
     ) -> Vec<Result<R>> {
         let look_up = move |replica: &Replica, spec| {
-            if uses_end(spec) {
+            if depends_on_end(spec) {
                 mutants::inject!(CLUSTER_LATEST_GOES_BACKWARDS, return find(replica.partition(), spec));
                 replica.check_offsets_available()?;
             }
             find(replica.partition(), spec)
         };
         let mut results = self.read_each(queries, look_up).await;
-        self.confirm(queries, &mut results, |spec, _| uses_end(*spec)).await;
+        self.confirm(queries, &mut results, |spec, _| depends_on_end(*spec)).await;
         results
     }
 
+    /// Returns the statistics of each partition, or locates an offset in it if the query has a [`LocateSpec`].
     pub(crate) async fn stats(&self, queries: &[PartitionQuery<Option<LocateSpec>>]) -> Vec<Result<LeaderStats>> {
         let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
         let now = self.executor.now();
@@ -165,8 +168,10 @@ impl ReadService {
                 stats.losses = self.losses.get((query.topic_id, query.partition), now);
             }
         }
-        let is_beyond_log = |spec: &Option<LocateSpec>, LeaderStats { location, .. }: &LeaderStats| {
-            spec.is_some_and(|spec| location.truncated_at.is_some() || spec.offset > location.log_end_offset)
+        // An offset that seems to be beyond this log may exist on a newer leader, so such a result needs confirmation.
+        let is_beyond_log = |spec: &Option<LocateSpec>, stats: &LeaderStats| {
+            let Some(spec) = spec else { return false };
+            stats.location.truncated_at.is_some() || spec.offset > stats.location.log_end_offset
         };
         self.confirm(queries, &mut results, is_beyond_log).await;
         results
@@ -191,19 +196,19 @@ impl ReadService {
         self.executor.run_scan(read_all).await
     }
 
-    /// For each result that `select` returns `true` for, confirms that this node was still the leader when the result
-    /// was read. Replaces the result with an error if that cannot be confirmed.
+    /// Confirms that this node was still the leader when it read the results that satisfy `needs_confirmation`.
+    /// Replaces a result with an error if that cannot be confirmed.
     async fn confirm<T, R>(
         &self,
         queries: &[PartitionQuery<T>],
         results: &mut [Result<R>],
-        select: impl Fn(&T, &R) -> bool,
+        needs_confirmation: impl Fn(&T, &R) -> bool,
     ) {
         let Some(timeout) = self.confirmation_timeout else { return };
         let mut selected = Vec::new();
         let mut leaders = Vec::new();
         for (query, result) in queries.iter().zip(results) {
-            if result.as_ref().is_ok_and(|value| select(&query.spec, value)) {
+            if result.as_ref().is_ok_and(|value| needs_confirmation(&query.spec, value)) {
                 selected.push((query, result));
                 if let Ok(leader) = query.leader(&self.topics) {
                     leaders.push(leader);
@@ -216,6 +221,7 @@ impl ReadService {
             confirmed_at.is_some_and(|confirmed_at| confirmed_at >= read_at)
         };
 
+        // Wait until the followers have confirmed every leader, or this node has the controller's latest metadata.
         let deadline = read_at.after(timeout);
         let all_confirmed = || leaders.iter().all(is_confirmed);
         let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;
@@ -234,6 +240,8 @@ impl ReadService {
     }
 }
 
+/// Returns how long a read waits for the confirmation of this node's leadership.
+///
 /// A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
 /// follower may therefore need two long polls to confirm the leadership at the time of a read.
 fn confirmation_timeout(cluster: &ClusterConfig) -> Duration {

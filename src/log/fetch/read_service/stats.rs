@@ -51,9 +51,12 @@ impl LeaderStats {
             });
         };
         let location = partition.locate(offset, last_epoch)?;
-        let offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
-        let is_needed = offset < location.last_stable_offset && cached_offset != Some(offset);
-        let next_timestamp = if is_needed { next_timestamp(partition, offset) } else { None };
+        // The group resumes at its committed offset, unless truncation or retention has removed that offset.
+        let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
+        let has_unread_records = resume_offset < location.last_stable_offset;
+        let is_cached = cached_offset == Some(resume_offset);
+        let next_timestamp =
+            if has_unread_records && !is_cached { next_timestamp(partition, resume_offset) } else { None };
         Ok(Self { location, next_timestamp, ..Self::default() })
     }
 }
