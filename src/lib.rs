@@ -22,7 +22,7 @@
 //!
 //! let mut consumer = log.consumer("billing").subscribe(["orders"]).open()?;
 //! for record in &consumer.poll(Duration::from_secs(1))? {
-//!     println!("{} {:?}", record.offset(), record.value_str());
+//!     println!("{}-{} {} {:?}", record.topic(), record.partition(), record.offset(), record.value_str());
 //! }
 //! consumer.commit()?;
 //! log.close()?;

@@ -1,9 +1,9 @@
-//! An owned record together with its topic and partition.
+//! A record together with its topic and partition, in an owned and a borrowed form.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::record::OwnedRecord;
+use crate::record::{OwnedRecord, RecordView};
 
 /// An [`OwnedRecord`] with the topic and partition that it was read from (Kafka: `ConsumerRecord`).
 ///
@@ -54,6 +54,41 @@ impl Deref for ConsumerRecord {
     type Target = OwnedRecord;
 
     fn deref(&self) -> &OwnedRecord {
+        &self.record
+    }
+}
+
+/// A [`RecordView`] with the topic and partition that it was read from: the borrowed form of [`ConsumerRecord`].
+///
+/// It dereferences to the record. To get one, iterate over [`ConsumerRecords`](super::ConsumerRecords) by reference.
+#[derive(Clone, Copy, Debug)]
+pub struct ConsumerRecordView<'a> {
+    pub(super) topic: &'a str,
+    pub(super) partition: u32,
+    pub(super) record: RecordView<'a>,
+}
+
+impl<'a> ConsumerRecordView<'a> {
+    /// Returns the topic name.
+    #[inline]
+    #[must_use]
+    pub const fn topic(&self) -> &'a str {
+        self.topic
+    }
+
+    /// Returns the partition index.
+    #[inline]
+    #[must_use]
+    pub const fn partition(&self) -> u32 {
+        self.partition
+    }
+}
+
+impl<'a> Deref for ConsumerRecordView<'a> {
+    type Target = RecordView<'a>;
+
+    #[inline]
+    fn deref(&self) -> &RecordView<'a> {
         &self.record
     }
 }

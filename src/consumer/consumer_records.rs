@@ -5,10 +5,9 @@
 use std::iter::FusedIterator;
 use std::sync::Arc;
 
-use super::consumer_record::ConsumerRecord;
+use super::consumer_record::{ConsumerRecord, ConsumerRecordView};
 use super::position::Position;
 use crate::partition::{FetchData, FetchedRecords, IntoFetchedRecords};
-use crate::record::decode::RecordView;
 use crate::types::Offset;
 
 /// Records from one partition, returned by a poll.
@@ -16,9 +15,9 @@ use crate::types::Offset;
 /// This value keeps the underlying bytes and segment files alive, so later changes to the log do not affect it. The
 /// records are already validated, so iteration cannot fail.
 ///
-/// Iterating by reference borrows the records. Iterating by value returns [`ConsumerRecord`]s, which can be sent to
-/// other threads. Neither copies any data. A borrowed record does not know its topic and partition, so get them from
-/// [`Self::topic`] and [`Self::partition`].
+/// Iterating by reference returns [`ConsumerRecordView`]s, which borrow from this value. Iterating by value returns
+/// [`ConsumerRecord`]s, which can be stored or sent to other threads. Both know their topic and partition, and neither
+/// copies any data.
 ///
 /// The value is [empty](Self::is_empty) if the poll found no records.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +74,7 @@ impl ConsumerRecords {
     #[must_use]
     #[doc(alias = "count")]
     pub fn len(&self) -> usize {
-        self.records().count()
+        self.fetched.records().count()
     }
 
     /// Returns `true` if there are no records.
@@ -85,21 +84,21 @@ impl ConsumerRecords {
     }
 
     /// Returns an iterator over the records. Same as [`records`](Self::records).
-    pub fn iter(&self) -> FetchedRecords<'_> {
+    pub fn iter(&self) -> ConsumerRecordsIter<'_> {
         self.records()
     }
 
     /// Returns an iterator over the records visible at the configured isolation level, in offset order.
-    pub fn records(&self) -> FetchedRecords<'_> {
-        self.fetched.records()
+    pub fn records(&self) -> ConsumerRecordsIter<'_> {
+        ConsumerRecordsIter { topic: &self.topic, partition: self.partition, records: self.fetched.records() }
     }
 }
 
 impl<'a> IntoIterator for &'a ConsumerRecords {
-    type Item = RecordView<'a>;
-    type IntoIter = FetchedRecords<'a>;
+    type Item = ConsumerRecordView<'a>;
+    type IntoIter = ConsumerRecordsIter<'a>;
 
-    fn into_iter(self) -> FetchedRecords<'a> {
+    fn into_iter(self) -> ConsumerRecordsIter<'a> {
         self.records()
     }
 }
@@ -112,6 +111,35 @@ impl IntoIterator for ConsumerRecords {
         IntoConsumerRecords { topic: self.topic, partition: self.partition, records: self.fetched.into_iter() }
     }
 }
+
+/// A borrowing iterator over [`ConsumerRecords`].
+#[derive(Clone, Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct ConsumerRecordsIter<'a> {
+    topic: &'a str,
+    partition: u32,
+    records: FetchedRecords<'a>,
+}
+
+impl<'a> Iterator for ConsumerRecordsIter<'a> {
+    type Item = ConsumerRecordView<'a>;
+
+    #[expect(clippy::inline_always, reason = "a function call per record doubles the iteration time")]
+    #[inline(always)]
+    fn next(&mut self) -> Option<ConsumerRecordView<'a>> {
+        let record = self.records.next()?;
+        Some(ConsumerRecordView { topic: self.topic, partition: self.partition, record })
+    }
+
+    // The inner iterator's `fold` is faster than repeated calls of `next`.
+    #[inline]
+    fn fold<B, F: FnMut(B, ConsumerRecordView<'a>) -> B>(self, initial: B, mut visit: F) -> B {
+        let Self { topic, partition, records } = self;
+        records.fold(initial, move |folded, record| visit(folded, ConsumerRecordView { topic, partition, record }))
+    }
+}
+
+impl FusedIterator for ConsumerRecordsIter<'_> {}
 
 /// An owning iterator over [`ConsumerRecords`].
 #[derive(Clone, Debug)]

@@ -48,7 +48,7 @@ use crate::util::sync::ProcessLocal;
 /// loop {
 ///     let records = consumer.poll(Duration::from_secs(1))?;
 ///     for record in &records {
-///         println!("{}-{} {} {:?}", records.topic(), records.partition(), record.offset(), record.value_str());
+///         println!("{}-{} {} {:?}", record.topic(), record.partition(), record.offset(), record.value_str());
 ///     }
 ///     consumer.commit()?;
 ///     # break;

@@ -59,8 +59,8 @@ pub use crate::log::group::state_machine::{Assignor, TransactionOffsets};
 pub use async_consumer::{AsyncConsumer, AsyncReader};
 pub use builder::ConsumerBuilder;
 pub use committed_offset::CommittedOffset;
-pub use consumer_record::ConsumerRecord;
-pub use consumer_records::{ConsumerRecords, IntoConsumerRecords};
+pub use consumer_record::{ConsumerRecord, ConsumerRecordView};
+pub use consumer_records::{ConsumerRecords, ConsumerRecordsIter, IntoConsumerRecords};
 pub use handle::Consumer;
 #[cfg(all(test, not(loom)))]
 pub(crate) use membership::MembershipManager;

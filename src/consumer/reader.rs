@@ -183,7 +183,7 @@ impl fmt::Debug for ReaderBuilder {
 /// loop {
 ///     let records = reader.poll(Duration::from_secs(1))?;
 ///     for record in &records {
-///         println!("{}-{} {} {:?}", records.topic(), records.partition(), record.offset(), record.value_str());
+///         println!("{}-{} {} {:?}", record.topic(), record.partition(), record.offset(), record.value_str());
 ///     }
 ///     # break;
 /// }

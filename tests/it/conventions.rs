@@ -29,6 +29,7 @@ fn handles_and_results_can_move_between_threads() {
         taffrail::Log, taffrail::Partition, consumer::PollWaker, consumer::ConsumerRecords, consumer::ConsumerRecord,
         consumer::TransactionOffsets, partition::FetchData, record::Batches, record::RecordView<'_>,
         taffrail::Record<'_>, transport::Frame, transport::InProcessNetwork, storage::MemoryStorage,
+        consumer::ConsumerRecordView<'_>,
     );
     assert_impl!([Send + Sync + Debug]
         taffrail::Producer, producer::ProducerBuilder, producer::Delivery, producer::TransactionalProducer,
@@ -55,7 +56,7 @@ fn values_have_the_common_traits() {
     );
     assert_impl!([FusedIterator + Clone + Debug]
         partition::FetchedRecords<'_>, partition::IntoFetchedRecords, consumer::IntoConsumerRecords,
-        record::BatchIter<'_>, record::Records<'_>, record::Headers<'_>,
+        record::BatchIter<'_>, record::Records<'_>, record::Headers<'_>, consumer::ConsumerRecordsIter<'_>,
     );
 }
 

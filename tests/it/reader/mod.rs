@@ -51,8 +51,12 @@ fn poll_once(fixture: &ClientFixture, reader: &mut Reader) -> Result<Option<(Str
 fn assert_owned_records_match(records: &ConsumerRecords) {
     let owned: Vec<_> = records.clone().into_iter().collect();
     assert_eq!(owned.len(), records.iter().count());
+    // `last` uses `fold`, whereas the loop uses `next`.
+    let last = records.iter().last().map(|view| (view.topic(), view.partition(), view.offset()));
+    assert_eq!(last, owned.last().map(|owned| (owned.topic(), owned.partition(), owned.offset())));
     for (owned, view) in owned.iter().zip(records) {
         assert_eq!((owned.topic(), owned.partition()), (records.topic(), records.partition()));
+        assert_eq!((view.topic(), view.partition()), (records.topic(), records.partition()));
         assert_eq!((owned.offset(), owned.key(), owned.value()), (view.offset(), view.key(), view.value()));
         assert_eq!(owned.value_bytes().map(|value| value.as_ptr()), view.value().map(<[u8]>::as_ptr));
     }
