@@ -550,23 +550,73 @@ const fn ends_transaction(context: &SendContext, error: &Error) -> bool {
         )
 }
 
-/// Returns `true` for the errors that can occur during or after an append.
+/// Returns `false` only for the errors that are known to leave the log unchanged. Any other error puts its batch in
+/// doubt, so an error that is missing from these lists cannot cause a duplicate.
 const fn may_have_been_written(error: &Error) -> bool {
-    matches!(
+    let is_batch_invalid = matches!(
         error,
-        Error::Cluster(
-            ClusterError::LeadershipLost { .. }
-                | ClusterError::NotEnoughReplicasAfterAppend { .. }
-                | ClusterError::RequestTimedOut { .. }
-                | ClusterError::ReplicationViolation { .. }
-                | ClusterError::InvalidRequest { .. }
-                | ClusterError::UnsupportedProtocol { .. }
-        ) | Error::TimedOut
-            | Error::Protocol(ProtocolError::NodeUnavailable { .. })
-            | Error::Closed { .. }
-            | Error::Poisoned { .. }
-            | Error::Data(DataError::InconsistentClusterId { .. })
-            | Error::Remote { .. }
-            | Error::Internal { .. }
-    )
+        Error::InvalidBatch { .. }
+            | Error::InvalidRecord { .. }
+            | Error::InvalidName { .. }
+            | Error::BatchTooLarge { .. }
+            | Error::RecordTooLarge { .. }
+            | Error::ProducerFenced { .. }
+            | Error::Data(DataError::CodecDisabled { .. } | DataError::DecompressedSizeExceeded { .. })
+            | Error::Protocol(ProtocolError::RequestTooLarge { .. })
+            | Error::Request(
+                RequestError::NullKey { .. }
+                    | RequestError::InvalidTimestamp { .. }
+                    | RequestError::OutOfOrderSequence { .. }
+            )
+    );
+    let is_wrong_leader = matches!(
+        error,
+        Error::UnknownTopic { .. }
+            | Error::UnknownPartition { .. }
+            | Error::Cluster(ClusterError::NotLeader { .. } | ClusterError::LeaderNotAvailable { .. })
+            | Error::Protocol(
+                ProtocolError::FencedLeaderEpoch { .. }
+                    | ProtocolError::UnknownLeaderEpoch { .. }
+                    | ProtocolError::UnknownTopicId { .. }
+            )
+    );
+    // A partition undoes a failed write before it returns `Io`. If it cannot, it returns `Poisoned`.
+    let is_leader_unwritable = matches!(
+        error,
+        Error::Io { .. }
+            | Error::PartitionOffline { .. }
+            | Error::Cluster(ClusterError::NotEnoughReplicas { .. } | ClusterError::ReplicaUnderRepair { .. })
+    );
+    // The leader verifies a transaction with its coordinator before it appends the batch.
+    let is_transaction_unverified = matches!(
+        error,
+        Error::TransactionAbortable { .. }
+            | Error::Protocol(ProtocolError::NotCoordinator { .. })
+            | Error::Transaction(
+                TransactionError::ConcurrentTransactions
+                    | TransactionError::InvalidProducerIdMapping { .. }
+                    | TransactionError::InvalidTransactionState { .. }
+                    | TransactionError::TransactionAborted
+                    | TransactionError::TransactionTimedOut { .. }
+            )
+    );
+    let was_rejected = is_batch_invalid || is_wrong_leader || is_leader_unwritable || is_transaction_unverified;
+    !was_rejected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Offset;
+
+    #[test]
+    fn only_known_rejections_count_as_not_written() {
+        let partition = || TopicPartition::from(("t", 0));
+        assert!(!may_have_been_written(&Error::Cluster(ClusterError::NotLeader { partition: partition() })));
+        assert!(!may_have_been_written(&Error::invalid_record("the batch is empty")));
+        assert!(may_have_been_written(&Error::Cluster(ClusterError::LeadershipLost { partition: partition() })));
+        // A leader is not expected to return these errors.
+        assert!(may_have_been_written(&Error::LogChanged { offset: Offset(1) }));
+        assert!(may_have_been_written(&Error::TimedOut.after_append(partition())));
+    }
 }
