@@ -1,4 +1,8 @@
-//! Connects the components of a node to the router.
+//! Connects the components of a node to the other nodes of its cluster.
+//!
+//! The `log` layer knows nothing about the network. It calls the [`Peers`] trait as it creates each component, such as
+//! the group coordinator. This implementation registers the component's request handlers with the [`Router`], which
+//! carries requests between nodes, and returns a client that reaches the same component on any node.
 
 use std::sync::{Arc, Weak};
 

@@ -58,6 +58,7 @@ pub(crate) fn open_member(
     Node::start(options, base, ControllerMode::Cluster(member), Some(Box::new(peers)))
 }
 
+/// Opens the node's metadata log, if it has one.
 fn load_member(
     options: &NodeOptions,
     startup: &Startup<'_>,
@@ -78,6 +79,7 @@ fn load_member(
     Ok(LoadedMember { options: member, directory, voter_storage, voter })
 }
 
+/// Starts replication and the node's membership, and registers their request handlers.
 fn start_member(
     base: &BaseComponents,
     router: &Arc<Router>,
@@ -117,19 +119,12 @@ fn lock_directory(
     node_id: NodeId,
     cluster: &ClusterConfig,
 ) -> Result<(LogDir, Option<MetaProperties>)> {
-    cluster.validate()?;
-    if i32::try_from(node_id.0).is_err() {
-        return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
-    }
-    if options.cluster_id.as_deref().is_some_and(|id| id != cluster.id) {
-        let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
-        return Err(Error::InvalidConfig { setting: "cluster_id", reason });
-    }
-    validate_cluster_id(&cluster.id)?;
+    validate_ids(options, node_id, cluster)?;
     let cluster_id = Some(cluster.id.as_str());
     let exists =
         |name| options.storage.list(&options.directory).is_ok_and(|all| all.iter().any(|entry| entry.name == name));
-    // Opening a backup turns it into a log, so reject it first if it cannot be used.
+    // Opening a backup turns it into a log, so reject the backup of a standalone log before that. Only the directory of
+    // a cluster's node has `NODE_STATE_FILE`.
     let is_backup = options.storage.list(&options.directory).is_ok_and(|all| backup_dir::is_backup(&all));
     if is_backup && !exists(NODE_STATE_FILE) {
         return Err(Error::InvalidLogDir { path: options.directory.clone(), reason: LogDirProblem::Standalone });
@@ -138,18 +133,15 @@ fn lock_directory(
     // be corrected. Whether it has joined can be checked only after it is locked.
     let may_be_unused = exists(NODE_STATE_FILE) && !exists(METADATA_DIR);
     let required_id = if may_be_unused { None } else { cluster_id };
-    let log_dir = LogDir::open(Arc::clone(&options.storage), &options.directory, required_id).map_err(|error| {
-        match error {
-            // A standalone log is being opened as a node of a cluster. Report that instead of the id mismatch, because
-            // configuring the log's cluster id would not help.
-            Error::Data(DataError::InconsistentClusterId { path, .. })
-                if exists(METADATA_DIR) && !exists(NODE_STATE_FILE) =>
-            {
-                Error::InvalidLogDir { path, reason: LogDirProblem::Standalone }
-            }
-            other => other,
+    let is_standalone = || exists(METADATA_DIR) && !exists(NODE_STATE_FILE);
+    let log_dir = match LogDir::open(Arc::clone(&options.storage), &options.directory, required_id) {
+        Ok(log_dir) => log_dir,
+        // Do not report the id mismatch of a standalone log, because configuring its cluster id would not help.
+        Err(Error::Data(DataError::InconsistentClusterId { path, .. })) if is_standalone() => {
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::Standalone });
         }
-    })?;
+        Err(error) => return Err(error),
+    };
     check_no_unfinished_repair(&log_dir)?;
     let meta = log_dir.read_meta_properties()?;
     if let Err(error) = check_meta_properties(&log_dir.directory, meta.as_ref(), cluster_id) {
@@ -159,4 +151,16 @@ fn lock_directory(
         return Err(error);
     }
     Ok((log_dir, meta))
+}
+
+fn validate_ids(options: &NodeOptions, node_id: NodeId, cluster: &ClusterConfig) -> Result<()> {
+    cluster.validate()?;
+    if i32::try_from(node_id.0).is_err() {
+        return Err(Error::InvalidConfig { setting: "node_id", reason: format!("must be at most {}", i32::MAX) });
+    }
+    if options.cluster_id.as_deref().is_some_and(|id| id != cluster.id) {
+        let reason = format!("must match the id in the cluster configuration, {:?}", cluster.id);
+        return Err(Error::InvalidConfig { setting: "cluster_id", reason });
+    }
+    validate_cluster_id(&cluster.id)
 }

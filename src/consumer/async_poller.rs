@@ -82,6 +82,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
     /// Returns the next record.
     pub(super) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Result<ConsumerRecord>> {
+        // A consumer must keep polling while the application works through the records. See `MAX_UNREAD_AGE`.
         if C::HAS_GROUP
             && let State::Fetched(unread) = &self.state
             && unread.last_returned.is_some()
@@ -141,6 +142,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
         };
         let job = move |client: &mut C| {
             let Some(rewind) = rewind else { return operation(client) };
+            // Move the position back to the first unread record only for the duration of `operation`.
             rewind.replace_position(client.fetcher(), rewind.from, rewind.to);
             let result = operation(client);
             rewind.replace_position(client.fetcher(), rewind.to, rewind.from);
@@ -156,6 +158,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
             match std::mem::take(&mut self.state) {
                 State::Fetched(unread) if unread.has_valid_lease() => return Poll::Ready(Ok(unread)),
                 State::Failed(error) => return Poll::Ready(Err(error)),
+                // There are no records, or their partition may have been reassigned. Poll again.
                 state => self.state = state,
             }
             self.start_poll();

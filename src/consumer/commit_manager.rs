@@ -4,6 +4,9 @@
 //! positions and blocks until they are durable. An asynchronous commit only sends the positions, and a later call on
 //! the consumer invokes the commit's callback.
 //!
+//! A *commit* is split into one or more *requests*, each of which fits the coordinator's size limit. An asynchronous
+//! commit is *pending* until its callback has run.
+//!
 //! Invariants:
 //!
 //! - A consumer's commits take effect in the order they were made.
@@ -65,8 +68,11 @@ pub(super) struct CommitManager {
 /// The progress of the commits that must finish before partitions are revoked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Revocation {
+    /// No revocation is waiting.
     Idle,
+    /// Commits from before the revocation are still pending.
     AwaitingEarlierCommits,
+    /// The final automatic commit has been started.
     AwaitingAutoCommit,
 }
 
@@ -96,7 +102,8 @@ impl CommitManager {
         let pending_requests = self.pending.iter().flat_map(|pending| &pending.commit.requests);
         let mut earlier_requests = pending_requests.chain(&commit.requests);
         if route_properties(fetcher).keeps_order {
-            earlier_requests.all(|request| request.response.is_some())
+            // Requests arrive in order, so it is enough that the earlier ones have been sent.
+            earlier_requests.all(CommitRequest::is_sent)
         } else {
             // In a cluster, concurrent requests can be reordered.
             earlier_requests.next().is_none()
@@ -434,7 +441,7 @@ struct InFlightCommit {
 
 impl InFlightCommit {
     fn is_unsent(&self) -> bool {
-        self.result.is_ok() && self.requests.iter().all(|request| request.response.is_none() && !request.is_cancelled)
+        self.result.is_ok() && self.requests.iter().all(|request| !request.is_sent() && !request.is_cancelled)
     }
 
     /// Returns the offsets of this commit, overwritten by `later`.
@@ -498,6 +505,10 @@ impl CommitRequest {
         }
     }
 
+    const fn is_sent(&self) -> bool {
+        self.response.is_some()
+    }
+
     /// Returns `true` if the request has an offset for any of `partitions`, which must be sorted.
     fn contains_any(&self, partitions: &[TopicPartition]) -> bool {
         self.contents.offsets.iter().any(|(partition, _)| partitions.binary_search(partition).is_ok())
@@ -516,8 +527,8 @@ impl CommitRequest {
     /// Returns the request's result, or `None` if it is still outstanding. Retries if the member epoch was stale.
     fn poll(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Option<Result<()>> {
         loop {
-            if self.response.is_none() {
-                match self.try_resend(fetcher, session, blocking) {
+            if !self.is_sent() {
+                match self.try_send(fetcher, session, blocking) {
                     Ok(true) => {}
                     Ok(false) => return None,
                     Err(error) => return Some(Err(error)),
@@ -548,22 +559,17 @@ impl CommitRequest {
         Some(result)
     }
 
-    /// Resends the request with the current member epoch. Returns `false` without sending if `blocking` is not set and
-    /// the new epoch is not known yet.
-    fn try_resend(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
+    /// Sends a queued or rejected request with the current member epoch. After a rejection, that requires a new epoch.
+    /// Returns `false` without sending if `blocking` is not set and the new epoch is not known yet.
+    fn try_send(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
-            let mut error = session.not_a_member_error();
-            if let Error::Group(GroupError::UnknownMemberId { reason, .. }) = &mut error
-                && matches!(reason, MembershipProblem::Removed)
-            {
-                *reason = MembershipProblem::PartitionReassigned;
-            }
-            return Err(error);
+            return Err(cancellation_error(session));
         }
         if blocking && let Some(membership) = session.membership() {
             membership.wait_for_new_epoch(self.member.as_ref(), self.deadline);
         }
-        let can_wait_for_new_epoch = !blocking && self.member.is_some() && fetcher.now() < self.deadline;
+        let was_rejected = self.member.is_some();
+        let can_wait_for_new_epoch = !blocking && was_rejected && fetcher.now() < self.deadline;
         if can_wait_for_new_epoch && session.member_identity()? == self.member {
             return Ok(false);
         }
@@ -572,6 +578,20 @@ impl CommitRequest {
     }
 }
 
+/// Returns the error for a request that cannot be sent, because one of its partitions is no longer assigned.
+fn cancellation_error(session: &GroupSession) -> Error {
+    let mut error = session.not_a_member_error();
+    // `Removed` means that the session knows no specific cause.
+    if let Error::Group(GroupError::UnknownMemberId { reason, .. }) = &mut error
+        && matches!(reason, MembershipProblem::Removed)
+    {
+        *reason = MembershipProblem::PartitionReassigned;
+    }
+    error
+}
+
+/// Describes how requests reach the coordinator. Only a standalone log `keeps_order`, and only a cluster
+/// `waits_for_peers`.
 fn route_properties(fetcher: &Fetcher) -> RouteProperties {
     fetcher.node().groups().route_properties()
 }

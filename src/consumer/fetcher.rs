@@ -2,6 +2,15 @@
 //!
 //! A local replica is read directly. Results from other nodes are taken from the buffers that a `Prefetcher` fills.
 //!
+//! Each poll of a consumer or reader calls [`Fetcher::fetch`], which takes these steps:
+//!
+//! 1. Pick the next partition that may have something to return.
+//! 2. Take its buffered result, or read its local replica.
+//! 3. If there are records, advance the position and return them. Otherwise, register a *listener* with the local
+//!    replica, which wakes the poll when the replica changes, and try the next partition.
+//!
+//! In this file, `index` is a partition's place in the assignment, and `partition_index` is its number in its topic.
+//!
 //! Invariants:
 //!
 //! - Whatever the result of a fetch, the next one goes to the next partition. A busy or failing partition cannot starve
@@ -347,8 +356,15 @@ impl Fetcher {
     fn select_existing(&mut self, selector: PartitionSelector<'_>) -> Result<Vec<usize>> {
         self.refresh_metadata()?;
         let states = self.assignment.states();
-        let (deleted, existing): (Vec<_>, Vec<_>) =
-            self.select(selector)?.into_iter().partition(|&index| states[index].is_deleted());
+        let mut deleted = Vec::new();
+        let mut existing = Vec::new();
+        for index in self.select(selector)? {
+            if states[index].is_deleted() {
+                deleted.push(index);
+            } else {
+                existing.push(index);
+            }
+        }
         if existing.is_empty()
             && selector != PartitionSelector::All
             && let Some(&index) = deleted.first()
@@ -437,6 +453,7 @@ impl Fetcher {
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.send(&self.assignment);
             if matches!(outcome, Ok(FetchOutcome::Idle)) {
+                // Check once more for responses before the poll goes to sleep.
                 let has_new_results = prefetcher.receive(&mut self.assignment);
                 if has_new_results {
                     return Ok(FetchOutcome::Retry);
@@ -446,6 +463,7 @@ impl Fetcher {
         outcome
     }
 
+    /// Tries the ready partitions in round-robin order, and records where the next fetch starts.
     fn fetch_next(&mut self) -> Result<FetchOutcome> {
         self.ready.refresh(&mut self.assignment, self.waker.signal());
         let mut start = self.assignment.next_fetch_index();
@@ -525,6 +543,7 @@ impl Fetcher {
         Ok(FetchOutcome::Idle)
     }
 
+    /// Reads one partition once, and advances its position or handles the error.
     fn try_fetch(&mut self, index: usize) -> Result<FetchOutcome> {
         let state = &self.assignment.states()[index];
         if state.prefetch.has_remainder() {
@@ -550,7 +569,7 @@ impl Fetcher {
         if state.has_listener_with_token(index) {
             self.ready.remove(index);
         }
-        // An append also signals the listener while its records are still waiting for a sync.
+        // The partition may have records that stay invisible until they are synced, so request that sync now.
         if let Target::Local(replica) = state.fetch_target() {
             replica.partition().expedite_flush();
         }
@@ -640,6 +659,7 @@ impl Fetcher {
         if state.prefetch.buffered.is_some() {
             return self.take_buffered(index);
         }
+        // Read from a follower on this node if that is preferred (KIP-392). After any error, use the leader instead.
         if let Some(Target::Local(replica)) = state.follower() {
             let result = match replica.check_readable_follower(Some(route.state.leader_epoch)) {
                 Ok(()) => read_local(replica, state.fetch_position, self.options),
@@ -657,8 +677,9 @@ impl Fetcher {
         match read_local(replica, state.fetch_position, self.options) {
             Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) => Ok(None),
             Err(error) if replica.can_lose_leadership() => {
-                // Ignore the error if the replica is no longer the leader, because new metadata will redirect the
-                // fetch.
+                // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
+                // fetch. Otherwise, buffer it like a remote error, which withholds it if the leadership must be
+                // confirmed first.
                 if replica.check_leader(Some(route.state.leader_epoch)).is_ok() {
                     self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::error(error));
                     self.assignment.bump_revision();
@@ -669,6 +690,7 @@ impl Fetcher {
         }
     }
 
+    /// Decodes the buffered result, if there is one that a poll may return.
     fn take_buffered(&mut self, index: usize) -> Result<Option<FetchData>> {
         let Some(result) = self.assignment.state_mut(index).prefetch.take_ready() else { return Ok(None) };
         let raw = result?;

@@ -263,7 +263,9 @@ impl Consumer {
             if let Some(membership) = membership {
                 membership.wait_for_responses();
             }
-            if self.has_joined() == was_member {
+            // If the consumer has just joined, apply its assignment without waiting.
+            let is_membership_unchanged = self.has_joined() == was_member;
+            if is_membership_unchanged {
                 let was_woken = self.core.fetcher.waker().take_wakeup();
                 if was_woken {
                     return Ok(false);

@@ -3,6 +3,9 @@
 //! A [`MembershipManager`] wraps the client side of the group protocol. Both the consumer's polls and the scheduler
 //! send its heartbeats and process the responses. Dropping it queues a leave request, which is sent when the scheduler
 //! next runs or another member joins.
+//!
+//! A member's *identity* is its member id and member epoch, which every offset commit carries. A rebalance can advance
+//! the epoch while a commit is in flight. The commit then waits here for the new identity, and is sent again.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -147,6 +150,7 @@ impl MembershipManager {
     /// Waits until a heartbeat response changes the member's identity from `stale`, or until `deadline`.
     pub(crate) fn wait_for_new_epoch(&self, stale: Option<&MemberIdentity>, deadline: MonotonicTime) {
         self.wait_for_responses();
+        // In a standalone log, all responses have been processed now, so further waiting would not help.
         if !self.node.groups().route_properties().waits_for_peers || stale.is_none() {
             return;
         }
@@ -210,6 +214,7 @@ impl MembershipManager {
 
     /// Reports the member's current deadline to the scheduler.
     fn schedule(&self, now: MonotonicTime) {
+        // If a response does not wake the scheduler, the scheduler must check for it periodically.
         let needs_poll = !self.node.groups().route_properties().signals_replies && !self.in_flight.lock().is_empty();
         let mut deadline = self.member.lock().deadline();
         if needs_poll {
@@ -299,6 +304,7 @@ impl OffsetsOwner for Ownership {
             let membership = self.membership.upgrade()?;
             membership.wait_for_responses();
             let identity = membership.identity()?;
+            // If the consumer has rejoined or released a partition, another member may own the offsets by now.
             if identity.member_id != stale.member_id {
                 return None;
             }
@@ -310,7 +316,8 @@ impl OffsetsOwner for Ownership {
             }
             let node = &membership.node;
             let now = membership.now();
-            if !node.groups().route_properties().waits_for_peers || now >= deadline || node.check_open().is_err() {
+            let may_get_response = node.groups().route_properties().waits_for_peers && now < deadline;
+            if !may_get_response || node.check_open().is_err() {
                 return None;
             }
             // Sleep on a new signal, because waiting on the membership's signal could consume a wake-up meant for the

@@ -81,36 +81,31 @@ pub(super) fn try_poll(client: &mut impl Pollable) -> Result<ConsumerRecords> {
     }
 }
 
-/// Holds the listeners for the duration of one poll.
+/// Holds the listener for the duration of one poll.
 #[derive(Default)]
 struct PollWaiter {
-    listeners: Option<Listeners>,
+    listener: Option<NodeListener>,
 }
 
-/// Registrations that raise the fetcher's signal until they are dropped.
-struct Listeners {
-    /// The assignment's change counter at the time of registration. The listeners are stale once it advances.
+/// Raises the fetcher's signal on topic changes and at shutdown, until it is dropped.
+struct NodeListener {
+    /// The assignment's change counter at the time of registration. The listener is stale once it advances.
     revision: u64,
-    _node: NodeListenerGuard,
+    _guard: NodeListenerGuard,
 }
 
 impl PollWaiter {
-    /// Blocks until signalled or until `deadline`. If the listeners are missing or stale, registers them and returns
+    /// Blocks until signalled or until `deadline`. If the listener is missing or stale, registers a new one and returns
     /// immediately instead, so that the caller fetches again.
     fn register_or_wait(&mut self, fetcher: &Fetcher, deadline: MonotonicTime) {
         let revision = fetcher.assignment().revision();
-        let is_registered = self.listeners.as_ref().is_some_and(|listeners| listeners.revision == revision);
+        let is_registered = self.listener.as_ref().is_some_and(|listener| listener.revision == revision);
         if !is_registered {
-            self.listeners = Some(Listeners::register(fetcher));
+            let guard = fetcher.node().scheduler().listen(fetcher.signal());
+            self.listener = Some(NodeListener { revision, _guard: guard });
             return;
         }
         let wake_at = fetcher.next_check(deadline);
         fetcher.node().scheduler().wait(fetcher.signal(), wake_at);
-    }
-}
-
-impl Listeners {
-    fn register(fetcher: &Fetcher) -> Self {
-        Self { revision: fetcher.assignment().revision(), _node: fetcher.node().scheduler().listen(fetcher.signal()) }
     }
 }

@@ -1,5 +1,8 @@
 //! Initializes fetch positions from the group's committed offsets, falling back to the configured start offset.
 //!
+//! A consumer's poll calls [`PositionInitializer::initialize`] after an assignment or a `seek_to_committed`, and again
+//! until every partition has a position. A committed offset is *stable* if no open transaction is about to replace it.
+//!
 //! Invariants:
 //!
 //! - A partition is not read until its position is initialized. While a transactional offset commit is pending for it,
@@ -101,6 +104,7 @@ impl PositionInitializer {
             self.lookup = None;
             return Ok(());
         }
+        // Schedule the retry first, so that it also follows an early return.
         self.next_attempt = Some(fetcher.now().after(RETRY_BACKOFF));
         let mut stable = uninitialized.clone();
         let Some(committed) = self.fetch_stable_offsets(fetcher, group, &mut stable, blocking)? else { return Ok(()) };
@@ -161,6 +165,7 @@ impl PositionInitializer {
         blocking: bool,
     ) -> Result<Option<SortedMap<TopicPartition, OffsetCommit>>> {
         let groups = fetcher.node().groups();
+        // In a standalone log, the coordinator is local, so even a poll can wait for it.
         let blocking = blocking || !groups.route_properties().waits_for_peers;
         while !partitions.is_empty() {
             let previous_lookup = self.lookup.take();
@@ -176,6 +181,7 @@ impl PositionInitializer {
                     self.next_attempt = None;
                     return Ok(None);
                 };
+                // The lookup may be from an earlier call. It says nothing about partitions that it did not request.
                 partitions.retain(|partition| lookup.partitions.binary_search(partition).is_ok());
                 result
             };
@@ -183,6 +189,7 @@ impl PositionInitializer {
                 Err(Error::Group(GroupError::UnstableOffsetCommit { partition, .. }))
                     if partitions.contains(&partition) =>
                 {
+                    // One unstable offset fails the whole request, so ask again without that partition.
                     partitions.retain(|candidate| *candidate != partition);
                 }
                 Err(error) if !blocking && error.is_transient() => return Ok(None),

@@ -1,5 +1,10 @@
 //! Tells a prefetcher what each assigned partition needs, and buffers the results.
 //!
+//! In a cluster, the *prefetcher* sends a consumer's requests to other nodes in the background. It sees the consumer's
+//! assignment through the two traits implemented here. It asks each partition for its *demand*, which is a fetch, a
+//! *lookup* of an offset (Kafka: `ListOffsets`) or nothing. It passes the response to `accept_fetch` or
+//! `accept_lookup`, and a later poll takes the buffered result.
+//!
 //! A stale leader may wrongly report that a position is beyond the log end or was truncated. Such an error is buffered
 //! as *unconfirmed*, and is returned only after a lookup has confirmed that the node is still the leader.
 
@@ -95,23 +100,26 @@ impl AssignedPartition for TopicPartitionState {
         self.prefetch.can_long_poll = true;
         match result {
             Ok(fetched) => {
+                // Return to the preferred follower once the backoff after its failure has passed.
                 if self.prefetch.use_leader_until.is_some_and(|time| time <= now) {
                     self.prefetch.use_leader_until = None;
                 }
-                let end = match isolation {
+                let visible_end = match isolation {
                     IsolationLevel::ReadCommitted => fetched.last_stable_offset,
                     IsolationLevel::ReadUncommitted => fetched.high_watermark,
                 };
                 let advanced = self.remote_position().is_some_and(|position| fetched.next_offset > position.offset);
                 if advanced {
-                    self.prefetch.can_long_poll = fetched.next_offset >= end;
+                    self.prefetch.can_long_poll = fetched.next_offset >= visible_end;
                     self.prefetch.last_served_round = receive_round;
                 }
+                // Even an empty result is needed to resolve `Earliest` to an offset.
                 if advanced || self.fetch_position == FetchPosition::Earliest {
                     self.prefetch.buffered = Some(Buffered::Ready(Ok(fetched)));
                 }
             }
             Err(error) if self.follower().is_some() => self.prefetch.fall_back_to_leader(&error, now),
+            // The leader has moved or is unavailable. The demand remains, so the fetch is sent again.
             Err(error) if is_routing_error(&error) => {}
             Err(error) => self.prefetch.buffered = Some(Buffered::error(error)),
         }
@@ -132,6 +140,7 @@ impl AssignedPartition for TopicPartitionState {
             Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
             // The node is still the leader, which confirms the error.
             Some(Buffered::UnconfirmedError(error)) => self.prefetch.buffered = Some(Buffered::Ready(Err(error))),
+            // The lookup was for the start offset.
             _ => self.fetch_position = FetchPosition::At(offset.into()),
         }
     }

@@ -1,5 +1,10 @@
 //! Tracks the assigned partitions, their fetch positions and the round-robin fetch order.
 //!
+//! A `Fetcher` owns one [`SubscriptionState`], which has an *entry* ([`TopicPartitionState`]) for each partition. Other
+//! modules refer to an entry by its index. The *revision* is a counter that advances whenever those indexes, or
+//! anything else that they have cached, may be out of date. A partition's *route* names its leader and its local
+//! replica.
+//!
 //! Invariants:
 //!
 //! - Entries are unique and sorted by topic and partition.
@@ -116,7 +121,7 @@ pub(super) struct Prefetch {
     pub(super) log_start_offset: Offset,
     /// Whether the leader had nothing more to return, so that the next fetch can be a long poll.
     pub(super) can_long_poll: bool,
-    /// The prefetcher's `receive_round` when this partition last received records.
+    /// When this partition last received records, counted in the prefetcher's rounds of receiving responses.
     pub(super) last_served_round: u64,
     /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
@@ -272,7 +277,8 @@ impl TopicPartitionState {
     pub(super) fn listen(&mut self, signal: &sync::Arc<Signal>, token: usize) {
         let PartitionSource::Open { route, durability, .. } = &self.source else { return };
         let Target::Local(replica) = self.fetch_target() else { return };
-        let listener = if route.state.isr.len() > 1 && *durability != Durability::Sync {
+        let commits_without_sync = route.state.isr.len() > 1 && *durability != Durability::Sync;
+        let listener = if commits_without_sync {
             Listener::Commits { token, _guard: replica.changed().subscribe(token_waker(signal, token)) }
         } else {
             Listener::Appends(replica.partition().listen(signal, token))
@@ -341,6 +347,7 @@ impl TopicPartitionState {
             && let Ok(route) = topic.route(self.partition_index)
         {
             if route.state.leader_epoch != old_leader_epoch {
+                // Discard what the previous leader has returned.
                 self.prefetch = Prefetch { lookup_id: self.prefetch.lookup_id, ..Prefetch::default() };
             }
             self.source = PartitionSource::open(topic, route);

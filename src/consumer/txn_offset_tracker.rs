@@ -1,8 +1,12 @@
-//! Tracks offsets passed to a transaction, so that the consumer does not commit them a second time.
+//! Tracks the offsets that a consumer has passed to a transaction. The `CommitManager` uses this for two purposes:
 //!
-//! Only the most recent set of offsets is tracked. A partition can be revoked safely while a transactional commit is
-//! pending for it, because its new owner waits for the outcome. The transaction's outcome must be applied before
-//! partitions are unassigned, positions are initialized or other offsets are committed.
+//! - Once the transaction has committed the offsets, the consumer does not commit them a second time.
+//! - If a partition is revoked after records were read from it, its new owner reads them again, so the transaction must
+//!   abort. The exception is a transaction that has already accepted the offsets of those records, because the new
+//!   owner then waits for its outcome.
+//!
+//! Only the most recent set of offsets is tracked. The transaction's outcome must be applied before partitions are
+//! unassigned, positions are initialized or other offsets are committed.
 
 use super::committed_offset::PartitionOffsets;
 use super::position::Position;

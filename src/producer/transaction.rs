@@ -10,9 +10,9 @@
 //! are durable, and asks the coordinator to end the transaction. The coordinator then writes the transaction
 //! markers, which the commit does not wait for.
 //!
-//! In a standalone log, a transaction that consists of one batch saves a sync: its batch is synced after the decision,
-//! together with the marker. A power loss in between keeps the whole batch or none of it, and the commit has not
-//! returned yet, so either outcome is valid.
+//! In a standalone log, a transaction that consists of one batch, its *sole batch*, saves a sync. The batch is synced
+//! together with the marker, after the coordinator has stored its decision to commit. A power loss in between keeps the
+//! whole batch or none of it, and the commit has not returned yet, so either outcome is valid.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -286,18 +286,16 @@ impl TransactionalProducer {
         self.state = SessionState::EndInDoubt(outcome);
         let producer = self.txn_manager.producer();
         let mut response = self.node().txn_client().end_transaction(&self.txn_manager.id, producer, outcome);
-        if outcome == TransactionResult::Committed
-            && let Ok(identity) = response
-        {
-            response = self.sync_sole_batch().and(Ok(identity));
+        if outcome == TransactionResult::Committed && response.is_ok() {
+            let synced = self.sync_sole_batch();
+            if let Err(error) = synced {
+                response = Err(error);
+            }
         }
         self.state = match &response {
             Ok(_) => SessionState::Ready,
             Err(error) if has_ended_differently(error) => SessionState::NeedsReinit,
-            Err(
-                error @ (Error::ProducerFenced { .. }
-                | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })),
-            ) => SessionState::Fenced(error.clone()),
+            Err(error) if has_lost_transactional_id(error) => SessionState::Fenced(error.clone()),
             Err(_) => SessionState::EndInDoubt(outcome),
         };
         response
@@ -329,7 +327,7 @@ impl TransactionalProducer {
                 self.state = SessionState::NeedsReinit;
                 error
             }
-            Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }) => {
+            _ if has_lost_transactional_id(&error) => {
                 self.state = SessionState::Fenced(error.clone());
                 error
             }
@@ -358,7 +356,8 @@ impl TransactionalProducer {
     /// If the whole transaction is one unsent batch for a standalone log, appends it and leaves its sync to
     /// [`Self::sync_sole_batch`].
     fn append_sole_batch(&mut self) {
-        // List the batches first. One that another thread has completed by then has registered the transaction.
+        // List the queues before checking `may_be_registered`. If another thread completes a batch, that batch is then
+        // either in the list or has already registered the transaction with the coordinator.
         let queues = self.producer.accumulator.linger_queue.incomplete_queues();
         let [queue] = queues.as_slice() else { return };
         let Some(sender) = queue.standalone_sender() else { return };
@@ -437,15 +436,13 @@ impl TransactionalProducer {
                 (offsets.clone(), &topic_ids),
             );
             // A rebalance advances the member epoch. If the member has kept its partitions, retry with the new epoch.
-            if matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. })))
-                && let Some(owner) = &txn_offsets.owner
-                && let Some(stale) = &member
-                && let Some(current) = owner.next_identity(stale, deadline)
-            {
-                member = Some(current);
-            } else {
+            if !matches!(result, Err(Error::Group(GroupError::StaleMemberEpoch { .. }))) {
                 break result;
             }
+            let Some(owner) = &txn_offsets.owner else { break result };
+            let Some(stale) = &member else { break result };
+            let Some(current) = owner.next_identity(stale, deadline) else { break result };
+            member = Some(current);
         };
         // The coordinator does not say why it removed the member, so prefer the consumer's own error.
         if matches!(result, Err(Error::Group(GroupError::UnknownMemberId { .. })))
@@ -500,9 +497,7 @@ impl TransactionalProducer {
         let identity = match result {
             Ok(identity) => identity,
             // The new owner of the transactional id has already aborted the transaction.
-            Err(
-                Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. }),
-            ) => return Ok(()),
+            Err(error) if has_lost_transactional_id(&error) => return Ok(()),
             Err(error) => return Err(error),
         };
         self.state = SessionState::Ready;
@@ -711,6 +706,14 @@ const fn has_ended_differently(error: &Error) -> bool {
                 | TransactionError::TransactionAborted
                 | TransactionError::InvalidTransactionState { .. }
         )
+    )
+}
+
+/// Returns `true` if the transactional id has expired, or belongs to another producer now.
+const fn has_lost_transactional_id(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::ProducerFenced { .. } | Error::Transaction(TransactionError::InvalidProducerIdMapping { .. })
     )
 }
 

@@ -163,7 +163,7 @@ impl TransactionManager {
         }
         let verify =
             StandaloneLeader::verify(&leaders, node.txn_client(), &self.id, producer, node.env().api_deadline());
-        let result = node.scheduler().block_on(verify).unwrap_or_else(Err);
+        let result = node.scheduler().block_on(verify).flatten();
         let mut state = self.state.lock();
         match &result {
             Ok(()) => state.partitions.extend(entries.iter().map(TxnPartition::key)),

@@ -107,6 +107,7 @@ pub struct ReassignmentProgress {
     pub remaining_bytes: Option<u64>,
 }
 
+/// Lists the running reassignments, and asks their leaders for the progress.
 pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
     node.check_open()?;
     node.sync_metadata();
@@ -126,13 +127,25 @@ pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
             });
         }
     }
+    add_progress(node, &mut listed, &queries)?;
+    Ok(listed)
+}
+
+/// Fills in the remaining offsets and bytes of each reassignment. `queries` names their partitions, in the same order.
+///
+/// The leaders are asked twice: for the offset that the new replicas have reached, and then for the bytes after it.
+fn add_progress(
+    node: &Node,
+    listed: &mut [ReassignmentProgress],
+    queries: &[PartitionQuery<Option<LocateSpec>>],
+) -> Result<()> {
     let fetch_stats =
         |queries: &[_]| node.scheduler().block_on(node.partitions().stats(queries, RetryPolicy::BestEffort));
-    let results = fetch_stats(&queries)?;
+    let results = fetch_stats(queries)?;
     // The reassignments whose progress is known, and a query for the remaining bytes of each.
     let mut with_progress = Vec::new();
     let mut size_queries = Vec::new();
-    for ((progress, query), result) in listed.iter_mut().zip(&queries).zip(results) {
+    for ((progress, query), result) in listed.iter_mut().zip(queries).zip(results) {
         let Ok(leader) = result else { continue };
         let Some(offset) = leader.copied_offset else { continue };
         progress.remaining_offsets = Some(leader.stats.log_end_offset.0.saturating_sub(offset.0));
@@ -145,5 +158,5 @@ pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
     for (progress, result) in with_progress.into_iter().zip(size_results) {
         progress.remaining_bytes = result.ok().map(|leader| leader.location.lag_bytes);
     }
-    Ok(listed)
+    Ok(())
 }

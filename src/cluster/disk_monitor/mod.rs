@@ -95,7 +95,7 @@ impl DiskMonitor {
         &self.changed
     }
 
-    /// If an operation has failed since the previous call, tests whether the disk is broken. Blocks on the disk then.
+    /// If an operation has failed since the previous call, tests whether the disk is broken. The test can block.
     pub(crate) fn check_errors(&self) {
         let _guard = self.probe_lock.lock();
         if self.has_failed() {
@@ -132,6 +132,7 @@ impl DiskMonitor {
         self.changed.notify();
     }
 
+    /// Tests the disk after each failed operation. If it is broken, repeats the test until the disk works again.
     async fn watch_errors(self: Arc<Self>, executor: Arc<Executor>) {
         let mut backoff = RejoinBackoff::default();
         loop {
@@ -148,7 +149,8 @@ impl DiskMonitor {
             executor.sleep_until(backoff.on_failure(executor.now())).await;
             loop {
                 let monitor = Arc::clone(&self);
-                if executor.run_scan(move || monitor.probe()).await.is_ok() {
+                let result = executor.run_scan(move || monitor.probe()).await;
+                if result.is_ok() {
                     break;
                 }
                 executor.sleep(PROBE_INTERVAL).await;
@@ -159,16 +161,19 @@ impl DiskMonitor {
         }
     }
 
+    /// Sets `is_stalled` when a stall begins, and clears it after the stall has ended and a backoff has passed.
     async fn watch_stalls(self: Arc<Self>, mut detector: StallDetector) {
         let executor = Arc::clone(&detector.executor);
         let mut backoff = RejoinBackoff::default();
         loop {
+            // Wait for a stall to begin.
             while detector.next_sample().await < STALL_SAMPLES {}
             trace::warn(&self.directory, || {
                 let duration = detector.interval * STALL_SAMPLES;
                 format!("asking to be fenced because a thread has been blocked for {duration:?}; check the disk")
             });
             self.set(&self.is_stalled, true);
+            // Wait for the stall to end.
             while detector.next_sample().await >= STALL_SAMPLES {}
             executor.sleep_until(backoff.on_failure(executor.now())).await;
             trace::info(&self.directory, || "the node is no longer blocked");
@@ -194,12 +199,14 @@ impl StallDetector {
     /// Waits for one interval. Returns the number of consecutive samples in which the same work was blocked.
     async fn next_sample(&mut self) -> u32 {
         self.executor.sleep(self.interval).await;
-        if self.activity.sample() {
+        let is_io_blocked = self.activity.sample();
+        if is_io_blocked {
             self.samples_without_io = self.samples_without_io.saturating_add(1);
         } else {
             self.samples_without_io = 0;
         }
-        if self.task.try_take().is_none() {
+        let are_tasks_blocked = self.task.try_take().is_none();
+        if are_tasks_blocked {
             self.samples_without_tasks = self.samples_without_tasks.saturating_add(1);
         } else {
             self.samples_without_tasks = 0;

@@ -1,4 +1,7 @@
 //! Sends requests to the active controller.
+//!
+//! Each generic `call` method only encodes its request, and passes it to a `_raw` method that is compiled once for all
+//! request types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +55,7 @@ impl ControllerConnection {
         self.executor.now().after(self.config.request_timeout)
     }
 
+    /// Sends the request once to the node `to`, which need not be the controller.
     pub(super) fn call_node<R: Request>(&self, to: NodeId, request: &R, timeout: Duration) -> Call<'_, R::Response> {
         self.router.call(to, request, self.executor.now().after(timeout))
     }

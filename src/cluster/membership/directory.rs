@@ -1,4 +1,11 @@
 //! Formats and validates the log directory of a node in a cluster.
+//!
+//! Startup uses [`ClusterDirectory`] before any replica is opened. A directory goes through these stages:
+//!
+//! 1. It is *claimed* when `meta.properties` and `node.taffrail` (see [`NodeState`]) assign it to one node.
+//! 2. The directory of a new cluster's voter is also *formatted*, which creates its metadata log.
+//! 3. It has *joined* the cluster once it stores the *log id*, a random id of the cluster's metadata log. From then on,
+//!    it rejects metadata from any other log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,6 +50,7 @@ impl ClusterDirectory {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
         }
         let mut directory = Self::claim(log_dir, node_id, config, clock, seed)?;
+        // Check again with the stored voters, which replace the configured ones once the node has joined.
         let is_formatted = log_dir.has_metadata_log && directory.state.log_id.is_some();
         if directory.state.known_voters(config) == [node_id] && !is_formatted {
             return Err(log_dir.error(LogDirProblem::NotFormatted));
@@ -88,7 +96,8 @@ impl ClusterDirectory {
             return Ok((storage, None));
         }
         let has_other_voters = self.state.known_voters(config) != [node_id];
-        let voter = match storage.open(log_dir, self.state.directory_id, self.state.log_id.is_some()) {
+        let has_joined_cluster = self.state.log_id.is_some();
+        let voter = match storage.open(log_dir, self.state.directory_id, has_joined_cluster) {
             Err(error) if error.kind() == ErrorKind::Corruption && has_other_voters => {
                 storage.set_aside(log_dir, &error)?;
                 None
@@ -100,21 +109,31 @@ impl ClusterDirectory {
             None => !has_other_voters,
         };
         if is_only_voter {
+            // The only voter has all committed metadata, so its image is already up to date.
             self.check_metadata(&log_dir.directory, &storage.feed.image())?;
-            // This node is its cluster's only voter. If it founded the cluster, reject a configuration that names
-            // different voters, because that suggests an attempt to merge two clusters.
+            // Only a node that created its cluster alone uses the id of its log directory in the quorum.
             let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
-            let is_first_start = self.state.voters.is_empty();
-            let names_different_voters = !config.voters.contains(&node_id) || (is_first_start && has_other_voters);
-            if is_founder && names_different_voters {
-                let reason = format!(
-                    "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it \
-                     as the only voter, and add others with `Cluster::add_voter`"
-                );
-                return Err(Error::InvalidConfig { setting: "voters", reason });
+            if is_founder {
+                self.check_founder_config(node_id, config)?;
             }
         }
         Ok((storage, voter))
+    }
+
+    /// Checks the configuration of a node that created its cluster and is still the only voter. A configuration with
+    /// different voters suggests an attempt to merge two clusters.
+    fn check_founder_config(&self, node_id: NodeId, config: &ClusterConfig) -> Result<()> {
+        let is_first_start = self.state.voters.is_empty();
+        // After the first start, the configuration may also list voters that are about to be added.
+        let is_valid = if is_first_start { config.voters == [node_id] } else { config.voters.contains(&node_id) };
+        if is_valid {
+            return Ok(());
+        }
+        let reason = format!(
+            "node {node_id} is the only voter of its own cluster, and cannot join another one; configure it as the \
+             only voter, and add others with `Cluster::add_voter`"
+        );
+        Err(Error::InvalidConfig { setting: "voters", reason })
     }
 
     /// Creates a voter's metadata log. The directory is marked as formatted only in the last step, so an interrupted

@@ -1,6 +1,9 @@
 //! Collects the descriptions of logs that the controller compares in an election, and tells the controller which
 //! offsets were lost in unclean elections.
 //!
+//! Logs are compared if a partition has no leader, and no running replica is known to have all committed records. The
+//! active controller's node starts such elections by itself, and any node can request an unclean one.
+//!
 //! The controller's state machine cannot see the replicas' logs. The node that requests an election therefore asks the
 //! replicas, and passes their responses on. Logs do not grow while a partition has no leader, so a response stays valid
 //! for as long as the leader epoch and the replica's node epoch are unchanged.
@@ -39,6 +42,16 @@ pub(super) struct Elections {
     pub(super) topics: Arc<LocalTopics>,
 }
 
+/// The work for one round of [`Elections::run`].
+struct Round {
+    /// The partitions that could get a leader if their replicas' logs were compared.
+    offline: Vec<PartitionId>,
+    /// The lost offsets that this node knows and the controller does not.
+    reports: Vec<ReportLossRequest>,
+    /// Whether any partition has a loss that no operator has acknowledged.
+    has_losses: bool,
+}
+
 impl Elections {
     /// Registers the request handler and spawns the background task.
     pub(super) fn start(self) -> Arc<Self> {
@@ -52,6 +65,7 @@ impl Elections {
     /// Elects a leader for an offline partition. Returns `false` if no unclean election was needed, because the
     /// partition already had a leader or got one in a clean election.
     pub(super) async fn elect(&self, (id, index): PartitionId, deadline: MonotonicTime) -> Result<bool> {
+        // The partition's leader epoch at the start of this call.
         let mut initial_epoch = None;
         loop {
             self.publisher.sync(deadline, deadline).await?;
@@ -60,7 +74,8 @@ impl Elections {
             let partition = image.partition(id, index).ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id }))?;
             initial_epoch.get_or_insert(partition.state.leader_epoch);
             if partition.state.leader.is_some() {
-                return Ok(partition.unclean_leader_epoch > initial_epoch);
+                let had_unclean_election = partition.unclean_leader_epoch > initial_epoch;
+                return Ok(had_unclean_election);
             }
             let partitions = [(id, index)];
             let collection = self.collect_logs(&image, &partitions);
@@ -91,20 +106,8 @@ impl Elections {
         loop {
             let version = self.topics.version();
             let image = self.publisher.image();
-            let mut offline = Vec::new();
-            let mut reports = Vec::new();
-            let mut has_losses = false;
-            for topic in image.topics() {
-                for (index, partition) in (0..).zip(&topic.partitions) {
-                    if needs_comparison(topic, partition) {
-                        offline.push((topic.id, index));
-                    }
-                    has_losses |= topic.unacknowledged_loss(index).is_some();
-                    if let Some(report) = self.unreported_loss(topic, index) {
-                        reports.push(report);
-                    }
-                }
-            }
+            let Round { offline, reports, has_losses } = self.plan_round(&image);
+
             // Failed requests are repeated in the next round.
             let deadline = self.connection.request_deadline();
             for chunk in reports.chunks(MAX_CONCURRENT_REPORTS) {
@@ -118,15 +121,31 @@ impl Elections {
                 self.run_elections(&image, &offline).await;
             }
 
-            // A node that becomes active changes the metadata, but not the topics.
             let topics_changed = self.topics.changed().until_true(|| self.topics.version() != version);
-            let nodes_changed = self.publisher.changed().until(|| {
-                let has_changed = !offline.is_empty() && self.publisher.image().version() != image.version();
-                has_changed.then_some(())
-            });
+            // An offline partition may be waiting for a node. Its return changes the image, but not the topics.
+            let may_have_new_candidates = || !offline.is_empty() && self.publisher.image().version() != image.version();
+            let nodes_changed = self.publisher.changed().until_true(may_have_new_candidates);
             let wait = if has_losses || !offline.is_empty() { CHECK_INTERVAL } else { Duration::MAX };
             executor.timeout_at(executor.now().after(wait), race(topics_changed, nodes_changed)).await;
         }
+    }
+
+    fn plan_round(&self, image: &MetadataImage) -> Round {
+        let mut offline = Vec::new();
+        let mut reports = Vec::new();
+        let mut has_losses = false;
+        for topic in image.topics() {
+            for (index, partition) in (0..).zip(&topic.partitions) {
+                if needs_comparison(topic, partition) {
+                    offline.push((topic.id, index));
+                }
+                has_losses |= topic.unacknowledged_loss(index).is_some();
+                if let Some(report) = self.unreported_loss(topic, index) {
+                    reports.push(report);
+                }
+            }
+        }
+        Round { offline, reports, has_losses }
     }
 
     /// Asks the controller to elect leaders for those of the `offline` partitions whose logs allow it.
@@ -137,7 +156,8 @@ impl Elections {
                 continue;
             }
             let request = ElectByLogsRequest { logs, accepts_loss: false };
-            if self.connection.call(&request, self.connection.request_deadline()).await.is_err() {
+            let result = self.connection.call(&request, self.connection.request_deadline()).await;
+            if result.is_err() {
                 return;
             }
         }
@@ -248,7 +268,8 @@ impl Elections {
             first_offset = *epoch_start;
             end_offset = None;
         }
-        if known.including(first_offset, end_offset) == known {
+        let is_reported = known.including(first_offset, end_offset) == known;
+        if is_reported {
             return None;
         }
         Some(ReportLossRequest { topic_id: topic.id, partition: index, epoch, first_offset, end_offset })

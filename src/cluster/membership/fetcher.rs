@@ -3,6 +3,10 @@
 //! An *observer*, a node outside the metadata quorum, has no other source of metadata and stores none. Voters and
 //! learners (members of the quorum that do not vote yet) fetch too, so that they stay up to date while their own
 //! metadata log is catching up or has failed.
+//!
+//! The node must never apply metadata from the wrong log, which could delete its replicas. The controller's log was
+//! *replaced* if it has another id, for example after a new format. It was *rolled back* if it lacks changes that this
+//! node has seen, for example after a restore from a backup.
 
 use std::sync::Arc;
 
@@ -39,6 +43,7 @@ impl MetadataFetcher {
         let executor = self.connection.executor();
         let locator = self.connection.locator();
         loop {
+            // Pause while this node is the active controller.
             locator.until(&|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
             let controller = locator.controller();
             let Err(error) = self.fetch(controller).await else { continue };
@@ -53,9 +58,11 @@ impl MetadataFetcher {
         }
     }
 
+    /// Sends one fetch, and adds the entries or the snapshot in its response to the feed.
     async fn fetch(&self, controller: NodeId) -> Result<()> {
         let connection = &self.connection;
         let start = self.feed.end();
+        // Send the latest position that this node has ever seen, so that the controller can detect a rollback.
         let known = std::cmp::max_by_key(self.feed.image().position(), self.applied, |position| position.version);
         let request = FetchMetadataRequest {
             start: Some(start),

@@ -1,4 +1,8 @@
 //! Registers the node with the controller and keeps its session alive, like Kafka's `BrokerLifecycleManager`.
+//!
+//! A registration gives the node a *node epoch* (Kafka: broker epoch), which its heartbeats carry. The registration
+//! also describes the node's previous run, from which the controller decides whether the node's replicas may have lost
+//! data. If the controller no longer accepts the epoch, the node registers again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,7 +68,8 @@ impl Lifecycle {
             *self.node_epoch.lock() = Some(node_epoch);
             self.log_manager.log_dir().set_node_epoch(Some(node_epoch));
             self.send_heartbeats(node_epoch).await;
-            // The controller has replaced this registration, and the directory has been in use ever since.
+            // The controller no longer accepts this registration. The next one cannot claim a clean shutdown, because
+            // the node has kept running. A node epoch is also the metadata version of its registration.
             previous_run = PreviousRun { metadata_version: node_epoch, ..PreviousRun::default() };
             self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
         }
@@ -78,30 +83,11 @@ impl Lifecycle {
         Ok(())
     }
 
+    /// Sends the registration until the controller accepts or rejects it. Returns the new node epoch.
     async fn register(&self, metadata_log_id: Option<[u8; 16]>, previous_run: PreviousRun) -> Result<u64> {
         let config = self.connection.config();
         let executor = self.connection.executor();
-        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
-            self.registration.clone();
-        let listeners = match client_address {
-            Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
-            None => Vec::new(),
-        };
-        let request = BrokerRegistrationRequest {
-            broker_id: id,
-            cluster_id: config.id.clone(),
-            incarnation_id,
-            listeners,
-            rack,
-            log_dirs: vec![directory_id],
-            session_timeout,
-            client_only,
-            previous_broker_epoch: previous_run.clean_node_epoch,
-            may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
-            metadata_version: previous_run.metadata_version,
-            log_id: metadata_log_id,
-            ..Default::default()
-        };
+        let request = self.registration_request(metadata_log_id, previous_run);
         let mut duplicate_since = None;
         loop {
             self.connection.locator().until_safe_to_register().await;
@@ -113,8 +99,9 @@ impl Lifecycle {
                 // session timeouts, so that the old session can expire.
                 Err(error @ Error::Cluster(ClusterError::DuplicateNodeId { .. })) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
-                    // A pause can delay the response, which then says nothing about the present.
-                    if sent_at.since(since) > session_timeout.saturating_mul(2) {
+                    // Measure up to the request, because a pause of this process can delay the response until after the
+                    // old session has expired.
+                    if sent_at.since(since) > self.registration.session_timeout.saturating_mul(2) {
                         return Err(error);
                     }
                 }
@@ -123,6 +110,34 @@ impl Lifecycle {
                 Err(error) => return Err(error),
             }
             executor.sleep(config.retry_backoff).await;
+        }
+    }
+
+    fn registration_request(
+        &self,
+        metadata_log_id: Option<[u8; 16]>,
+        previous_run: PreviousRun,
+    ) -> BrokerRegistrationRequest {
+        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
+            self.registration.clone();
+        let listeners = match client_address {
+            Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
+            None => Vec::new(),
+        };
+        BrokerRegistrationRequest {
+            broker_id: id,
+            cluster_id: self.connection.config().id.clone(),
+            incarnation_id,
+            listeners,
+            rack,
+            log_dirs: vec![directory_id],
+            session_timeout,
+            client_only,
+            previous_broker_epoch: previous_run.clean_node_epoch,
+            may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
+            metadata_version: previous_run.metadata_version,
+            log_id: metadata_log_id,
+            ..Default::default()
         }
     }
 
@@ -144,7 +159,7 @@ impl Lifecycle {
             }
             let sent_at = executor.now();
             let version = self.publisher.ready_version();
-            let next = sent_at.after(config.heartbeat_interval);
+            let next_heartbeat = sent_at.after(config.heartbeat_interval);
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
@@ -160,16 +175,19 @@ impl Lifecycle {
             was_reachable = result.is_ok();
             // The controller must learn at once that the disk has failed or recovered.
             let disk_changed = self.disk.changed().until_true(|| self.wants_fence() != wanted_fence);
-            if matches!(result, Ok(true)) {
-                // The node is fenced. Send the next heartbeat as soon as it has applied more metadata, so that the
-                // controller can unfence it sooner.
-                let progress = || (self.publisher.ready_version() != version).then_some(());
-                executor.timeout_at(next, race(self.publisher.changed().until(progress), disk_changed)).await;
+            let is_fenced = matches!(result, Ok(true));
+            if is_fenced {
+                // Send the next heartbeat as soon as the node has applied more metadata, so that the controller can
+                // unfence it sooner.
+                let metadata_applied =
+                    self.publisher.changed().until_true(|| self.publisher.ready_version() != version);
+                executor.timeout_at(next_heartbeat, race(metadata_applied, disk_changed)).await;
             } else {
                 // Send the next heartbeat early if the controller changes, so that the new controller learns at once
                 // that this node is alive.
                 let locator = self.connection.locator();
-                executor.timeout_at(next, race(locator.until_replaced(locator.controller()), disk_changed)).await;
+                let controller_changed = locator.until_replaced(locator.controller());
+                executor.timeout_at(next_heartbeat, race(controller_changed, disk_changed)).await;
             }
         }
     }

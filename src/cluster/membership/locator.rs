@@ -2,6 +2,13 @@
 //!
 //! Every response to a metadata fetch describes the quorum. If those responses stop for an election timeout, or the
 //! controller reports that it has stepped down, the node asks other nodes until it has found the new one.
+//!
+//! A voter that was formatted again, or restored from an old copy, can claim to be the controller of a quorum of its
+//! own. Two checks keep this node from following such a voter:
+//!
+//! - A quorum is *unrelated*, and is ignored, if it has another metadata log and lacks some of the known voters.
+//! - A quorum is *confirmed* once its controller is known to have all the metadata that this node has seen. If a
+//!   controller lacks some of it, the search returns to the voters of the last confirmed quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -127,16 +134,17 @@ impl ControllerLocator {
         self.until(&|quorum| quorum.controller != controller).await;
     }
 
-    /// Waits until the active controller has been found, so that this node does not register with an unrelated quorum.
-    /// Returns at once if this node follows no metadata log yet, because no quorum is unrelated then. Also returns at
-    /// once if this node knows only one voter: there is no other voter to find, and a rejected registration reports the
-    /// reason. A quorum that lacks a voter that this node knows must be [confirmed](Self::confirm) first.
+    /// Waits until this node can register without the risk of joining the wrong quorum: the controller has been found,
+    /// and its quorum includes all the confirmed voters.
     pub(super) async fn until_safe_to_register(&self) {
+        // A node that follows no metadata log yet may join any quorum.
         if self.log_id().is_none() {
             return;
         }
         let is_safe = || {
             let state = self.state.lock();
+            // With one voter, there is no other controller to find. If that voter is the wrong one, it rejects the
+            // registration, which tells the application why.
             let has_controller = state.quorum.is_active || state.quorum.voters.len() == 1;
             has_controller && includes_voters(&state.quorum, &state.confirmed_voters)
         };
@@ -164,16 +172,22 @@ impl ControllerLocator {
         }
         let now = self.env.clock().monotonic();
         self.update(|state| {
-            let order = (quorum.epoch, quorum.high_watermark).cmp(&(state.quorum.epoch, state.quorum.high_watermark));
+            let reported_progress = (quorum.epoch, quorum.high_watermark);
+            let known_progress = (state.quorum.epoch, state.quorum.high_watermark);
             // After a session timeout without a controller, also accept a controller with a lower epoch. A lower epoch
             // can mean that the metadata log was replaced, which this node can detect only by fetching from that
             // controller.
             let accepts_lower_epoch =
                 !state.quorum.is_active && now.since(state.last_contact) > self.config.session_timeout;
-            if quorum.is_active && (order.is_ge() || accepts_lower_epoch) {
+            if quorum.is_active && (reported_progress >= known_progress || accepts_lower_epoch) {
                 state.quorum = quorum;
                 state.last_contact = now;
-            } else if quorum.epoch > state.quorum.epoch || (order.is_gt() && !state.quorum.is_active) {
+                return;
+            }
+            // A description from another node can at least show where to look for the controller.
+            let has_later_epoch = quorum.epoch > state.quorum.epoch;
+            let helps_search = !state.quorum.is_active && reported_progress > known_progress;
+            if has_later_epoch || helps_search {
                 state.quorum = quorum;
             }
         });
@@ -259,19 +273,21 @@ impl ControllerLocator {
         let quorum = self.quorum();
         let node = self.env.node_id().to_string();
         let labels = [node.as_str()];
-        let lag = quorum
-            .voters
-            .iter()
-            .map(|voter| quorum.high_watermark.0.saturating_sub(voter.end_index.unwrap_or_default().0));
+        let mut max_lag = 0;
+        for voter in &quorum.voters {
+            let end_index = voter.end_index.unwrap_or_default();
+            max_lag = max_lag.max(quorum.high_watermark.0.saturating_sub(end_index.0));
+        }
         metrics::QUORUM_LEADER.set(&labels, if quorum.is_active { quorum.controller.0.into() } else { -1.0 });
         metrics::QUORUM_EPOCH.set(&labels, quorum.epoch.0.into());
         metrics::QUORUM_VOTERS.set(&labels, metrics::to_f64(quorum.voters.len() as u64));
-        metrics::QUORUM_MAX_LAG.set(&labels, metrics::to_f64(lag.max().unwrap_or(0)));
+        metrics::QUORUM_MAX_LAG.set(&labels, metrics::to_f64(max_lag));
     }
 
     /// Searches for the controller whenever it is not known to be active.
     pub(super) async fn run(&self, executor: &Executor, router: &Router) {
         loop {
+            // Search until a controller is active, and then watch it until it is not.
             race(self.until(&|quorum| quorum.is_active), self.search(executor, router)).await;
             race(self.until(&|quorum| !quorum.is_active), self.detect_silence(executor)).await;
         }
@@ -343,6 +359,7 @@ impl ControllerLocator {
                 nodes.push(node);
             }
         }
+        // Each round takes the next few nodes, wrapping around at the end.
         let first = round.wrapping_mul(OTHER_NODES_PER_ROUND) % nodes.len().max(1);
         let count = nodes.len().min(OTHER_NODES_PER_ROUND);
         let mut selected = Vec::with_capacity(count);

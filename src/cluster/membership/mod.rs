@@ -8,6 +8,10 @@
 //!                                                     Lifecycle ─► registration and heartbeats
 //! ```
 //!
+//! [`ClusterMember`] starts these parts, and is the rest of the node's only way to reach the controller. An *image* is
+//! the cluster's metadata at one version. The *node epoch* is Kafka's broker epoch, and an *active* node is an unfenced
+//! one.
+//!
 //! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
 //! does not matter, and all nodes share one code path.
 
@@ -209,6 +213,8 @@ impl ClusterMember {
     async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory) {
         let executor = self.scheduler.executor();
         let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
+        // Like the fetcher and the lifecycle, this future completes only with an error that excludes the node from the
+        // cluster.
         let publish = async {
             let image = self.publisher.first_image().await;
             if let Err(error) = directory.check_metadata(self.env.directory(), &image) {
@@ -216,9 +222,11 @@ impl ClusterMember {
             }
             drop(image);
             let _publisher_task = executor.spawn(Arc::clone(&self.publisher).run());
+            // The controller adds only an active node to the quorum.
             if self.wait_for_active_nodes(1, MonotonicTime(u64::MAX)).await.is_ok() {
                 voter_changes::replace_lost_identity(&self.env, &self.connection, self.service.host()).await;
             }
+            // Keep `_publisher_task` alive, because dropping it would cancel the task.
             pending().await
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
@@ -291,7 +299,7 @@ impl ClusterMember {
         let is_known = || {
             self.publisher.image().has_ever_registered(node)
                 || self.connection.config().voters.contains(&node)
-                || voter_changes::identities(&self.quorum(), node).count() > 0
+                || voter_changes::is_member(&self.quorum(), node)
         };
         if is_known() {
             return Ok(());
@@ -307,6 +315,7 @@ impl ClusterMember {
         }))
     }
 
+    /// Waits until this node is ready to send administrative requests.
     async fn wait_until_active(&self, deadline: MonotonicTime) -> Result<()> {
         // A node with a failed disk stays fenced, but can still send requests for its application.
         if self.disk.has_failed() && self.publisher.image().is_cluster() {
@@ -322,6 +331,7 @@ impl ClusterMember {
         result.map_err(|_| Error::Cluster(ClusterError::WaitTimedOut { condition: self.describe_missing_nodes(count) }))
     }
 
+    /// Returns the text that follows "timed out waiting for" in the error of [`Self::wait_for_nodes`].
     fn describe_missing_nodes(&self, count: usize) -> String {
         let image = self.publisher.image();
         let node_id = self.env.node_id();
@@ -359,6 +369,7 @@ impl ClusterMember {
         Ok(self.publisher.image())
     }
 
+    /// Waits until this node is active, and at least `count` nodes are active in total.
     async fn wait_for_active_nodes(&self, count: usize, deadline: MonotonicTime) -> Result<()> {
         let is_ready = |image: &MetadataImage| {
             image.active_node_epoch(self.env.node_id()).is_some()
@@ -441,7 +452,8 @@ impl Membership for ClusterMember {
             return;
         }
         let leave = shutdown::hand_over(self.env.node_id(), &self.connection, &self.lifecycle, &self.service);
-        if let Err(error) | Ok(Err(error)) = self.scheduler.block_on(leave) {
+        let result = self.scheduler.block_on(leave).flatten();
+        if let Err(error) = result {
             trace::info(self.env.directory(), || format!("shutting down without a complete handover: {error}"));
         }
     }

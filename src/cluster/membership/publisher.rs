@@ -4,6 +4,9 @@
 //! clients and coordinators see. Nothing happens until an image contains this node's registration: an earlier image
 //! could name the node as a leader although the node has lost data. Such an image could also lack newer topics, whose
 //! directories would then be removed.
+//!
+//! An *image* is the cluster's metadata at one version. If a round finds replicas that are offline or have lost data,
+//! it *reports* them to the controller. The next round applies the image in which the controller has recorded that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,9 +33,11 @@ pub(super) struct MetadataPublisher {
     connection: Arc<ControllerConnection>,
     feed: Arc<MetadataFeed>,
     cache: Arc<MetadataCache>,
+    /// The random id of this run of the node, which distinguishes its registration from earlier ones.
     incarnation_id: [u8; 16],
     /// Serializes changes to the log directory with maintenance and shutdown.
     loader: Mutex<ReplicaLoader>,
+    /// The version of the latest image that was applied completely.
     applied_version: AtomicU64,
     ready_version: AtomicU64,
     stored_version: AtomicU64,
@@ -157,18 +162,24 @@ impl MetadataPublisher {
             let publisher = Arc::clone(&self);
             let already_recorded = std::mem::take(&mut recorded);
             let remaining = executor.run_blocking(move || publisher.apply(&image, &already_recorded)).await;
+
+            let mut version_with_reports = None;
             if !remaining.reports.is_empty()
                 && let Some(node_epoch) = node_epoch
-                && let Ok(version) = self.report(node_epoch, &remaining.reports).await
             {
-                self.committed(version).await;
+                // If the request fails, a later round sends the reports again.
+                version_with_reports = self.report(node_epoch, &remaining.reports).await.ok();
+            }
+            if let Some(version) = version_with_reports {
+                self.until_committed(version).await;
                 recorded = remaining.reports;
             } else {
+                // Wait for the next image. New voters also need a round, which stores them in `node.taffrail`.
                 let wait = if remaining.needs_retry { RETRY_INTERVAL } else { Duration::MAX };
-                let has_other_voters =
+                let has_different_voters =
                     |quorum: &QuorumState| quorum.voters.iter().map(|voter| &voter.node_id).ne(&voters);
-                let voters_changed = self.connection.locator().until(&has_other_voters);
-                let changed = race(self.committed(version.saturating_add(1)), voters_changed);
+                let voters_changed = self.connection.locator().until(&has_different_voters);
+                let changed = race(self.until_committed(version.saturating_add(1)), voters_changed);
                 executor.timeout_at(executor.now().after(wait), changed).await;
             }
             yield_now().await;
@@ -176,7 +187,7 @@ impl MetadataPublisher {
     }
 
     /// Waits until the feed has an image with at least this version.
-    async fn committed(&self, version: u64) {
+    async fn until_committed(&self, version: u64) {
         self.feed.changed().until_true(|| self.feed.image().version() >= version).await;
     }
 

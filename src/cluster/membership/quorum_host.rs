@@ -1,5 +1,11 @@
 //! Runs the [`QuorumController`] of a voter or learner, and connects it to the other members of the metadata quorum. A
 //! *learner* replicates the metadata log, but does not vote yet.
+//!
+//! Commands and the messages of other members are queued as *inputs*. One task repeats these steps, called a *round*:
+//!
+//! 1. Wait for an input or for the controller's next timer.
+//! 2. Pass all queued inputs to the controller, which writes the metadata log and so may block.
+//! 3. Publish the resulting state of the quorum, send the outgoing messages, and wake the waiting callers.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,8 +37,7 @@ const MAX_QUEUED_INPUTS: usize = 4096;
 /// The pause before the metadata log is reloaded after a storage error.
 const RECOVERY_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Queues inputs for the controller, which processes them on the executor's blocking pool. Each *round* processes all
-/// queued inputs. Nothing runs until the node has a metadata log.
+/// Runs the rounds of this node's controller. Nothing runs until the node has a metadata log.
 pub(crate) struct QuorumHost {
     env: Arc<Environment>,
     connection: Arc<ControllerConnection>,
@@ -136,6 +141,8 @@ impl QuorumHost {
         let QuorumState { epoch, voters, .. } = self.leadership()?;
         let confirmation_count = &AtomicUsize::new(0);
         let confirmation_received = &Notify::default();
+        // A voter confirms the leadership if it has seen no later epoch, and still has the metadata log with which it
+        // joined the quorum.
         let ask = |&QuorumReplica { node_id, directory_id, .. }| async move {
             let timeout = self.connection.config().request_timeout;
             let result = self.connection.call_node(node_id, &FindControllerRequest::default(), timeout).await;
@@ -222,6 +229,7 @@ impl QuorumHost {
         self.connection.executor().spawn_control(Arc::clone(self).run(controller)).detach();
     }
 
+    /// Runs rounds until the metadata log turns out to be unusable.
     async fn run(self: Arc<Self>, mut controller: Box<QuorumController>) {
         let executor = self.connection.executor();
         loop {
@@ -235,6 +243,7 @@ impl QuorumHost {
                 let has_input = self.input_queued.until_true(|| !self.inputs.lock().is_empty());
                 executor.timeout_at(controller.deadline().unwrap_or(MonotonicTime(u64::MAX)), has_input).await;
             }
+            // The controller moves to the blocking pool for the round, and comes back as the round's result.
             let host = Arc::clone(&self);
             let round = move || {
                 host.run_round(&mut controller);
@@ -245,6 +254,7 @@ impl QuorumHost {
             if let Some(finished) = executor.timeout_at(deadline, round.as_mut()).await {
                 controller = finished;
             } else {
+                // The disk has blocked the round for a whole election timeout.
                 self.withdraw_leadership();
                 controller = round.await;
                 self.publish_state(&mut controller);
@@ -267,7 +277,7 @@ impl QuorumHost {
     }
 
     /// Stops claiming to be the active controller while a round waits for the disk. The other voters elect a successor
-    /// meanwhile, which the nodes that are not voters would otherwise never look for.
+    /// meanwhile. Nodes outside the quorum look for that successor only once this node stops serving their fetches.
     fn withdraw_leadership(&self) {
         if self.is_replaceable_leader() {
             self.state.lock().leadership = None;
@@ -313,6 +323,7 @@ impl QuorumHost {
         self.round_finished.notify();
     }
 
+    /// Copies the controller's status to `self.state` and to the locator, where other tasks can read it.
     fn publish_state(&self, controller: &mut QuorumController) {
         let status = controller.check_status();
         let log_id = controller.image().log_id();

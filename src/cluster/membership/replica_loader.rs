@@ -1,5 +1,10 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
+//! The `MetadataPublisher` calls [`ReplicaLoader`] with each new *image*, which is the cluster's metadata at one
+//! version. Clients find a partition's leader and its local replica in the partition's *route*. A *stray* is the
+//! directory of a replica that this node should no longer have. `node.taffrail` is the file that stores the
+//! [`NodeState`].
+//!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. The
 //! replica is *released* for use once it is open and the controller has removed it from both the ISR and the eligible
 //! leader replicas.
@@ -82,9 +87,12 @@ impl ReplicaLoader {
     pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         self.has_stale_config |= self.has_stale_position;
-        if self.state.log_id.is_some() && !self.remove_earlier_copies(image) {
-            self.has_stale_position = true;
-            return Ok(());
+        if self.state.log_id.is_some() {
+            let are_copies_removed = self.remove_earlier_copies(image);
+            if !are_copies_removed {
+                self.has_stale_position = true;
+                return Ok(());
+            }
         }
         let result = self.state.update(self.log_manager.log_dir(), |state| {
             if state.log_id.is_none() {
@@ -97,7 +105,8 @@ impl ReplicaLoader {
         if self.state.log_id.is_none() {
             return result;
         }
-        self.has_stale_position = !self.succeeded("record the metadata version", result);
+        self.has_stale_position = result.is_err();
+        self.report_if_failed("record the metadata version", result);
         Ok(())
     }
 
@@ -141,6 +150,8 @@ impl ReplicaLoader {
         self.acknowledge(node_epoch, recorded);
         self.remove_deleted(image);
         self.close_replicas_without_files();
+
+        // Open and configure the replicas of the changed topics.
         let previous = cache.image();
         let current = self.log_manager.topics().snapshot();
         let reconfigure_all = std::mem::take(&mut self.has_stale_config);
@@ -159,6 +170,8 @@ impl ReplicaLoader {
         }
         self.clear_reported_losses();
         self.log_manager.set_needs_recovery(!self.withheld.is_empty());
+
+        // Give the replicas their roles before clients can see the new routes.
         self.replicas.apply_image(image, node_epoch);
         cache.publish(sync::Arc::clone(image));
         if !updated.is_empty() {
@@ -169,10 +182,12 @@ impl ReplicaLoader {
             self.log_manager.topics().publish(topics);
         }
         report_changes(&self.env, &previous, image);
+
         // Deleting files can be slow, so do it after publishing the new leaders to clients.
         self.close_unassigned(image);
         self.remove_strays(image);
-        if previous.version() == 0 {
+        let is_first_image = previous.version() == 0;
+        if is_first_image {
             self.log_manager.metrics().report_recoveries();
         }
     }
@@ -309,7 +324,8 @@ impl ReplicaLoader {
                 let Some(topic) = image.topic_by_id(id) else { return true };
                 topic.name == name.topic && self.is_unassigned(image, (id, name.partition))
             });
-            self.has_strays = !self.succeeded("delete a replica", result);
+            self.has_strays = result.is_err();
+            self.report_if_failed("delete a replica", result);
         }
     }
 
@@ -327,6 +343,34 @@ impl ReplicaLoader {
 
     /// Opens the replicas that are assigned to this node but not open, and adds them to `withheld`.
     fn open_assigned(&mut self, topics: &[&TopicImage], current: &Topics) {
+        let mut requests = self.find_unopened(topics, current);
+        // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
+        let mut suspect = SortedSet::new();
+        for request in &requests {
+            if self.log_manager.is_suspect(request) {
+                suspect.insert(request.id());
+            }
+        }
+        let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
+        if let Err(error) = result {
+            self.env.background_errors().report("record lost replicas", &error);
+            // The suspect replicas stay closed until their loss can be stored.
+            requests.retain(|request| !suspect.contains(&request.id()));
+            for id in suspect {
+                self.set_offline(id);
+            }
+        }
+        for (request, result) in requests.iter().zip(self.log_manager.open_replicas(&requests)) {
+            let result = result.and_then(|opened| self.withhold_opened(request, opened));
+            if let Err(error) = result {
+                self.env.background_errors().report(&format!("open {}", request.name()), &error);
+                self.set_offline(request.id());
+            }
+        }
+    }
+
+    /// Returns the replicas of `topics` that are assigned to this node but not open.
+    fn find_unopened<'a>(&self, topics: &[&'a TopicImage], current: &Topics) -> Vec<PartitionToOpen<'a>> {
         let mut requests = Vec::new();
         for &metadata in topics {
             let existing = current.get(metadata.name.as_str());
@@ -342,32 +386,13 @@ impl ReplicaLoader {
                 }
             }
         }
-        // Opening a replica recreates its missing files, which hides that it lost data. Persist the loss first.
-        let mut suspect = SortedSet::new();
-        for request in &requests {
-            if self.log_manager.is_suspect(request) {
-                suspect.insert(request.id());
-            }
-        }
-        let result = self.state.update(self.log_manager.log_dir(), |state| state.incomplete.extend(&suspect));
-        if !self.succeeded("record lost replicas", result) {
-            requests.retain(|request| !suspect.contains(&request.id()));
-            for id in suspect {
-                self.set_offline(id);
-            }
-        }
-        for (request, result) in requests.iter().zip(self.log_manager.open_replicas(&requests)) {
-            let result = result.and_then(|opened| self.withhold_opened(request, opened));
-            if let Err(error) = result {
-                self.env.background_errors().report(&format!("open {}", request.name()), &error);
-                self.set_offline(request.id());
-            }
-        }
+        requests
     }
 
     /// Checks a replica that was just opened for lost data, and adds it to `withheld`.
     fn withhold_opened(&mut self, request: &PartitionToOpen<'_>, opened: Partition) -> Result<()> {
         let is_incomplete = self.check_for_loss(request, &opened)?;
+        // A replica that is already withheld was offline, so the controller must learn that it is back.
         let needs_report = is_incomplete || self.withheld.contains_key(&request.id());
         self.withheld.insert(request.id(), Withheld { opened: Some(opened), needs_report });
         Ok(())
@@ -395,12 +420,16 @@ impl ReplicaLoader {
             })?;
         }
         let is_incomplete = self.state.incomplete.contains(&request.id());
-        if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && self.has_complete_replica(request))
-        {
+
+        let can_fetch_again = self.has_complete_replica(request);
+        let is_replicated = request.metadata.replication_factor() > 1;
+        if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && can_fetch_again) {
+            // The leader may have compacted away the tombstones that this replica lost, so copy the whole log again.
             partition.discard_log()?;
-        } else if has_lost_end && partition.stats().bytes == 0 && request.metadata.replication_factor() > 1 {
+        } else if has_lost_end && partition.stats().bytes == 0 && is_replicated {
+            // No record is left. Start at offset zero, so that the log does not appear to be up to date.
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
-        } else if is_incomplete && self.has_complete_replica(request) {
+        } else if is_incomplete && can_fetch_again {
             // Recovery leaves gaps in place of lost and corrupt segments. Truncate the log so that this replica fetches
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
@@ -444,6 +473,8 @@ impl ReplicaLoader {
             if released.is_some() || !has_same_state {
                 is_changed = true;
             }
+            // The replicas of a new topic were just opened with the current configuration. A withheld replica of an
+            // existing topic may have missed a change.
             let needs_config = existing.is_some() && (reconfigure || has_new_config || released.is_some());
             let replica = match released {
                 Some(replica) => Some(replica),
@@ -451,7 +482,8 @@ impl ReplicaLoader {
             };
             if needs_config && let Some(replica) = &replica {
                 let result = replica.partition().apply_config(self.log_manager.partition_config(metadata));
-                if !self.succeeded("reconfigure a partition", result) {
+                if let Err(error) = result {
+                    self.env.background_errors().report("reconfigure a partition", &error);
                     self.has_stale_config = true;
                 }
             }
@@ -484,17 +516,13 @@ impl ReplicaLoader {
             state.may_have_lost_data = false;
             state.incomplete.retain(|id| self.withheld.contains_key(id));
         });
-        self.succeeded("save the node's state", result);
+        self.report_if_failed("save the node's state", result);
     }
 
-    /// Returns `true` on success, and reports a failure.
-    fn succeeded(&self, action: &str, result: Result<()>) -> bool {
-        match result {
-            Ok(()) => true,
-            Err(error) => {
-                self.env.background_errors().report(action, &error);
-                false
-            }
+    /// Adds a failure to the log's background errors.
+    fn report_if_failed(&self, action: &str, result: Result<()>) {
+        if let Err(error) = result {
+            self.env.background_errors().report(action, &error);
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Serves the requests for the active controller. On any other node, they fail with `ProtocolError::NotController`.
+//!
+//! The RPC handlers call [`ControllerService`], which passes commands to the [`QuorumHost`] and reads committed entries
+//! from the [`MetadataFeed`]. An *observer* here is any other node that fetches those entries.
 
 use std::sync::Arc;
 
@@ -64,7 +67,7 @@ impl ControllerService {
     /// Submits a command, and returns its reply once the command is committed.
     pub(crate) async fn execute(&self, command: Command) -> Result<Reply> {
         if let Command::UnregisterNode { node } = command
-            && voter_changes::identities(&self.host.leadership()?, node).count() > 0
+            && voter_changes::is_member(&self.host.leadership()?, node)
         {
             let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
             return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
@@ -76,6 +79,7 @@ impl ControllerService {
     }
 
     pub(crate) async fn change_voters(&self, request: ChangeVotersRequest) -> Result<ChangeVotersResponse> {
+        // Fail early unless this node is the active controller.
         self.host.leadership()?;
         let result = voter_changes::handle(&self.connection, &self.host, &self.image(), request).await;
         self.confirmed(result).await
@@ -114,12 +118,18 @@ impl ControllerService {
             self.observers.lock().insert(from, start);
             self.observer_fetched.notify();
         }
+
+        // Wait until the entry at `start` is committed.
         let available_start = || start.filter(|start| *start < self.feed.end());
         let has_entries = self.feed.changed().until_true(|| available_start().is_some());
         let deadline = executor.now().after(max_wait);
         executor.timeout_at(deadline, race(has_entries, locator.until_replaced(self.node_id))).await;
 
-        let start = available_start();
+        Ok(self.read_metadata(available_start()))
+    }
+
+    /// Builds the response to a fetch. `start` is the first entry to return, or `None` if there is nothing to return.
+    fn read_metadata(&self, start: Option<Offset>) -> FetchMetadataResponse {
         let mut entries = Vec::new();
         if let Some(start) = start {
             for entry in self.feed.read(start, MAX_RESPONSE_BYTES) {
@@ -127,19 +137,20 @@ impl ControllerService {
             }
         }
         let image = self.feed.image();
-        let quorum = locator.quorum();
+        let quorum = self.connection.locator().quorum();
         let snapshot_id = match start {
+            // The feed has discarded the entry at `start`, or that entry is too large for a response.
             Some(start) if entries.is_empty() => self.prepare_snapshot(start),
             _ => None,
         };
-        Ok(FetchMetadataResponse {
+        FetchMetadataResponse {
             log_id: image.log_id().unwrap_or_default(),
             metadata_version: image.version(),
             is_rolled_back: false,
             quorum: Some(quorum),
             snapshot_id,
             entries,
-        })
+        }
     }
 
     /// Returns the latest committed image.

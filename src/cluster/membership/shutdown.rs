@@ -31,12 +31,14 @@ pub(super) async fn hand_over(
 
     // This node is still running, so it counts towards the majority even after it has announced its shutdown.
     let majority_lost = async {
-        let lacks_majority = || (!has_majority(&service.image(), &voters, Some(node_id))).then_some(());
-        service.metadata_changed().until(lacks_majority).await;
+        let lacks_majority = || !has_majority(&service.image(), &voters, Some(node_id));
+        service.metadata_changed().until_true(lacks_majority).await;
         Err(Error::Cluster(ClusterError::QuorumUnavailable))
     };
     race(lifecycle.shut_down(deadline), majority_lost).await?;
-    if service.host().leadership().is_err() {
+
+    let is_controller = service.host().leadership().is_ok();
+    if !is_controller {
         return Ok(());
     }
     // If no successor can be elected, only give the other nodes time to fetch the new partition leaders.
@@ -44,7 +46,9 @@ pub(super) async fn hand_over(
         service.wait_for_observers(deadline).await;
         return Ok(());
     }
-    service.wait_for_observers(deadline.min(executor.now().after(timeout / 4))).await;
+    // Let the other nodes fetch the new partition leaders first, but keep most of the time for the election.
+    let fetch_deadline = deadline.min(executor.now().after(timeout / 4));
+    service.wait_for_observers(fetch_deadline).await;
     service.host().resign()?;
     executor.timeout_at(deadline, locator.until_replaced(node_id)).await.ok_or(Error::TimedOut)?;
     // Stay until the successor is active. Until then, this node can tell other nodes which voter has succeeded it.

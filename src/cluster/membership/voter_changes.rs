@@ -2,6 +2,12 @@
 //!
 //! The caller repeats its request until the controller reports that the change is complete, so a change continues
 //! after a failover. To add a node, the controller first asks it to create a metadata log and return its identity.
+//!
+//! A member's *identity* is its node id together with the directory id of its metadata log. A node that has lost that
+//! log gets a new identity, and is listed twice for a while: as a voter with the old identity, and as a learner (a
+//! member that does not vote yet) with the new one.
+//!
+//! [`request`] runs on the caller's node, and [`handle`] on the active controller.
 
 use super::connection::{ControllerConnection, is_unavailable};
 use super::quorum_host::QuorumHost;
@@ -44,7 +50,7 @@ pub(super) async fn replace_lost_identity(env: &Environment, connection: &Contro
     let node_id = env.node_id();
     let is_lost = |quorum: &QuorumState| {
         let is_current = |member| host.directory_id().is_some_and(|id| has_directory(member, id));
-        quorum.is_active && identities(quorum, node_id).count() > 0 && !identities(quorum, node_id).any(is_current)
+        quorum.is_active && is_member(quorum, node_id) && !identities(quorum, node_id).any(is_current)
     };
     loop {
         connection.locator().until(&is_lost).await;
@@ -66,10 +72,9 @@ pub(super) async fn handle(
 ) -> Result<ChangeVotersResponse> {
     let quorum = host.leadership()?;
     // A node that is down cannot be asked for its directory id. If it is already a voter, treat it as added.
-    if !is_removal
-        && image.active_node_epoch(node_id).is_none()
-        && quorum.voters.iter().any(|voter| voter.node_id == node_id)
-    {
+    let is_down = image.active_node_epoch(node_id).is_none();
+    let is_voter = quorum.voters.iter().any(|voter| voter.node_id == node_id);
+    if !is_removal && is_down && is_voter {
         return Ok(ChangeVotersResponse { is_complete: true, quorum });
     }
     let change = if is_removal {
@@ -79,8 +84,8 @@ pub(super) async fn handle(
         VoterChange::Add(invite(connection, image, node_id).await?)
     };
     let is_complete = |quorum: &QuorumState| {
-        let is_member = identities(quorum, node_id).count() > 0;
-        if !is_member {
+        if !is_member(quorum, node_id) {
+            // With `only_if_member`, a node that has been removed meanwhile must not be added again.
             return is_removal || only_if_member;
         }
         match change {
@@ -107,6 +112,7 @@ async fn check_remaining_voters(
     removed: NodeId,
 ) -> Result<()> {
     let remaining: Vec<_> = quorum.voters.iter().filter(|voter| voter.node_id != removed).collect();
+    // The quorum itself refuses to remove the last voter, and removing a node that is not a voter is always safe.
     if remaining.is_empty() || remaining.len() == quorum.voters.len() {
         return Ok(());
     }
@@ -123,7 +129,8 @@ async fn check_remaining_voters(
             silent.push(voter.node_id.0);
         }
     }
-    if 2 * silent.len() < remaining.len() {
+    let has_majority = 2 * silent.len() < remaining.len();
+    if has_majority {
         return Ok(());
     }
     let reason =
@@ -144,8 +151,13 @@ async fn invite(connection: &ControllerConnection, image: &MetadataImage, node_i
     }
 }
 
+/// Returns `true` if `node_id` is a voter or a learner.
+pub(super) fn is_member(quorum: &QuorumState, node_id: NodeId) -> bool {
+    identities(quorum, node_id).next().is_some()
+}
+
 /// Returns the voter and the learner with the id `node_id`, if they exist.
-pub(super) fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
+fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
     quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)
 }
 

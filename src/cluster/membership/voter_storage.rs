@@ -9,7 +9,7 @@
 //!   4  count of initial voters, or 0 if the node joined an existing quorum; for each: 4 node id
 //! ```
 //!
-//! A node that created a cluster on its own has no such file, and uses the id of the log directory.
+//! A node that created a cluster on its own, its only *founder*, has no such file. It uses the id of the log directory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -145,6 +145,7 @@ impl VoterStorage {
         if let Some(identity) = identity {
             return self.start(log, identity).map(Some);
         }
+        // Without `voter.taffrail`, this node is either the only founder or has lost the file. The log shows which.
         let identity = VoterIdentity { directory_id: log_directory_id, initial_voters: vec![self.node_id] };
         let voter = self.start(log, identity)?;
         let founder = ReplicaKey { node_id: self.node_id, directory_id: log_directory_id };
@@ -167,6 +168,7 @@ impl VoterStorage {
         self.start(log, identity)
     }
 
+    /// Creates the controller and the consensus protocol on an open metadata log.
     fn start(&mut self, log: MetadataLog, identity: VoterIdentity) -> Result<LocalVoter> {
         let VoterIdentity { directory_id, initial_voters } = identity;
         let node_id = self.node_id;

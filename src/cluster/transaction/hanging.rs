@@ -60,12 +60,13 @@ impl HangingTransactions {
                 None => Vec::new(),
             };
             if latest_unclean_epochs != state_topic_unclean_epochs {
+                // A coordinator may have forgotten any transaction that is open now, so list them all again.
                 state_topic_unclean_epochs = latest_unclean_epochs;
                 suspects.clear();
             }
             suspects = self.find_suspects(&image, !state_topic_unclean_epochs.is_empty(), suspects);
             if suspects.values().all(|suspects| suspects.transactions.is_empty()) {
-                self.topics.changed().until(|| (self.topics.version() != version).then_some(())).await;
+                self.topics.changed().until_true(|| self.topics.version() != version).await;
                 continue;
             }
             self.executor.sleep(CHECK_INTERVAL).await;
@@ -104,6 +105,7 @@ impl HangingTransactions {
                 if let Some(listed) = listed
                     && listed.leader_epoch == leader_epoch
                 {
+                    // A transaction that began after the first listing is not affected by the election.
                     transactions.retain(|open| listed.transactions.contains(open));
                 }
                 suspects.insert(id, Suspects { leader_epoch, transactions });
@@ -136,6 +138,7 @@ impl HangingTransactions {
         if !is_open() {
             return Ok(());
         }
+        // The marker has the next producer epoch, which fences any late batches of the transaction.
         let producer = ProducerIdentity { id: producer_id, epoch: ProducerEpoch(epoch.0.saturating_add(1)) };
         let mut marker =
             TxnMarkerEntry { producer, result, version: TransactionVersion::V2, coordinator_epoch: LeaderEpoch(0) };
@@ -178,11 +181,20 @@ impl HangingTransactions {
             })
         };
         let responses = join_all((0..state_topic.partition_count()).map(ask).collect()).await;
-        if responses.iter().flatten().any(|response| response.is_committed) {
-            return Ok(Some(TransactionResult::Committed));
+        // One coordinator's record of a commit is enough, even if others have not responded.
+        for response in &responses {
+            if let Ok(response) = response
+                && response.is_committed
+            {
+                return Ok(Some(TransactionResult::Committed));
+            }
         }
-        let responses = responses.into_iter().collect::<Result<Vec<_>>>()?;
-        if responses.iter().any(|response| response.is_pending) {
+        // An abort is safe only if every coordinator has responded, and none is still handling the transaction.
+        let mut is_pending = false;
+        for response in responses {
+            is_pending |= response?.is_pending;
+        }
+        if is_pending {
             return Ok(None);
         }
         Ok(Some(TransactionResult::Aborted))

@@ -50,7 +50,8 @@ impl MarkerChannel {
         Arc::new(Self { env, executor, topics, router, groups })
     }
 
-    /// Waits briefly until this node knows the partitions that another node's request adds, and fails if it does not.
+    /// Waits briefly until this node's metadata has all the partitions that `request` adds to a transaction. Fails if
+    /// one is still missing.
     ///
     /// A partition that is not in the metadata counts as deleted, and gets no marker. Once this node knows a partition,
     /// so does any later coordinator, because that coordinator's election comes later in the metadata log.
@@ -125,7 +126,7 @@ impl MarkerChannel {
             }
         };
         let has_new_leader = || self.destinations(partitions) != destinations;
-        let leader_changed = self.topics.changed().until(|| has_new_leader().then_some(()));
+        let leader_changed = self.topics.changed().until_true(has_new_leader);
         self.executor.timeout_at(deadline, race(all_responded, leader_changed)).await;
         // The requests were awaited in order, so later ones may have finished while an earlier one was pending.
         for request in &requests {
@@ -178,7 +179,11 @@ impl MarkerChannel {
         marker: TxnMarkerEntry,
         partitions: Vec<(TopicId, TopicPartition)>,
     ) -> MarkerResults {
-        let writes: Vec<_> = partitions.iter().map(|(id, name)| self.append(marker, *id, name)).collect();
+        // Append all markers before waiting for any, so that they are replicated concurrently.
+        let mut writes = Vec::with_capacity(partitions.len());
+        for (topic_id, name) in &partitions {
+            writes.push(self.append(marker, *topic_id, name));
+        }
         let mut results = Vec::new();
         for ((_, name), write) in partitions.into_iter().zip(writes) {
             let result = match write {

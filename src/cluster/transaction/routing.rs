@@ -1,4 +1,9 @@
 //! Routes transaction requests to their coordinator, on this node or another.
+//!
+//! The transaction coordinator is the same in a standalone log and in a cluster, and leaves the differences to a
+//! [`TransactionMode`]. This is the mode for clusters. As in Kafka, a transactional id is hashed to a partition of
+//! `__transaction_state`, whose leader is its coordinator. A [`TransactionContext`] holds the state of one such
+//! partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,6 +66,9 @@ impl ClusterTransactions {
         Self { env, executor, router, metadata, topics, markers }
     }
 
+    /// Sends `request` to the coordinator of the transactional id `id`. Retries until `deadline` if the coordinator
+    /// moves, or the previous transaction is still completing. Counts each attempt in `attempts`, from which the caller
+    /// can tell whether an earlier one may have taken effect.
     async fn call_with_retries(
         &self,
         coordinator: &Arc<TransactionCoordinator>,
@@ -77,7 +85,8 @@ impl ClusterTransactions {
         let mut attempt = |leader: Leader| {
             *attempts += 1;
             async move {
-                // A topic that this node no longer knows has been deleted, so return `Ok(Err(..))` to stop the retries.
+                // A topic that this node no longer knows has been deleted. `call_coordinator` may retry after an outer
+                // error, so return this one as the inner result, which is final.
                 if let Err(error) = request.check_partitions(&self.topics.snapshot()) {
                     return Ok(Err(error));
                 }
@@ -100,6 +109,7 @@ impl ClusterTransactions {
         }
     }
 
+    /// Translates `request` to Kafka's protocol, and sends it once to a coordinator on another node.
     async fn call_remote(
         &self,
         leader: &Leader,
@@ -235,7 +245,7 @@ impl TransactionMode for ClusterTransactions {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let completed = context.lock().completed().clone();
-            completed.until(|| if context.lock().is_prepared(id) { None } else { Some(()) }).await;
+            completed.until_true(|| !context.lock().is_prepared(id)).await;
         })
     }
 }

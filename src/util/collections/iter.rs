@@ -1,4 +1,6 @@
 //! The iterators of a sorted map, which visit its chunks in order.
+//!
+//! A map stores its entries in a list of short sorted vectors, called *chunks*.
 
 use std::{mem, slice, vec};
 

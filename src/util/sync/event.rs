@@ -3,16 +3,22 @@
 //! A *publisher* is a thread that changes the state, and a *waiter* is one that blocks on it. Without waiters, a
 //! notification costs one read-modify-write and one load.
 //!
+//! # Why no wake-up is lost
+//!
 //! A waiter increments `waiters`, increments `sequence`, and then checks the state. A publisher changes the state,
 //! increments `sequence`, and then checks `waiters`. The two increments of `sequence` are ordered, so the later thread
 //! sees the earlier thread's write and no wake-up is lost. Incrementing `sequence` is cheaper than a full memory fence,
 //! which would have the same effect.
+//!
+//! # Skipping notifications
 //!
 //! A publisher that changes the state under a lock can call [`Event::has_waiters`] under that lock, and skip the
 //! notification if there are no waiters. A waiter must then perform a *handshake*: after incrementing `waiters`, it
 //! acquires the publisher's lock once, and then checks the state. Either the publisher takes the lock later and sees
 //! the waiter, or it took the lock earlier and the waiter sees the change. The handshake uses `try_lock` with a short
 //! backoff, so the waiter's timeout is honoured even if the publisher holds the lock during slow I/O.
+//!
+//! # Waiting for several events
 //!
 //! To wait for several events, register one [`Signal`] with each, check the state, and wait on the signal. Each such
 //! registration is a *listener*, and costs the publisher as much as a waiter. A listener can have a *token*: a number
@@ -130,7 +136,9 @@ impl Signal {
 /// A condition variable for state that is published through atomics.
 #[derive(Debug)]
 pub(crate) struct Event {
+    /// The number of waiters and listeners.
     waiters: AtomicUsize,
+    /// Incremented only to order the memory accesses of waiters and publishers. Its value is never used.
     sequence: AtomicUsize,
     /// This is also the mutex for `changed`.
     listeners: Mutex<Vec<Listener>>,

@@ -106,15 +106,19 @@ impl GroupCommit {
                 self.changed.wait(&mut state);
                 continue;
             }
+
+            // This waiter leads the next sync.
             state.syncing = true;
             let sync_generation = self.generation();
             drop(state);
             let guard = PanicGuard { group_commit: self, generation: sync_generation };
             let result = sync();
+            // The sync did not panic, so the guard must not fail it.
             std::mem::forget(guard);
             state = self.state.lock();
             // A reset happened during the sync. Publish only the offsets that it left unchanged.
             if self.generation() != sync_generation {
+                // A reset takes the caller's lock before `state`, so take them in the same order.
                 drop(state);
                 let reset_guard = lock_resets();
                 state = self.state.lock();

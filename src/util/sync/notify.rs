@@ -100,6 +100,7 @@ impl Waiter<'_> {
             return Poll::Ready(value);
         }
         self.subscribe(waker);
+        // Check again, because a change from before the subscription wakes nobody.
         let Some(value) = check() else { return Poll::Pending };
         self.unsubscribe();
         Poll::Ready(value)

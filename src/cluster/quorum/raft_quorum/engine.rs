@@ -1,5 +1,8 @@
 //! Wraps the `raft` crate's `RawNode`: advances its timers, stores its log entries and keeps its members up to date.
 //!
+//! `Member` drives the [`Engine`]. A *voter set* is a log entry that lists the voters and learners. The `raft` crate
+//! calls an epoch a *term*, and counts entries from 1, so the Raft index of an entry is its [`Offset`] plus one.
+//!
 //! A voter set takes effect as soon as it is in the log, as in KIP-853 and in section 4.1 of the Raft dissertation. The
 //! voters therefore depend only on the log, and the commit index need not be stored. This is safe because consecutive
 //! sets differ in at most one voter, and a leader proposes a set only after it has committed both the previous set and
@@ -140,6 +143,7 @@ impl Engine {
         other.voter_set_index > self.voter_set_position() && other.voters != self.voter_set.voters
     }
 
+    /// Returns the offset of the latest voter set, or the start of the log if that set came from a snapshot.
     fn voter_set_position(&self) -> u64 {
         self.voter_set_index.unwrap_or(self.log().start_index()).0
     }
@@ -256,6 +260,7 @@ impl Engine {
             match message.msg_type {
                 MessageType::MsgAppend | MessageType::MsgHeartbeat => {
                     if self.has_lost_entries(&message) {
+                        // The `raft` crate must not commit an entry that this log lacks.
                         message.commit = 0;
                     }
                     self.is_removed = false;
@@ -276,9 +281,12 @@ impl Engine {
     /// Checks a snapshot message against the log, records its voter set, and prepares it for the `raft` crate.
     fn accept_snapshot(&mut self, from: ReplicaKey, message: &mut Message) -> Result<(), String> {
         let committed = self.last_committed();
-        let conflicts = (message.index == committed.index && message.log_term != committed.term)
-            || (message.index > committed.index && message.log_term < committed.term);
-        require(!conflicts, "the snapshot conflicts with the committed entries")?;
+        let replaces_committed_entry = message.index == committed.index && message.log_term != committed.term;
+        let has_decreasing_term = message.index > committed.index && message.log_term < committed.term;
+        require(
+            !replaces_committed_entry && !has_decreasing_term,
+            "the snapshot conflicts with the committed entries",
+        )?;
         self.received_voter_set = decode_voter_set(&message.context)?;
         self.is_removed = false;
         // The `raft` crate ignores a snapshot that does not list this node, such as a snapshot from before the node was
@@ -294,10 +302,12 @@ impl Engine {
     /// write and truncates it.
     pub(super) fn has_lost_entries(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
-        message.msg_type == MessageType::MsgHeartbeat
-            && message.term >= self.node.raft.term
-            && message.commit > log.committed
-            && (message.commit_term == 0 || !log.match_term(message.commit, message.commit_term))
+        let is_current_heartbeat = message.msg_type == MessageType::MsgHeartbeat && message.term >= self.term();
+        if !is_current_heartbeat || message.commit <= log.committed {
+            return false;
+        }
+        let has_committed_entry = message.commit_term != 0 && log.match_term(message.commit, message.commit_term);
+        !has_committed_entry
     }
 
     /// Forgets what `member` has acknowledged, so that the leader finds the end of its log again.

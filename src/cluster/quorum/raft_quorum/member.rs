@@ -1,4 +1,15 @@
 //! Connects the Raft engine to the other members: checks identities, and dispatches messages and timers.
+//!
+//! `RaftQuorum` forwards its calls to [`Member`]. A member is identified by its node id and the random *directory id*
+//! of its metadata log. Messages also carry a *quorum id*, so that two separately created logs are never mixed.
+//!
+//! Raft assumes that a member never forgets a vote or an entry, but a node can be restored from an old copy of its
+//! directory. To detect that, members ask each other for a [`VoterState`], which describes a log:
+//!
+//! - After every start, the [`VoteGuard`] collects the states of the other voters, and restricts this node's votes.
+//! - A leader that is the only voter expects no *rival*: another node that campaigns or acts as a leader. If one
+//!   appears, the leader asks for its state. Either the rival has missed its own removal, or this node is *outdated*: a
+//!   copy from before other voters were added. An outdated node stops.
 
 use std::time::Duration;
 
@@ -42,6 +53,7 @@ pub(super) struct Member {
     offered_quorum_id: Option<[u8; 16]>,
     /// Whether this node was the only voter when it last was the leader.
     has_led_alone: bool,
+    /// Whether a rival has shown that this node is an old copy.
     is_outdated: bool,
     max_message_bytes: usize,
     tick_interval: Duration,
@@ -63,7 +75,7 @@ impl Member {
         vote_guard.add_voters(&engine.voter_set().voters);
         let discovery = Discovery::new(context);
         if context.log.hard_state().quorum_id.is_none() && discovery.is_none() {
-            // A node that joins an existing quorum has a new identity, so it has nothing to forget.
+            // A node that joins an existing quorum has a new identity, so it cannot have forgotten any votes.
             vote_guard.end();
         }
         Ok(Self {
@@ -197,13 +209,14 @@ impl Member {
     fn on_discovery_request(&mut self, from: ReplicaKey, request: DiscoveryRequest) -> Result<(), String> {
         let Some(discovery) = &self.discovery else { return Ok(()) };
         if discovery.accepts(request)? {
-            // The quorum is only being created, so this node has nothing to forget.
+            // The quorum does not exist yet, so this node cannot have forgotten any votes.
             self.vote_guard.end();
             self.send(from, &Body::DiscoveryResponse { round: request.round });
         }
         Ok(())
     }
 
+    /// Handles the response to a `StateRequest`, which was sent either to a rival or for the vote guard.
     fn on_voter_state(&mut self, from: ReplicaKey, state: &VoterState) -> Result<(), String> {
         self.engine.check_term(state.term)?;
         if state.round != self.vote_guard.round() {
@@ -226,7 +239,7 @@ impl Member {
     /// Decides, on a sole voter, whether its own log or that of a rival is outdated.
     fn on_rival_state(&mut self, rival: ReplicaKey, state: &VoterState) {
         if self.engine.lacks_voter_change(state) {
-            // A change that is not committed may have been overwritten.
+            // Only a committed change proves that this node is outdated. An uncommitted one may have been overwritten.
             self.is_outdated = state.committed_index >= state.voter_set_index;
         } else if !self.is_member(rival) && self.engine.can_change_voters() {
             self.notify_removed(rival);
@@ -252,9 +265,10 @@ impl Member {
         }
     }
 
+    /// Passes a Raft message to the engine, unless that is unsafe because one of the two nodes may be an old copy.
     fn step_raft(&mut self, header: Header, message: Message) -> Result<(), String> {
-        // A sole voter has no rival, unless one of the two logs lacks a change of the voters. The response will tell.
-        let is_from_rival = matches!(
+        // The only voter must not follow a rival before it knows whose log is outdated. `on_rival_state` decides that.
+        let is_from_candidate_or_leader = matches!(
             message.msg_type,
             MessageType::MsgRequestPreVote
                 | MessageType::MsgRequestVote
@@ -262,14 +276,15 @@ impl Member {
                 | MessageType::MsgHeartbeat
                 | MessageType::MsgSnapshot
         );
-        if self.has_led_alone && is_from_rival {
+        if self.has_led_alone && is_from_candidate_or_leader {
             self.send(header.from, &Body::StateRequest { round: self.vote_guard.round() });
             return Ok(());
         }
         self.offered_quorum_id = Some(header.quorum_id);
         let is_from_candidate =
             matches!(message.msg_type, MessageType::MsgRequestPreVote | MessageType::MsgRequestVote);
-        // An initial voter with an empty log knows no other voter yet.
+        // The vote guard must also ask the voters that this node's log does not list. A candidate may be such a voter.
+        // During discovery, the log lists no voters at all, so any sender may be one.
         if is_from_candidate || self.discovery.is_some() {
             self.vote_guard.add_voters(&[header.from]);
         }
@@ -283,27 +298,33 @@ impl Member {
         if has_lost_entries {
             self.send(header.from, &Body::EntriesLost);
         }
-        let is_member = self.is_member(header.from);
+        self.note_contact(header.from, kind);
+        Ok(())
+    }
+
+    /// On a leader, records that a member has responded, or tells a former member that it was removed.
+    fn note_contact(&mut self, from: ReplicaKey, kind: MessageType) {
+        let is_member = self.is_member(from);
         match kind {
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if is_member => {
                 if let Some(leader) = &mut self.leader {
-                    leader.on_response(header.from);
+                    leader.on_response(from);
                 }
             }
             // A non-member that asks for votes has missed its removal, so notify it.
             MessageType::MsgRequestPreVote if !is_member && self.engine.can_change_voters() => {
-                self.notify_removed(header.from);
+                self.notify_removed(from);
             }
             _ => {}
         }
-        Ok(())
     }
 
     /// Returns `true` if acting on the message could contradict a vote or an entry that this node has forgotten.
     fn must_abstain(&self, message: &Message) -> bool {
         let candidate_log_end = LogEnd { term: message.log_term, index: message.index };
         match message.msg_type {
-            // A candidate that cannot win would keep starting elections, and restart the timers of those that can.
+            // Refuse the pre-vote too. Otherwise, a candidate that cannot win would keep starting elections, each of
+            // which restarts the timers of better candidates.
             MessageType::MsgRequestPreVote => self.vote_guard.knows_better_log(candidate_log_end),
             MessageType::MsgRequestVote => !self.vote_guard.allows_vote(message.term, candidate_log_end),
             MessageType::MsgTimeoutNow => !self.vote_guard.allows_leading(self.engine.log_end()),
@@ -431,6 +452,11 @@ impl Member {
                 self.send(to, &Body::DiscoveryRequest(request));
             }
         }
+        self.advance_voter_changes()
+    }
+
+    /// On a leader whose latest voter set is committed, notifies the removed members and promotes the next learner.
+    fn advance_voter_changes(&mut self) -> Result<(), String> {
         if let Some(leader) = &mut self.leader
             && self.engine.can_change_voters()
         {
@@ -446,6 +472,7 @@ impl Member {
         Ok(())
     }
 
+    /// Queues the engine's writes and messages, and updates the state that depends on this node's role.
     fn flush_engine(&mut self) -> Result<(), String> {
         let messages = self.engine.flush(self.quorum_id(), &mut self.outbox)?;
         for message in messages {

@@ -1,16 +1,20 @@
-//! Keeps a voter whose directory is an old copy from undoing what it has acknowledged.
+//! Keeps a voter that was restored from an old copy of its directory from casting unsafe votes.
 //!
 //! Raft assumes that a voter remembers its votes and entries. A voter that has forgotten them could vote twice in one
-//! term, or elect a leader that lacks committed entries. It cannot tell from its own files, so after every start it
-//! asks the other voters for their terms and the ends of their logs. It then votes as if it had the best of those logs,
-//! and only in later terms. Its list of voters may be outdated too, so it also asks the voters that they name, and any
-//! other node that wants its vote.
+//! term, or elect a leader that lacks committed entries. A voter cannot tell from its own files whether they are an old
+//! copy, so `Member` uses a [`VoteGuard`] after every start:
 //!
-//! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. A
-//! rollback is therefore harmless only while the other voters are reachable.
+//! 1. The guard asks the other voters for their terms and the ends of their logs. The local list of voters may be
+//!    outdated, so it also asks the voters named in the responses, and any candidate.
+//! 2. Until all have responded, this node neither votes nor campaigns.
+//! 3. It then votes only in terms after the reported ones, and only for a candidate whose log is at least as up to date
+//!    as the reported logs. It campaigns once its own log has caught up with them.
 //!
-//! An entry that another voter reports as committed is required for as long as this node runs. This keeps former voters
-//! with outdated logs from electing one of their own.
+//! A voter that does not respond is ignored after one election timeout, because the quorum must work without it. An old
+//! copy is therefore harmless only while the other voters are reachable.
+//!
+//! For as long as this node runs, it also rejects any candidate that lacks an entry that was reported as committed.
+//! Former voters with outdated logs therefore cannot elect a leader among themselves.
 
 use std::time::Duration;
 
