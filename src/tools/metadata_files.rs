@@ -1,4 +1,9 @@
 //! Reads and creates the files of a metadata log without opening it.
+//!
+//! The metadata log is the partition in which the controller stores topics and their settings, like Kafka's
+//! `__cluster_metadata`. It holds a Raft log, and a snapshot file for the entries before that log's start. Applying the
+//! entries to the snapshot gives the current state, the [`MetadataImage`]. A read-only log reads the image with
+//! [`read_image`], and a backup stores it with [`files_for_image`].
 
 use bytes::Bytes;
 
@@ -9,7 +14,7 @@ use crate::log::metadata::metadata_log::{
     encode_snapshot, parse_snapshot,
 };
 use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{EntryId, HardState, RaftLogLoader};
+use crate::log::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::state_machine::RaftStateMachine;
 use crate::partition::PartitionSource;
@@ -23,19 +28,9 @@ use crate::util::sync;
 /// Replays a metadata log that another process may be writing, including any entries that are not committed yet.
 pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataImage>> {
     let path = source.directory();
-    let corrupt = |offset, reason| Error::Data(DataError::CorruptMetadataLog { path: path.clone(), offset, reason });
-    let raft_log = source.with_files(|files| {
-        let mut replay = RaftLogLoader::default();
-        let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {
-            let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
-            for record in batches.iter().flat_map(|batch| batch.records()) {
-                let result = replay.replay_record(record.value().unwrap_or_default());
-                result.map_err(|reason| corrupt(record.offset(), reason))?;
-            }
-            Ok(true)
-        })?;
-        replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
-    })?;
+    let corrupt = |offset, reason| corrupt_log(source, offset, reason);
+    let raft_log = read_raft_log(source)?;
+    // The feed builds the image from the latest snapshot and the entries after it.
     let feed = MetadataFeed::default();
     let start = raft_log.start_index();
     // The writer removes `RECEIVED_SNAPSHOT_FILE` only after it has updated `SNAPSHOT_FILE`. Reading them in this order
@@ -52,6 +47,26 @@ pub(crate) fn read_image(source: &PartitionSource) -> Result<sync::Arc<MetadataI
     }
     feed.append(raft_log.entries()).map_err(|(index, reason)| corrupt(index, reason))?;
     Ok(feed.image())
+}
+
+fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
+    let corrupt = |offset, reason| corrupt_log(source, offset, reason);
+    source.with_files(|files| {
+        let mut replay = RaftLogLoader::default();
+        let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {
+            let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
+            for record in batches.iter().flat_map(|batch| batch.records()) {
+                let result = replay.replay_record(record.value().unwrap_or_default());
+                result.map_err(|reason| corrupt(record.offset(), reason))?;
+            }
+            Ok(/* continue the scan */ true)
+        })?;
+        replay.finish().map_err(|reason| corrupt(end.unwrap_or_default(), reason))
+    })
+}
+
+fn corrupt_log(source: &PartitionSource, offset: Offset, reason: String) -> Error {
+    Error::Data(DataError::CorruptMetadataLog { path: source.directory(), offset, reason })
 }
 
 /// Returns the names and contents of the files of a new metadata log that holds only a snapshot of `image`.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use taffrail::admin::{GroupDescription, OffsetResetTarget};
 use taffrail::consumer::PartitionSelector;
 use taffrail::lag::{GroupLag, InvalidOffset, PartitionLag};
+use taffrail::partition::ReadOnlyPartition;
 use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Offset, TopicPartition};
 
@@ -90,6 +91,7 @@ fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             problems.push((name, problem));
         }
     }
+    // This column needs rates, so it would be empty without a measurement.
     if arguments.measure.is_none() {
         for row in &mut rows {
             row.retain(|(name, _)| *name != "time_to_catch_up_ms");
@@ -189,18 +191,12 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
         Some(selector) => selector.open(&log)?,
         None => committed.keys().map(|name| log.partition(name)).collect::<Result<_, _>>()?,
     };
+    // Predict the new offsets even with `--write`, so that an invalid target fails before the log is changed.
     let mut offsets = Vec::new();
     for mut partition in partitions {
         let name = partition.name().clone();
-        let status = partition.status()?;
-        let offset = match target {
-            Target::Position(position) => position.resolve(&mut partition)?,
-            Target::Shift(delta) => {
-                let current = committed.get(&name).ok_or_else(|| format!("{name} has no committed offset to shift"))?;
-                Offset(current.0.saturating_add_signed(delta))
-            }
-        };
-        offsets.push((name, offset.min(status.last_stable_offset).max(status.log_start_offset)));
+        let offset = resolve_target(target, &mut partition, committed.get(&name).copied())?;
+        offsets.push((name, offset));
     }
     if arguments.write {
         offsets = apply_reset(&arguments.dir, group, selector, target)?;
@@ -221,6 +217,20 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the offset that a reset to `target` would commit, limited to the readable offsets of the partition.
+fn resolve_target(target: Target, partition: &mut ReadOnlyPartition, committed: Option<Offset>) -> Result<Offset> {
+    let status = partition.status()?;
+    let offset = match target {
+        Target::Position(position) => position.resolve(partition)?,
+        Target::Shift(delta) => {
+            let current = committed.ok_or_else(|| format!("{} has no committed offset to shift", partition.name()))?;
+            Offset(current.0.saturating_add_signed(delta))
+        }
+    };
+    Ok(offset.min(status.last_stable_offset).max(status.log_start_offset))
+}
+
+/// Opens the log for writing, resets the offsets, and returns the new ones.
 fn apply_reset(
     directory: &Path,
     group: &str,

@@ -92,6 +92,17 @@ impl Dependencies {
         self.stages.len() + self.commits.len()
     }
 
+    /// Returns whether the batch belongs to a later stage of some producer than that producer has in `stages`.
+    fn follows_any(&self, stages: &SortedMap<ProducerId, Stage>) -> bool {
+        for (producer, own_stage) in &self.stages {
+            if stages.get(producer).is_some_and(|stage| stage < own_stage) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Adds the stage of a record in `__transaction_state`.
     fn add_transaction_state(&mut self, metadata: &TransactionMetadata) {
         let id = metadata.producer_id;
         let epoch = metadata.producer_epoch.0;
@@ -167,23 +178,26 @@ fn search(windows: &SortedMap<TopicPartition, Window>, isolation_level: Isolatio
     let mut cut: Cut = windows.iter().map(|(name, window)| (name.clone(), window.second_pass_end())).collect();
     loop {
         let first_excluded = first_excluded_stages(windows, &cut);
-        let depends_on_excluded = |batch: &Dependencies| {
-            let skips_stage =
-                batch.stages.iter().any(|(id, stage)| first_excluded.get(id).is_some_and(|first| first < stage));
-            skips_stage
-                || batch
-                    .commits
-                    .iter()
-                    .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level))
-        };
         let mut lowered = Vec::new();
         for ((name, window), end) in windows.iter().zip(cut.values()) {
-            let mut included = window.batches.iter().take_while(|(start, _)| start.offset < end.offset);
-            let Some((start, _)) = included.find(|(_, batch)| depends_on_excluded(batch)) else { continue };
-            if start.offset < window.first_pass_end().offset {
-                return None;
+            for (start, batch) in &window.batches {
+                if start.offset >= end.offset {
+                    break;
+                }
+                let follows_excluded_stage = batch.follows_any(&first_excluded);
+                let commits_excluded_offset = batch
+                    .commits
+                    .iter()
+                    .any(|(partition, offset)| is_ahead_of_cut(partition, *offset, windows, &cut, isolation_level));
+                if follows_excluded_stage || commits_excluded_offset {
+                    if start.offset < window.first_pass_end().offset {
+                        return None;
+                    }
+                    // End the partition before this batch.
+                    lowered.push((name.clone(), *start));
+                    break;
+                }
             }
-            lowered.push((name.clone(), *start));
         }
         if lowered.is_empty() {
             return Some(cut);

@@ -106,14 +106,7 @@ pub(crate) fn backup(
     now: Timestamp,
 ) -> Result<BackupReport> {
     let storage = &log.source.storage;
-    let is_log = |path: &Path| {
-        storage.list(&path.join(METADATA_DIR)).is_ok() || storage.modified(&path.join(NODE_STATE_FILE)).is_ok()
-    };
-    // Stop at a `..` component: in `data/../backup`, `data` does not contain the target.
-    let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
-    if target == log.source.directory || ancestors.any(is_log) {
-        return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::BackupInsideLog });
-    }
+    check_outside_logs(log, target)?;
     let cluster_id = current_image(log, node)?.cluster_id().map(str::to_owned);
     let Some(cluster_id) = cluster_id else {
         return Err(Error::InvalidLogDir { path: log.source.directory.clone(), reason: LogDirProblem::NoTopicConfigs });
@@ -126,10 +119,7 @@ pub(crate) fn backup(
         previous.entry(file.directory.clone()).or_default().push(file);
     }
     let mut backup = Backup { log, node, previous, staging: Staging::new(&dir, options), copies: SortedMap::new() };
-    let result = backup.run().and_then(|(files, report)| {
-        dir.commit(&FileList { cluster_id, created: now, files })?;
-        Ok(report)
-    });
+    let result = backup.copy_and_commit(cluster_id, now);
     match &result {
         Ok(report) => trace::info(target, || format!("completed a backup of {} bytes", report.size_bytes)),
         Err(error) => {
@@ -141,6 +131,21 @@ pub(crate) fn backup(
     result
 }
 
+/// Fails if `target` is the directory of `log`, or is inside any log.
+fn check_outside_logs(log: &StoredLog, target: &Path) -> Result<()> {
+    let storage = &log.source.storage;
+    let is_log = |path: &Path| {
+        storage.list(&path.join(METADATA_DIR)).is_ok() || storage.modified(&path.join(NODE_STATE_FILE)).is_ok()
+    };
+    // Stop at a `..` component: in `data/../backup`, `data` does not contain the target.
+    let mut ancestors = target.ancestors().take_while(|path| path.file_name().is_some()).filter_map(parent_of);
+    if target == log.source.directory || ancestors.any(is_log) {
+        return Err(Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::BackupInsideLog });
+    }
+    Ok(())
+}
+
+/// Returns the latest metadata. A running cluster node has it in memory, and any other log has it in its files.
 fn current_image(log: &StoredLog, node: Option<&Node>) -> Result<sync::Arc<MetadataImage>> {
     match node {
         Some(node) if log.is_cluster_node => Ok(node.metadata().image()),
@@ -167,13 +172,21 @@ struct Backup<'a> {
     node: Option<&'a Node>,
     /// The files of the previous backup, by directory.
     previous: SortedMap<String, Vec<BackupFile>>,
+    /// Writes the new bytes to temporary files, which the commit makes part of the backup.
     staging: Staging<'a>,
     copies: SortedMap<TopicPartition, PartitionCopy>,
 }
 
 impl Backup<'_> {
+    /// Copies the log, and then atomically replaces the previous backup with the copy.
+    fn copy_and_commit(&mut self, cluster_id: String, now: Timestamp) -> Result<BackupReport> {
+        let (files, report) = self.copy_consistently()?;
+        self.staging.dir.commit(&FileList { cluster_id, created: now, files })?;
+        Ok(report)
+    }
+
     /// Repeats the copy until an attempt is consistent. Returns the files to commit, and the report.
-    fn run(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
+    fn copy_consistently(&mut self) -> Result<(Vec<BackupFile>, BackupReport)> {
         let mut image = current_image(self.log, self.node)?;
         // The offset from the latest `LogChanged` error, which is reported if every attempt fails.
         let mut last_offset = Offset::ZERO;
@@ -187,7 +200,7 @@ impl Backup<'_> {
                 continue;
             }
             match result {
-                Ok(Some(cut)) => return self.list_files(&image, &cut),
+                Ok(Some(cut)) => return self.finish_staging(&image, &cut),
                 Ok(None) => {}
                 Err(Error::LogChanged { offset }) => last_offset = offset,
                 Err(error) => return Err(error),
@@ -215,7 +228,7 @@ impl Backup<'_> {
         let mut windows: SortedMap<_, _> = self.copies.keys().map(|name| (name.clone(), Window::default())).collect();
         for pass in 0..3 {
             for (copy, window) in self.copies.values_mut().zip(windows.values_mut()) {
-                copy.extend(window, &mut budget, &mut self.staging)?;
+                copy.copy_new_batches(window, &mut budget, &mut self.staging)?;
                 window.ends[pass] = copy.end();
             }
         }
@@ -226,15 +239,16 @@ impl Backup<'_> {
     fn select_partitions(&mut self, image: &MetadataImage) -> Result<()> {
         let mut earlier_copies = std::mem::take(&mut self.copies);
         for (topic, name) in all_partitions(image) {
-            let topic_id = self.log.source.topic_id(&name)?;
+            let stored_id = self.log.source.topic_id(&name)?;
             let visibility = if !self.log.is_cluster_node {
                 Visibility::Written
-            } else if topic_id == Some(topic.id) {
+            } else if stored_id == Some(topic.id) {
                 Visibility::Replicated(self.high_watermark(topic.id, name.partition).unwrap_or_default())
             } else {
+                // This node has no replica of the partition.
                 continue;
             };
-            let topic_id = if topic_id.is_some() { Some(topic.id) } else { None };
+            let topic_id = if stored_id.is_some() { Some(topic.id) } else { None };
             let source =
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
             self.staging.dir.restrict_access(&source.directory())?;
@@ -258,7 +272,7 @@ impl Backup<'_> {
     }
 
     /// Stages the metadata, and returns all files of the backup.
-    fn list_files(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
+    fn finish_staging(&mut self, image: &MetadataImage, cut: &Cut) -> Result<(Vec<BackupFile>, BackupReport)> {
         let mut files = Vec::new();
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();

@@ -1,4 +1,16 @@
 //! Keeps a backup's copy of one partition up to date with the source partition in the log.
+//!
+//! A backup uses a [`PartitionCopy`] in three steps:
+//!
+//! 1. `synchronize` copies whatever differs from the previous backup, segment by segment.
+//! 2. `copy_new_batches` adds what was appended since then, and notes what those batches depend on in other partitions.
+//! 3. `files` lists the copy's files, up to the end offset that the backup has chosen from those dependencies.
+//!
+//! The copy of a segment ([`FileCopy`]) has two parts: the leading bytes that it *reuses* from the previous backup, and
+//! new bytes, which are *staged* in a temporary file until the backup commits.
+//!
+//! The log keeps running, so `PartitionSource::with_files` repeats its closure if the source's segments change
+//! meanwhile.
 
 use std::io;
 use std::path::Path;
@@ -69,6 +81,7 @@ impl PartitionCopy {
             for index in 0..count {
                 self.copy_segment(files, index, tail.high_watermark, staging)?;
             }
+            // Even an empty partition has one segment.
             if self.segments.is_empty() {
                 self.segments.insert(files.log_start, empty_segment(files.log_start, staging));
             }
@@ -85,7 +98,12 @@ impl PartitionCopy {
     /// [`Dependencies`] entries that the backup may still record, and is reduced by those of the new batches.
     ///
     /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
-    pub(super) fn extend(&mut self, window: &mut Window, budget: &mut usize, staging: &mut Staging<'_>) -> Result<()> {
+    pub(super) fn copy_new_batches(
+        &mut self,
+        window: &mut Window,
+        budget: &mut usize,
+        staging: &mut Staging<'_>,
+    ) -> Result<()> {
         let changed = Error::LogChanged { offset: self.end().offset };
         self.source.clone().with_files(|files| {
             let from = self.end().offset;
@@ -94,35 +112,56 @@ impl PartitionCopy {
                 return Err(changed.clone());
             }
             let log_end = files.scan(from, &mut hint, &mut |batch, bytes| {
-                let start = self.end();
-                let header = &batch.header;
-                let mut copy = if start.segment_base == batch.segment {
-                    start.segment_copy
-                } else {
-                    empty_segment(batch.segment, staging)
-                };
-                // A batch that compaction has not changed has a record for every offset.
-                let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
-                let continues_copy = header.base_offset() == copy.end_offset && batch.position == copy.len;
-                if !is_complete || !continues_copy {
+                let is_copied = self.try_copy_batch(batch, bytes, window, budget, staging)?;
+                if !is_copied {
                     return Err(changed.clone());
                 }
-                let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
-                *budget = budget.checked_sub(dependencies.count()).ok_or_else(|| changed.clone())?;
-                staging.append(&mut copy, bytes)?;
-                self.segments.insert(batch.segment, ending_with(copy, batch));
-                self.tail.push(header, bytes);
-                self.tail.last_batch = Some(*batch);
-                if dependencies.count() > 0 {
-                    window.batches.push((start, dependencies));
-                }
-                Ok(true)
+                Ok(/* continue the scan */ true)
             })?;
             self.metadata_files = files.metadata_files(self.topic_id, from).into();
             if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
         })
     }
 
+    /// Appends a new batch to the copy. Returns `false` if compaction has changed the batch, if it does not start where
+    /// the copy ends, or if its dependencies exceed `budget`.
+    fn try_copy_batch(
+        &mut self,
+        batch: &BatchLocation,
+        bytes: &[u8],
+        window: &mut Window,
+        budget: &mut usize,
+        staging: &mut Staging<'_>,
+    ) -> Result<bool> {
+        let start = self.end();
+        let header = &batch.header;
+        let mut copy = if start.segment_base == batch.segment {
+            start.segment_copy
+        } else {
+            empty_segment(batch.segment, staging)
+        };
+        // A batch that compaction has not changed has a record for every offset.
+        let is_complete = header.next_offset() == start.offset.plus(header.record_count().into());
+        let continues_copy = header.base_offset() == copy.end_offset && batch.position == copy.len;
+        if !is_complete || !continues_copy {
+            return Ok(false);
+        }
+        let dependencies = Dependencies::of_batch(&self.source.name.topic, header, bytes)?;
+        if dependencies.count() > *budget {
+            return Ok(false);
+        }
+        *budget -= dependencies.count();
+        staging.append(&mut copy, bytes)?;
+        self.segments.insert(batch.segment, ending_with(copy, batch));
+        self.tail.push(header, bytes);
+        self.tail.last_batch = Some(*batch);
+        if dependencies.count() > 0 {
+            window.batches.push((start, dependencies));
+        }
+        Ok(true)
+    }
+
+    /// Returns the point after the last copied batch.
     pub(super) fn end(&self) -> Boundary {
         let (segment_base, segment_copy) = match self.segments.last_key_value() {
             Some((base, copy)) => (*base, *copy),
@@ -141,8 +180,9 @@ impl PartitionCopy {
             files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
             sizes.push((base, copy.len));
         }
-        // The recovery point checkpoint has the exact end. This offset changes less often, which saves copying the
-        // file.
+        // The manifest lists the segments and says how far they are synced. Give it the start of the last segment,
+        // which rarely changes, so that later backups can reuse the file. The recovery point checkpoint has the exact
+        // end.
         let synced_offset = end.segment_base;
         let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
         for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {
@@ -178,13 +218,15 @@ impl PartitionCopy {
             // If the link cannot be created, the segment is copied instead.
             is_linked = dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
         }
+        // Start the scan at the last batch that the copy already has.
         let last_batch =
             IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
         files.scan_segment(index, copy.end_offset, Some(last_batch), &mut |batch, bytes| {
             if batch.header.next_offset() > limit {
-                return Ok(false);
+                return Ok(/* continue the scan */ false);
             }
-            if batch.header.next_offset() > copy.end_offset {
+            let is_new = batch.header.next_offset() > copy.end_offset;
+            if is_new {
                 if batch.position != copy.len {
                     return Err(Error::LogChanged { offset: limit });
                 }
@@ -193,13 +235,14 @@ impl PartitionCopy {
                 }
                 *copy = ending_with(*copy, batch);
             }
-            Ok(true)
+            Ok(/* continue the scan */ true)
         })?;
         Ok(())
     }
 
     /// Returns whether the segment at `source` starts with the bytes of `copy`.
     fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
+        // `file_start` is the position in the segment of the first byte in the file at `path`.
         let (path, file_start) = if copy.is_staged() {
             (dir.staged_path(copy.staged), copy.reused)
         } else {

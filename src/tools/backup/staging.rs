@@ -1,4 +1,7 @@
 //! Writes the staged files of a backup, and reports progress. A staged file holds new data until the backup commits.
+//!
+//! Each file of the new backup is described by a [`FileCopy`]. Its first `reused` bytes are those of the previous
+//! backup's file, and the rest are in the staged file with the number `staged`.
 
 use std::io::IoSlice;
 
@@ -84,6 +87,7 @@ impl<'a> Staging<'a> {
         if self.failure.is_none() && !self.buffer.is_empty() {
             let Destination { file_number, position } = self.destination;
             let written = self.dir.modify(&self.dir.staged_path(file_number), &|file| {
+                // The staged file may be a hard link to a segment of the log, which must not be changed.
                 file.unshare()?;
                 file.write(position, &[IoSlice::new(&self.buffer)])
             });

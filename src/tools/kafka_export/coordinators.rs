@@ -2,6 +2,9 @@
 //!
 //! Kafka gets the current committed offsets and transactional ids, without their history. Group members are omitted,
 //! because they would delay the first rebalance until their sessions expire.
+//!
+//! A *shard* is the state machine of a coordinator for one partition of its topic. The export replays each partition
+//! into a shard, and queries it with `decide`.
 
 use bytes::Bytes;
 
@@ -16,7 +19,7 @@ use crate::log::metadata::state_machine::TopicImage;
 use crate::log::state_machine::partition_for::partition_for;
 use crate::log::state_machine::{CoordinatorRecord, CoordinatorShard, ProducerIdentity, StateMachine};
 use crate::log::transaction::state_machine::{
-    Event as TransactionEvent, STATE_TOPIC, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
+    Event as TransactionEvent, TransactionCoordinatorShard, TransactionMetadata, TransactionState,
 };
 use crate::partition::{PartitionSource, ProducerState};
 use crate::record::{Batches, TransactionResult};
@@ -63,7 +66,11 @@ impl Coordinators {
 
     /// Returns how to end the transaction that `producer` has open in `partition`. It commits only if its coordinator
     /// had decided so.
-    pub(super) fn result(&self, producer: ProducerIdentity, partition: &TopicPartition) -> TransactionResult {
+    pub(super) fn transaction_result(
+        &self,
+        producer: ProducerIdentity,
+        partition: &TopicPartition,
+    ) -> TransactionResult {
         let metadata = self.ids.get(&producer.id).and_then(|id| self.transactions.get(id));
         let Some(metadata) = metadata else { return TransactionResult::Aborted };
         if let Some(result) = metadata.resolve_hanging_txn(producer, partition) {
@@ -75,33 +82,41 @@ impl Coordinators {
         }
     }
 
-    /// Returns the records for each partition of an internal topic. Both topics must have been loaded.
+    /// Returns the records for each of the `count` partitions of `__transaction_state`. They describe every transaction
+    /// as ended.
+    pub(super) fn transaction_records(
+        &self,
+        count: u32,
+        now: ClockReading,
+        maxima: &mut Maxima,
+    ) -> Vec<Vec<CoordinatorRecord>> {
+        let mut partitions = vec![Vec::new(); count as usize];
+        for (id, metadata) in &self.transactions {
+            let metadata = metadata.ended(now.wall);
+            maxima.include_producer_id(Some(metadata.producer_id));
+            let event = TransactionEvent::Updated { id: id.clone(), metadata, bump_reason: None };
+            partitions[partition_for(id, count) as usize].push(TransactionCoordinatorShard::encode(&event));
+        }
+        partitions
+    }
+
+    /// Returns the records for each of the `count` partitions of `__consumer_offsets`. Both internal topics must have
+    /// been loaded, because offsets can be part of open transactions.
     ///
     /// `exported` looks up the topics whose offsets are wanted. The groups that have any are added to `groups`.
-    pub(super) fn records<'a>(
+    pub(super) fn offset_records<'a>(
         &mut self,
-        topic: &TopicImage,
+        count: u32,
         exported: &dyn Fn(&str) -> Option<&'a TopicImage>,
         now: ClockReading,
         maxima: &mut Maxima,
         groups: &mut Vec<String>,
     ) -> Result<Vec<Vec<CoordinatorRecord>>> {
-        let count = topic.config.partitions;
         let mut partitions = vec![Vec::new(); count as usize];
-        let mut push = |key: &str, record| partitions[partition_for(key, count) as usize].push(record);
-        if topic.name == STATE_TOPIC {
-            for (id, metadata) in &self.transactions {
-                let metadata = metadata.ended(now.wall);
-                maxima.include(Some(metadata.producer_id), None);
-                let event = TransactionEvent::Updated { id: id.clone(), metadata, bump_reason: None };
-                push(id, TransactionCoordinatorShard::encode(&event));
-            }
-            return Ok(partitions);
-        }
         for OffsetsPartition { name, loaded, open_transactions } in std::mem::take(&mut self.groups) {
             let LoadedShard { mut shard, end_offset, .. } = loaded;
             for producer in open_transactions {
-                shard.end_transaction(end_offset, producer, self.result(producer, &name));
+                shard.end_transaction(end_offset, producer, self.transaction_result(producer, &name));
             }
             let summaries = shard.decide(now, GroupCommand::List).reply?.into_groups()?;
             for summary in summaries {
@@ -114,12 +129,12 @@ impl Coordinators {
                     groups.push(group.clone());
                 }
                 for (partition, OffsetCommit { value, .. }) in offsets {
-                    maxima.include(None, value.leader_epoch);
+                    maxima.include_leader_epoch(value.leader_epoch);
                     // Kafka expires the offsets of a group without members by their commit time. Start that period now.
                     let commit =
                         OffsetCommit { value, commit_timestamp: now.wall, expire_timestamp: None, topic_id: None };
                     let event = GroupEvent::OffsetCommit { group: group.clone(), partition, committed: Some(commit) };
-                    push(&group, GroupCoordinatorShard::encode(&event));
+                    partitions[partition_for(&group, count) as usize].push(GroupCoordinatorShard::encode(&event));
                 }
             }
         }
@@ -127,7 +142,8 @@ impl Coordinators {
     }
 }
 
-/// Replays a partition. Unlike a running coordinator, this fails on a corrupt record instead of skipping it.
+/// Replays a partition, and returns its shard and the producers that have an open transaction in it. Unlike a running
+/// coordinator, this fails on a corrupt record instead of skipping it.
 fn replay<M: CoordinatorShard + Default>(
     topic: &TopicImage,
     source: &PartitionSource,
@@ -146,7 +162,7 @@ fn replay<M: CoordinatorShard + Default>(
             }
             match loaded.load_errors.pop() {
                 Some(error) => Err(error),
-                None => Ok(true),
+                None => Ok(/* continue the scan */ true),
             }
         })?;
         Ok((loaded, open_producers(&producers)))

@@ -33,7 +33,8 @@ use crate::clock::{Clock, ClockReading, SystemClock};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MARKER_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
-use crate::log::state_machine::{CoordinatorRecord, ProducerIdentity};
+use crate::log::state_machine::CoordinatorRecord;
+use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::{CheckpointKind, PartitionSource, Visibility};
 use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
@@ -245,7 +246,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Everything that an export will write. Only I/O errors can stop it from here on.
+/// Everything that an export will write. Once this is known, only an I/O error can stop the export.
 struct Export<'a> {
     /// All topics that Kafka gets, including internal ones.
     topics: Vec<KafkaTopic>,
@@ -255,12 +256,14 @@ struct Export<'a> {
     coordinators: Coordinators,
     /// The brokers that store every partition. The first is the target.
     replicas: Vec<NodeId>,
+    /// The highest producer id and leader epoch in the exported data.
     maxima: Maxima,
     now: Timestamp,
     report: ExportReport,
 }
 
 impl<'a> Export<'a> {
+    /// Reads and verifies the selected topics and the coordinators' state, without writing anything.
     fn plan(source: &Source<'a>, options: &ExportOptions, replicas: Vec<NodeId>, now: ClockReading) -> Result<Self> {
         let mut report = ExportReport::default();
         let mut topics = Vec::new();
@@ -295,7 +298,12 @@ impl<'a> Export<'a> {
         let exported = |name: &str| source.image.topic(name).filter(|topic| is_selected(&topic.name));
         let mut state_topics = Vec::new();
         for topic in internal {
-            let records = coordinators.records(topic, &exported, now, &mut maxima, &mut report.groups)?;
+            let count = topic.config.partitions;
+            let records = if topic.name == STATE_TOPIC {
+                coordinators.transaction_records(count, now, &mut maxima)
+            } else {
+                coordinators.offset_records(count, &exported, now, &mut maxima, &mut report.groups)?
+            };
             state_topics.push((topic, records));
         }
         report.groups.sort();
@@ -309,6 +317,7 @@ impl<'a> Export<'a> {
         Ok(Self { topics, copies, state_topics, coordinators, replicas, maxima, now: now.wall, report })
     }
 
+    /// Performs steps 2 to 5 of the module documentation.
     fn write(
         mut self,
         source: &Path,
@@ -326,14 +335,7 @@ impl<'a> Export<'a> {
         let mut end_offsets = SortedMap::new();
         for (topic, partition) in &self.copies {
             let name = &partition.source.name;
-            let to_marker = |producer: ProducerIdentity| EndTxnMarker {
-                result: self.coordinators.result(producer, name),
-                producer_id: producer.id,
-                producer_epoch: producer.epoch,
-                coordinator_epoch: epoch.0,
-                timestamp: self.now,
-            };
-            let markers: Vec<_> = partition.open_transactions.iter().copied().map(to_marker).collect();
+            let markers = self.transaction_markers(partition);
             if markers.iter().any(|marker| marker.result == TransactionResult::Aborted) {
                 self.report.aborted_partitions.push(name.clone());
             }
@@ -345,15 +347,8 @@ impl<'a> Export<'a> {
             end_offsets.insert(name.clone(), partition.log_end.plus(markers.len() as u64));
         }
         self.report.end_offsets.extend(end_offsets.clone());
-        for (topic, partitions) in &self.state_topics {
-            for (partition, records) in (0..).zip(partitions) {
-                let name = TopicPartition { topic: topic.name.clone(), partition };
-                let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
-                target.create_partition(&name, topic.id, &source.join(name.to_string()))?;
-                target.write_segment(&name, Offset::ZERO, &bytes)?;
-                end_offsets.insert(name, end);
-            }
-        }
+        self.write_state_topics(source, target, &mut end_offsets)?;
+
         target.write_checkpoint(CheckpointKind::LogStart, &start_offsets)?;
         target.write_checkpoint(CheckpointKind::RecoveryPoint, &end_offsets)?;
         // Without this, nothing would be readable until the ISR has reached its minimum size.
@@ -364,6 +359,41 @@ impl<'a> Export<'a> {
         let metadata = bootstrap::records(&self.topics, &self.replicas, next_epoch, next_id);
         target.finish(&metadata, self.now)?;
         Ok(ExportReport { copied_bytes: total_bytes, ..self.report })
+    }
+
+    /// Writes the partitions of the coordinators' topics, and adds them to `end_offsets`.
+    fn write_state_topics(
+        &self,
+        source: &Path,
+        target: &Target<'_>,
+        end_offsets: &mut SortedMap<TopicPartition, Offset>,
+    ) -> Result<()> {
+        let epoch = self.maxima.leader_epoch;
+        for (topic, partitions) in &self.state_topics {
+            for (partition, records) in (0..).zip(partitions) {
+                let name = TopicPartition { topic: topic.name.clone(), partition };
+                let (bytes, end) = encode_batches(records.iter().map(to_record), Offset::ZERO, epoch, self.now)?;
+                target.create_partition(&name, topic.id, &source.join(name.to_string()))?;
+                target.write_segment(&name, Offset::ZERO, &bytes)?;
+                end_offsets.insert(name, end);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the markers that end the open transactions of a partition.
+    fn transaction_markers(&self, partition: &ScannedPartition) -> Vec<EndTxnMarker> {
+        let mut markers = Vec::new();
+        for &producer in &partition.open_transactions {
+            markers.push(EndTxnMarker {
+                result: self.coordinators.transaction_result(producer, &partition.source.name),
+                producer_id: producer.id,
+                producer_epoch: producer.epoch,
+                coordinator_epoch: self.maxima.leader_epoch.0,
+                timestamp: self.now,
+            });
+        }
+        markers
     }
 }
 

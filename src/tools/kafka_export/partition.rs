@@ -1,4 +1,8 @@
-//! Verifies and copies the batches of one partition.
+//! Verifies and copies the batches of one partition for an export to Kafka.
+//!
+//! The partition is read twice. [`ScannedPartition::scan`] verifies it and finds its open transactions, before the
+//! export writes anything. [`ScannedPartition::copy`] then writes the segments, and the markers that end those
+//! transactions.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -29,10 +33,13 @@ pub(super) struct Maxima {
 }
 
 impl Maxima {
-    pub(super) fn include(&mut self, producer_id: Option<ProducerId>, leader_epoch: Option<LeaderEpoch>) {
+    pub(super) fn include_producer_id(&mut self, producer_id: Option<ProducerId>) {
         if let Some(producer_id) = producer_id {
             self.producer_id = self.producer_id.max(producer_id);
         }
+    }
+
+    pub(super) fn include_leader_epoch(&mut self, leader_epoch: Option<LeaderEpoch>) {
         if let Some(leader_epoch) = leader_epoch {
             self.leader_epoch = self.leader_epoch.max(leader_epoch);
         }
@@ -96,23 +103,25 @@ impl ScannedPartition {
             let mut producers = ProducerState::default();
             let mut abandoned = AbandonedTransactions::default();
             let mut segments = SortedMap::<Offset, SegmentSize>::new();
-            maxima.include(None, files.latest_epoch());
+            maxima.include_leader_epoch(files.latest_epoch());
             let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
                 let header = &batch.header;
                 let control = if header.is_control() { control_record(bytes)? } else { None };
                 if let Some(ControlRecord::Abort { coordinator_epoch } | ControlRecord::Commit { coordinator_epoch }) =
                     control
                 {
-                    maxima.include(None, LeaderEpoch::from_i32(coordinator_epoch));
+                    maxima.include_leader_epoch(LeaderEpoch::from_i32(coordinator_epoch));
                 }
-                maxima.include(header.producer_id(), header.leader_epoch());
+                maxima.include_producer_id(header.producer_id());
+                maxima.include_leader_epoch(header.leader_epoch());
                 abandoned.detect(&producers, header, control);
                 producers.track_transactions(header, control);
                 let size = segments.entry(batch.segment).or_default();
                 size.batches += 1;
                 size.bytes += header.size();
-                Ok(true)
+                Ok(/* continue the scan */ true)
             })?;
+            // An index has at most one entry per batch, and at most one per index interval.
             let interval = u64::from(config.partition.index_interval_bytes).max(1);
             let index_entries = segments.values().map(|size| size.batches.min(size.bytes / interval));
             Ok(Self {
@@ -189,9 +198,10 @@ impl ScannedPartition {
             if buffer.len() >= COPY_CHUNK_BYTES {
                 flush(&mut buffer)?;
             }
-            Ok(true)
+            Ok(/* continue the scan */ true)
         })?;
         flush(&mut buffer)?;
+        // The progress total includes the abandoned batches, so report them too.
         if omitted_bytes > 0 {
             on_copied(omitted_bytes);
         }

@@ -60,8 +60,11 @@ pub(super) fn convert(
                 reason,
             });
         };
-        if name.starts_with("taffrail.") || name == "producer.id.expiration.ms" {
-            if name != "taffrail.durability" && changed.iter().any(|(changed, _)| *changed == name) {
+        let is_unknown_to_kafka = name.starts_with("taffrail.") || name == "producer.id.expiration.ms";
+        if is_unknown_to_kafka {
+            let differs_from_default = changed.iter().any(|(changed_name, _)| *changed_name == name);
+            // The durability is not reported, because it is converted to `flush.messages` below.
+            if differs_from_default && name != "taffrail.durability" {
                 skip("Kafka has no such topic setting".to_owned());
             }
         } else if let Some(range) = allowed_range(name, index_entries)

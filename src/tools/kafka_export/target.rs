@@ -1,4 +1,8 @@
-//! The directory of a Kafka broker that was formatted but has never started.
+//! Checks and writes the target of an export: the directory of a Kafka broker that was formatted but has never started.
+//!
+//! Formatting creates `meta.properties`, and a *bootstrap snapshot* with the metadata records that the new cluster
+//! starts from. [`Target::begin`] renames `meta.properties`, so that Kafka cannot start on a partial copy.
+//! [`Target::finish`] adds the exported topics to the snapshot, and restores the name.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -137,26 +141,24 @@ impl Snapshot {
         let mut snapshot =
             Self { path: path.to_owned(), batches: Vec::new(), next_offset: Offset::ZERO, footer: Vec::new() };
         let mut has_metadata = false;
-        let mut is_exported = false;
+        let mut has_reached_earlier_export = false;
         for_each_batch(storage, path, Offset::ZERO, &mut |batch| {
             let is_control = batch.header().is_control();
             for record in batch.records() {
                 let value = record.value().unwrap_or_default();
-                // A `VotersRecord` has a 2-byte version, and then the number of voters plus one.
-                if is_control
-                    && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters)
-                    && value.get(2) != Some(&2)
-                {
+                let lists_voters =
+                    is_control && ControlRecord::parse(record.key(), record.value()) == Ok(ControlRecord::KraftVoters);
+                if lists_voters && !has_single_voter(value) {
                     // Another voter could become the first controller, and would not know the topics.
                     return Err(invalid(&snapshot.path));
                 }
                 if !is_control && starts_exported_records(value) {
-                    is_exported = true;
+                    has_reached_earlier_export = true;
                 }
             }
             if batch.control() == Some(ControlRecord::SnapshotFooter) {
                 snapshot.footer = batch.bytes().to_vec();
-            } else if !is_exported {
+            } else if !has_reached_earlier_export {
                 if !is_control {
                     has_metadata = true;
                 }
@@ -169,6 +171,11 @@ impl Snapshot {
     }
 }
 
+/// Checks the value of a `VotersRecord`, which has a 2-byte version, and then the number of voters plus one.
+fn has_single_voter(voters_record: &[u8]) -> bool {
+    voters_record.get(2) == Some(&2)
+}
+
 /// Checks that Kafka has never used `directory`, and that it has no finished export. Returns the current name of its
 /// `meta.properties`.
 fn find_unused_meta_properties(storage: &dyn Storage, directory: &Path) -> Result<&'static str> {
@@ -179,11 +186,14 @@ fn find_unused_meta_properties(storage: &dyn Storage, directory: &Path) -> Resul
     let entries = list_if_exists(directory)?;
     let contains = |name| entries.iter().any(|entry| entry.name == name);
     let metadata_files = list_if_exists(&directory.join(KAFKA_METADATA_DIR))?;
-    if !metadata_files.iter().all(|file| file.name.starts_with(SNAPSHOT_FILE)) {
+    let has_kafka_started = !metadata_files.iter().all(|file| file.name.starts_with(SNAPSHOT_FILE));
+    let has_unfinished_export = contains(UNFINISHED_FILE) && !contains(META_PROPERTIES_FILE);
+    let is_newly_formatted = entries.iter().all(|entry| FORMATTED_ENTRIES.contains(&entry.name.as_str()));
+    if has_kafka_started {
         Err(invalid(directory))
-    } else if contains(UNFINISHED_FILE) && !contains(META_PROPERTIES_FILE) {
+    } else if has_unfinished_export {
         Ok(UNFINISHED_FILE)
-    } else if entries.iter().all(|entry| FORMATTED_ENTRIES.contains(&entry.name.as_str())) {
+    } else if is_newly_formatted {
         Ok(META_PROPERTIES_FILE)
     } else {
         Err(invalid(directory))

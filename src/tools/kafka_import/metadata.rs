@@ -63,6 +63,7 @@ impl BrokerMetadata {
         if segments.is_empty() {
             return Err(corrupt(directory, "the broker's metadata log has no segments"));
         }
+        // Skip the segments that the snapshot covers entirely.
         let first = segments.iter().rposition(|(base, _)| *base <= replay.next_offset).unwrap_or(0);
         for (index, (base, path)) in segments.iter().enumerate().skip(first) {
             replay.check_no_gap(path, *base)?;
@@ -70,6 +71,7 @@ impl BrokerMetadata {
             let may_be_torn = is_last && !was_clean;
             replay.read_segment(storage, path, *base, may_be_torn)?;
         }
+        // Discard the changes of a metadata transaction that has not ended.
         Ok(replay.before_transaction.unwrap_or(replay.metadata))
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::metadata::BrokerMetadata;
+use super::metadata::{BrokerMetadata, BrokerTopic};
 use super::report::{ImportReport, ImportedTopic};
 use super::settings::topic_config;
 use crate::error::{Error, LogDirProblem, Result};
@@ -14,8 +14,10 @@ use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata};
 use crate::storage::directory::{file_exists, list};
 use crate::storage::{DirEntry, Storage};
-use crate::types::{ProducerId, TopicId, TopicPartition};
+use crate::types::{NodeId, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
+
+type TopicsByName<'a> = SortedMap<&'a String, (TopicId, &'a BrokerTopic)>;
 
 /// The log directory of a stopped broker.
 pub(super) struct Source<'a> {
@@ -49,41 +51,79 @@ impl<'a> Source<'a> {
         let metadata_dir = directory.join(KAFKA_METADATA_DIR);
         let metadata_files = list(storage, &metadata_dir)?;
         let metadata = BrokerMetadata::read(storage, &metadata_dir, &metadata_files, was_clean)?;
-        let topics: SortedMap<_, _> = metadata.topics.iter().map(|(id, topic)| (&topic.name, (*id, topic))).collect();
+        let topics: TopicsByName<'_> = metadata.topics.iter().map(|(id, topic)| (&topic.name, (*id, topic))).collect();
 
+        let mut source = Self {
+            storage,
+            directory,
+            cluster_id,
+            next_producer_id: ProducerId(metadata.next_producer_id),
+            was_clean,
+            metadata_files,
+            partitions: SortedMap::new(),
+        };
         let mut report = ImportReport { clean_shutdown: was_clean, ..ImportReport::default() };
-        let mut partitions = SortedMap::new();
-        for entry in directories.into_iter().filter(|entry| entry.name != KAFKA_METADATA_DIR) {
+        source.select_partitions(directories, &topics, node_id, &mut report)?;
+        source.report_topics(&metadata, topics, node_id, &mut report);
+        Ok((source, report))
+    }
+
+    /// Selects the `directories` that have segments and belong to a partition in the broker's metadata. Reports the
+    /// partition directories that are not in the metadata, and those for which the broker has left the ISR.
+    fn select_partitions(
+        &mut self,
+        directories: Vec<DirEntry>,
+        topics: &TopicsByName<'_>,
+        node_id: NodeId,
+        report: &mut ImportReport,
+    ) -> Result<()> {
+        for entry in directories {
+            if entry.name == KAFKA_METADATA_DIR {
+                continue;
+            }
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
-            let path = directory.join(&entry.name);
+            let path = self.directory.join(&entry.name);
+            let has_canonical_name = name.to_string() == entry.name;
             if let Some((id, topic)) = topics.get(&name.topic)
                 && let Some(isr) = topic.isrs.get(&name.partition)
-                && name.to_string() == entry.name
-                && may_belong_to(storage, &path, *id)?
+                && has_canonical_name
+                && may_belong_to(self.storage, &path, *id)?
             {
                 if !isr.is_empty() && !isr.contains(&node_id) {
                     report.out_of_sync_partitions.push(name.clone());
                 }
-                partitions.insert(name, list(storage, &path)?);
+                self.partitions.insert(name, list(self.storage, &path)?);
             } else {
                 report.skipped_directories.push(entry.name);
             }
         }
-        partitions.retain(|_, files| last_segment(files).is_some());
+        self.partitions.retain(|_, files| last_segment(files).is_some());
+        Ok(())
+    }
 
+    /// Reports each topic with its configuration in the new log, and the partitions that were not selected.
+    fn report_topics(
+        &self,
+        metadata: &BrokerMetadata,
+        topics: TopicsByName<'_>,
+        node_id: NodeId,
+        report: &mut ImportReport,
+    ) {
         for (name, (id, topic)) in topics {
-            let count = topic.isrs.last_key_value().map_or(1, |(index, _)| index + 1);
+            let count = topic.isrs.last_key_value().map_or(1, |(last_partition, _)| last_partition + 1);
             let config = if is_internal(name) {
                 internal_topic_config(name)
             } else {
-                topic_config(&metadata, node_id, name, &mut report.skipped_settings)
+                topic_config(metadata, node_id, name, &mut report.skipped_settings)
             };
             report.topics.push(ImportedTopic { name: name.clone(), id, config: config.partitions(count) });
-            let all = (0..count).map(|partition| TopicPartition { topic: name.clone(), partition });
-            report.absent_partitions.extend(all.filter(|name| !partitions.contains_key(name)));
+            for index in 0..count {
+                let partition = TopicPartition { topic: name.clone(), partition: index };
+                if !self.partitions.contains_key(&partition) {
+                    report.absent_partitions.push(partition);
+                }
+            }
         }
-        let next_producer_id = ProducerId(metadata.next_producer_id);
-        Ok((Self { storage, directory, cluster_id, next_producer_id, was_clean, metadata_files, partitions }, report))
     }
 
     /// Returns the files to copy for a partition. Omits `partition.metadata`, which the import writes itself, and

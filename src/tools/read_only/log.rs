@@ -179,37 +179,25 @@ impl ReadOnlyLog {
     pub fn lag(&self, group: &str) -> Result<GroupLag> {
         let description = self.describe_group(group)?;
         let topics = self.log.topics(None)?;
-        let assigned = description.members.iter().flat_map(|member| member.assigned.iter().chain(&member.target));
-        let partitions: SortedSet<_> =
-            description.offsets.iter().map(|offset| &offset.partition).chain(assigned).collect();
-        // The groups for which retention keeps a partition's unread records (`Retention::hold_for_groups`).
-        let holders = |name: &TopicPartition| {
-            topics.get(&name.topic).into_iter().flat_map(|topic| &topic.config.partition.retention.held_groups)
-        };
-        let mut holder_offsets = SortedMap::new();
-        let all_holders: SortedSet<_> = partitions.iter().copied().flat_map(holders).collect();
-        for holder in all_holders {
-            let offsets = match self.find_group(&topics, holder)? {
-                Some(found) => found.offsets,
-                None => Vec::new(),
-            };
-            holder_offsets.insert(holder, offsets);
+        let mut partitions = SortedSet::new();
+        for offset in &description.offsets {
+            partitions.insert(&offset.partition);
         }
-        let progress = partitions.into_iter().map(|name| {
+        for member in &description.members {
+            partitions.extend(member.assigned.iter().chain(&member.target));
+        }
+        let held_offsets = self.offsets_of_held_groups(&topics, &partitions)?;
+        let mut progress = Vec::new();
+        for name in partitions {
             let commit = find_commit(&description.offsets, name);
-            // A group that has not committed an offset holds the whole partition.
-            let held_offsets = holders(name).map(|holder| {
-                let commit = holder_offsets.get(holder).and_then(|offsets| find_commit(offsets, name));
-                commit.map_or(Offset::ZERO, |commit| commit.offset)
-            });
-            StoredProgress {
+            progress.push(StoredProgress {
                 partition: name.clone(),
                 committed: commit.map(|commit| commit.offset),
                 leader_epoch: commit.and_then(|commit| commit.leader_epoch),
-                held_from: held_offsets.min(),
-            }
-        });
-        self.lag.lock().group_lag(&self.log, &topics, group, progress.collect(), self.clock.now())
+                held_from: lowest_commit(held_groups(&topics, name), &held_offsets, name),
+            });
+        }
+        self.lag.lock().group_lag(&self.log, &topics, group, progress, self.clock.now())
     }
 
     /// Backs up the log like [`Log::backup`], even while another process writes it.
@@ -275,6 +263,26 @@ impl ReadOnlyLog {
         backup_info(&*self.log.source.storage, &self.log.source.directory)
     }
 
+    /// Returns the committed offsets of each group that is among the [`held_groups`] of `partitions`.
+    fn offsets_of_held_groups<'a>(
+        &self,
+        topics: &'a SortedMap<String, StoredTopic>,
+        partitions: &SortedSet<&TopicPartition>,
+    ) -> Result<SortedMap<&'a String, Vec<GroupOffset>>> {
+        let mut groups: SortedSet<&String> = SortedSet::new();
+        for partition in partitions {
+            groups.extend(held_groups(topics, partition));
+        }
+        let mut offsets = SortedMap::new();
+        for group in groups {
+            if let Some(found) = self.find_group(topics, group)? {
+                offsets.insert(group, found.offsets);
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// Describes a group by replaying its partition of `__consumer_offsets`. Returns `None` if it does not exist.
     fn find_group(&self, topics: &SortedMap<String, StoredTopic>, name: &str) -> Result<Option<GroupDescription>> {
         let Some(topic) = topics.get(OFFSETS_TOPIC) else { return Ok(None) };
         // The group's partition depends on the partition count. For an imported topic, that count is inferred from the
@@ -306,6 +314,27 @@ const fn assignable_topic(topic: &StoredTopic) -> AssignableTopic {
         racks: Vec::new(),
         is_internal: topic.is_internal,
     }
+}
+
+/// Returns the groups for which retention keeps the unread records of `partition` (`Retention::hold_for_groups`).
+fn held_groups<'a>(topics: &'a SortedMap<String, StoredTopic>, partition: &TopicPartition) -> &'a [String] {
+    match topics.get(&partition.topic) {
+        Some(topic) => &topic.config.partition.retention.held_groups,
+        None => &[],
+    }
+}
+
+/// Returns the lowest offset that `groups` have committed in `partition`. A group without a commit counts as offset 0.
+fn lowest_commit(
+    groups: &[String],
+    offsets: &SortedMap<&String, Vec<GroupOffset>>,
+    partition: &TopicPartition,
+) -> Option<Offset> {
+    let committed_offset = |group: &String| {
+        let commit = offsets.get(&group).and_then(|offsets| find_commit(offsets, partition));
+        commit.map_or(Offset::ZERO, |commit| commit.offset)
+    };
+    groups.iter().map(committed_offset).min()
 }
 
 fn find_commit<'a>(offsets: &'a [GroupOffset], partition: &TopicPartition) -> Option<&'a CommittedOffset> {

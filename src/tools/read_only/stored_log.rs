@@ -1,4 +1,8 @@
 //! Loads the topics and groups of a log directory without locking or changing it.
+//!
+//! `ReadOnlyLog`, backups and exports read a log through [`StoredLog`]. The topics come from the metadata log. The
+//! groups come from replaying each partition of `__consumer_offsets` into a *shard*, the group coordinator's state
+//! machine for that partition. Both are cached, and brought up to date by each call.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -115,6 +119,7 @@ impl StoredLog {
         if is_authoritative {
             return Ok(topics);
         }
+        // Add the partitions that have a directory. A topic that the metadata lacks is inferred from its directories.
         for name in &self.list_partition_dirs()? {
             if !is_wanted(&name.topic) || check_allowed_topic_name(&name.topic).is_err() {
                 continue;

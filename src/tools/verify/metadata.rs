@@ -1,4 +1,18 @@
 //! Recovers what is readable of a metadata log, and reconstructs the rest from the partition directories.
+//!
+//! The metadata log stores the topics and their settings. The records of its partition form a Raft log, whose *entries*
+//! hold the controller's *events*. A snapshot file replaces the oldest entries. Applying the remaining events to the
+//! snapshot gives the current metadata, the *image*.
+//!
+//! A verification calls [`RecoveredMetadata::read`], which works in these steps:
+//!
+//! 1. Collect the records of all valid batches, correcting a single flipped bit where possible.
+//! 2. Read the snapshot.
+//! 3. Apply the entries that survived. A lost entry may have changed any topic, so the configs that were written before
+//!    it are marked as possibly outdated.
+//! 4. Check whether the snapshot and the records form a complete Raft log.
+//!
+//! If they do, a repair writes that log again. Otherwise it builds a new one with [`RecoveredMetadata::reconstruct`].
 
 use std::io;
 use std::path::Path;
@@ -13,7 +27,7 @@ use crate::log::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, RECEIVED_SNAPSHOT_FILE, SNAPSHOT_FILE, SNAPSHOT_VERSION, parse_snapshot,
 };
 use crate::log::metadata::quorum::record::RaftRecord;
-use crate::log::metadata::quorum::{Entry, HardState, RaftLog, RaftLogLoader};
+use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
 use crate::log::metadata::state_machine::{Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, is_internal};
 use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
@@ -46,6 +60,7 @@ pub(super) struct RecoveredMetadata {
 
 struct KnownConfig {
     config: TopicConfig,
+    /// Whether `config` is a placeholder, because the topic is known only from its directories.
     imported: bool,
     /// Whether a later Raft entry was lost, which may have changed the config.
     may_be_outdated: bool,
@@ -67,13 +82,15 @@ impl RecoveredMetadata {
         let offsets = verified.summary.offsets.clone();
         let mut log = records.load_log();
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
-        // The id of the snapshot that the Raft log refers to.
         let expected_snapshot = log.as_ref().ok().and_then(RaftLog::snapshot);
         recovered.read_snapshot(storage, verified, SNAPSHOT_FILE)?;
-        if recovered.snapshot.as_ref().map(|(id, _)| *id) < expected_snapshot {
+        if recovered.snapshot_id() < expected_snapshot {
+            // The log refers to a newer snapshot, which the node may have received from the leader of the quorum.
             recovered.read_snapshot(storage, verified, RECEIVED_SNAPSHOT_FILE)?;
         }
-        if records.has_gap || (records.values.len() as u64) < offsets.end.0 - offsets.start.0 {
+
+        let expected_records = offsets.end.0.saturating_sub(offsets.start.0);
+        if records.has_gap || (records.values.len() as u64) < expected_records {
             log = Err("records are missing".to_owned());
         }
         let replayed = match records.entries() {
@@ -85,14 +102,22 @@ impl RecoveredMetadata {
         if let Err(reason) = replayed {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &verified.path, reason));
         }
+        // The records after the last readable entry may have included further entries.
         if records.last_entry_end < offsets.end {
             recovered.mark_outdated();
         }
+        recovered.check_complete(log, verified);
+        Ok(recovered)
+    }
+
+    /// Keeps `log` if it is complete, and otherwise makes sure that `verified` has a `Metadata` problem.
+    fn check_complete(&mut self, log: std::result::Result<RaftLog, String>, verified: &mut VerifiedPartition) {
+        // In this partition, damaged records are damaged metadata.
         for problem in verified.problems.iter_mut().filter(|problem| problem.kind == ProblemKind::Records) {
             problem.kind = ProblemKind::Metadata;
         }
-        match log.and_then(|log| recovered.join_snapshot(log)) {
-            Ok(log) => recovered.complete_log = Some(log),
+        match log.and_then(|log| self.join_snapshot(log)) {
+            Ok(log) => self.complete_log = Some(log),
             Err(reason) => {
                 let is_reported = verified.problems.iter().any(|problem| problem.kind == ProblemKind::Metadata);
                 if !is_reported {
@@ -100,9 +125,14 @@ impl RecoveredMetadata {
                 }
             }
         }
-        Ok(recovered)
     }
 
+    /// Returns the id of the last entry that the snapshot covers.
+    fn snapshot_id(&self) -> Option<EntryId> {
+        self.snapshot.as_ref().map(|(id, _)| *id)
+    }
+
+    /// Loads the snapshot file `name`, if it exists and is valid or correctable.
     fn read_snapshot(&mut self, storage: &dyn Storage, verified: &mut VerifiedPartition, name: &str) -> Result<()> {
         let path = verified.path.join(name);
         let mut content = read_framed(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
@@ -110,6 +140,7 @@ impl RecoveredMetadata {
             verified.problems.push(Problem::new(ProblemKind::Metadata, &path, reason.to_string()));
             content = read_correcting(storage, &path, SNAPSHOT_VERSION, MAX_SNAPSHOT_BYTES);
         }
+        // Continue without a file that could not be corrected. Its problem was already reported above.
         let Some(bytes) = Problem::record_if_invalid(&mut Vec::new(), content)? else { return Ok(()) };
         if let Err(reason) = self.restore_snapshot(&bytes) {
             verified.problems.push(Problem::new(ProblemKind::Unsupported, &path, reason));
@@ -126,7 +157,7 @@ impl RecoveredMetadata {
 
     /// Returns `log` with the snapshot recorded in it. Fails unless the two together contain every entry.
     fn join_snapshot(&self, mut log: RaftLog) -> std::result::Result<RaftLog, String> {
-        let id = self.snapshot.as_ref().map(|(id, _)| *id);
+        let id = self.snapshot_id();
         if id < log.snapshot() {
             return Err(format!("{SNAPSHOT_FILE} is missing or outdated"));
         }
@@ -138,6 +169,7 @@ impl RecoveredMetadata {
         Ok(log)
     }
 
+    /// Applies the entries after the snapshot to the image, and tracks the latest config of each topic.
     fn replay<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) -> std::result::Result<(), String> {
         self.configs = self
             .image
@@ -194,6 +226,25 @@ impl RecoveredMetadata {
         if let Some(id) = self.image.cluster_id() {
             events.push(Event::Formatted { cluster_id: id.to_owned() });
         }
+        self.add_pending_deletions(partitions, &mut events);
+        for topic_partitions in partitions.chunk_by_mut(|a, b| a.summary.partition.topic == b.summary.partition.topic) {
+            let Some(highest) = topic_partitions.last() else { continue };
+            let name = highest.summary.partition.topic.clone();
+            let stored_count = highest.summary.partition.partition + 1;
+            let id = self.choose_topic_id(&name, topic_partitions);
+            for partition in topic_partitions {
+                partition.topic_id = Some(id);
+            }
+            let known_count = self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions);
+            let event = self.recreate_topic(name, id, known_count.max(stored_count), lost);
+            events.push(event);
+        }
+        log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
+    }
+
+    /// Creates and deletes each topic whose deletion was unfinished, so that the log removes its remaining files. Skips
+    /// a topic whose name is in use again.
+    fn add_pending_deletions(&self, partitions: &[VerifiedPartition], events: &mut Vec<Event>) {
         for (&id, deletion) in self.image.pending_deletions() {
             let name = deletion.name.clone();
             let config = TopicConfig::new().partitions(deletion.partitions);
@@ -202,29 +253,26 @@ impl RecoveredMetadata {
                 events.push(Event::TopicDeleted { id });
             }
         }
-        for topic in partitions.chunk_by_mut(|a, b| a.summary.partition.topic == b.summary.partition.topic) {
-            let Some(highest) = topic.last().map(|partition| partition.summary.partition.clone()) else { continue };
-            let id = self.choose_topic_id(&highest.topic, topic);
-            for partition in topic {
-                partition.topic_id = Some(id);
-            }
-            let known_count = self.image.topic_by_id(id).map_or(0, |topic| topic.config.partitions);
-            let count = known_count.max(highest.partition + 1);
-            let (config, imported) = match self.configs.get(&id) {
-                Some(known) if !known.may_be_outdated || is_internal(&highest.topic) => {
-                    (known.config.clone(), known.imported)
-                }
-                known => {
-                    if !is_internal(&highest.topic) {
-                        let last_known = known.map(|known| known.config.clone().partitions(count));
-                        lost.push(LostSettings { topic: highest.topic.clone(), last_known });
-                    }
-                    (TopicConfig::with_unlimited_retention(), /* imported */ true)
-                }
-            };
-            events.push(Event::TopicCreated { name: highest.topic, id, config: config.partitions(count), imported });
+    }
+
+    /// Returns the event that creates a topic with `count` partitions.
+    ///
+    /// If the config is unknown or may be outdated, the topic gets unlimited retention and is added to `lost`. An
+    /// internal topic keeps any known config, and is never added.
+    fn recreate_topic(&self, name: String, id: TopicId, count: u32, lost: &mut Vec<LostSettings>) -> Event {
+        let known = self.configs.get(&id);
+        if let Some(known) = known
+            && (!known.may_be_outdated || is_internal(&name))
+        {
+            let config = known.config.clone().partitions(count);
+            return Event::TopicCreated { name, id, config, imported: known.imported };
         }
-        log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
+        if !is_internal(&name) {
+            let last_known = known.map(|known| known.config.clone().partitions(count));
+            lost.push(LostSettings { topic: name.clone(), last_known });
+        }
+        let config = TopicConfig::with_unlimited_retention().partitions(count);
+        Event::TopicCreated { name, id, config, imported: true }
     }
 
     /// Chooses the id of a topic. An id that its partitions store comes first, preferably one with known settings.
@@ -323,6 +371,7 @@ impl Records {
         loader.finish()
     }
 
+    /// Returns the Raft entries by index, even if there are gaps. A later record replaces an entry with the same index.
     fn entries(&self) -> std::result::Result<SortedMap<Offset, Entry>, String> {
         let mut entries = SortedMap::new();
         for value in &self.values {

@@ -1,4 +1,12 @@
 //! Decides which problems can be repaired, and repairs them.
+//!
+//! `Verifier::repair` calls [`repair`] for a log, or for a single partition that belongs to no log. The steps are:
+//!
+//! 1. Lock the directory. In a log, also replay the journal, which can hold acknowledged data that the segments lack.
+//! 2. Scan the files, and make a [`Plan`]. A dry run performs only this step.
+//! 3. Save copies of the files that will change ([`Originals`]).
+//! 4. Repair the partitions, and then replace the metadata log if it is damaged.
+//! 5. Verify the repaired partitions again.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,16 +45,8 @@ pub(crate) fn repair(
     let path = &scanner.path.clone();
     let is_partition = scanner.layout == Layout::SinglePartition;
     let root = if is_partition { parent_of(path).unwrap_or(path) } else { path };
-    if mode == RepairMode::Write && backup_dir::is_backup(&list(&**storage, path)?) {
-        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::IsBackup });
-    }
-    if scanner.layout == Layout::WithoutMetadata {
-        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::NoMetadataLog });
-    }
-    let log_files = [METADATA_DIR, NODE_STATE_FILE, META_PROPERTIES_FILE];
-    if is_partition && list(&**storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str())) {
-        return Err(Error::InvalidLogDir { path: path.clone(), reason: LogDirProblem::PartitionOfLog });
-    }
+    check_directory(&**storage, path, root, scanner.layout, mode)?;
+
     let mut log_dir = None;
     let mut partition_lock = None;
     if mode == RepairMode::Write {
@@ -59,25 +59,23 @@ pub(crate) fn repair(
     }
     if let Some(log_dir) = &log_dir {
         match replay_journal(log_dir, None, None) {
-            // The other partitions were replayed. The journal is kept for this one, which the scan reports.
+            // A partition's directory is a dangling link, which the scan will report. The other partitions were
+            // replayed, and the journal is kept for that one.
             Err(Error::InvalidLogDir { reason: LogDirProblem::DanglingLink, .. }) => {}
             result => result?,
         }
     }
+
     let verified = scanner.scan(on_progress)?;
     let mut plan = Plan::new(verified, scanner.layout)?;
     if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
         return Ok(plan.report);
     }
+
     let originals = Originals::create(&**storage, path)?;
-    for partition in &plan.partitions {
-        let saved = originals.save(&partition.path, &|name| is_affected_by_repair(partition, name));
-        if let Err(error) = saved {
-            originals.discard();
-            return Err(error);
-        }
-    }
+    plan.save_partitions(&originals)?;
     plan.report.originals = Some(originals.path());
+
     // The partition takes this lock itself when it is opened.
     drop(partition_lock);
     if let Some(log_dir) = &log_dir {
@@ -87,6 +85,7 @@ pub(crate) fn repair(
             repair_partition(storage, partition, None)?;
         }
     }
+
     plan.verify_result(&**storage, root)?;
     for problem in &plan.report.repaired {
         trace::warn(path, || format!("repaired {problem}"));
@@ -95,6 +94,25 @@ pub(crate) fn repair(
         trace::warn(path, || lost.to_string());
     }
     Ok(plan.report)
+}
+
+/// Rejects the kinds of directory that must not be repaired. For a single partition, `root` is the parent of `path`.
+fn check_directory(storage: &dyn Storage, path: &Path, root: &Path, layout: Layout, mode: RepairMode) -> Result<()> {
+    let invalid = |reason| Err(Error::InvalidLogDir { path: path.to_owned(), reason });
+    if mode == RepairMode::Write && backup_dir::is_backup(&list(storage, path)?) {
+        return invalid(LogDirProblem::IsBackup);
+    }
+    if layout == Layout::WithoutMetadata {
+        return invalid(LogDirProblem::NoMetadataLog);
+    }
+    if layout == Layout::SinglePartition {
+        let log_files = [METADATA_DIR, NODE_STATE_FILE, META_PROPERTIES_FILE];
+        let is_inside_log = list(storage, root)?.iter().any(|entry| log_files.contains(&entry.name.as_str()));
+        if is_inside_log {
+            return invalid(LogDirProblem::PartitionOfLog);
+        }
+    }
+    Ok(())
 }
 
 /// The changes of a repair.
@@ -110,6 +128,8 @@ struct Plan {
 }
 
 impl Plan {
+    /// Sorts the problems into those that will be repaired and those that remain: first those of the top-level files,
+    /// then those of the metadata log, and then those of each partition.
     fn new(mut verified: VerifiedDirectory, layout: Layout) -> Result<Self> {
         let mut plan = Self::default();
         for problem in verified.problems {
@@ -154,9 +174,23 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Saves the files that the repair of the partitions will change. After an error, removes the copies again.
+    fn save_partitions(&self, originals: &Originals<'_>) -> Result<()> {
+        for partition in &self.partitions {
+            let saved = originals.save(&partition.path, &|name| is_affected_by_repair(partition, name));
+            if let Err(error) = saved {
+                originals.discard();
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the plan to a locked log, after saving the original checkpoints and metadata.
     fn repair_log(&self, log_dir: &LogDir, originals: &Originals<'_>) -> Result<()> {
         let storage = &log_dir.storage;
         originals.save(&log_dir.directory, &|name| name.ends_with("-checkpoint") || name == META_PROPERTIES_FILE)?;
+        // An interrupted repair has already saved the original metadata log, and may have left a partial replacement.
         if self.new_metadata.is_some() && !log_dir.has_unfinished_repair()? {
             originals.save(&log_dir.path(METADATA_DIR), &|_| true)?;
             originals.mark_unfinished()?;
@@ -210,6 +244,7 @@ const fn is_repairable(problem: &Problem) -> bool {
     !matches!(problem.kind, ProblemKind::Directory | ProblemKind::Unsupported | ProblemKind::UserMetadata)
 }
 
+/// Deletes the metadata log and writes a new one. Then removes the file that marks the repair as unfinished.
 fn replace_metadata(
     log_dir: &LogDir,
     checkpoints: &Arc<OffsetCheckpoints>,

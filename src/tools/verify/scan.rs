@@ -1,4 +1,7 @@
-//! Finds and checks the partitions of a directory.
+//! Finds and checks the partitions of a directory, for a verification or a repair.
+//!
+//! [`Scanner::new`] determines the kind of directory. [`Scanner::scan`] then checks the metadata log, which supplies
+//! the expected topic ids, followed by the top-level files and each partition.
 //!
 //! No lock is taken, so a running log can delete or replace a file during a check. Unless the log is closed, a problem
 //! therefore counts only if repeated checks find it.
@@ -71,12 +74,14 @@ impl<'a> Scanner<'a> {
             matches!(parse_partition_dir(entry), Ok(Some(_)))
                 && storage.list(&path.join(&entry.name)).is_ok_and(|entries| is_partition_listing(&entries))
         };
-        let is_own_name = |name: &TopicPartition| path.ends_with(name.to_string());
+        // The checkpoints still identify a log that has lost its metadata log, or a partition without segments.
+        let has_metadata_checkpoint = checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR);
+        let has_own_checkpoint = checkpoints.partitions().any(|name| path.ends_with(name.to_string()));
         let layout = if exists(NODE_STATE_FILE) {
             Layout::ClusterNode
-        } else if exists(METADATA_DIR) || checkpoints.partitions().any(|name| name.to_string() == METADATA_DIR) {
+        } else if exists(METADATA_DIR) || has_metadata_checkpoint {
             Layout::StandaloneLog
-        } else if is_partition_listing(&entries) || checkpoints.partitions().any(is_own_name) {
+        } else if is_partition_listing(&entries) || has_own_checkpoint {
             Layout::SinglePartition
         } else if entries.iter().any(is_partition) {
             Layout::WithoutMetadata
@@ -118,9 +123,23 @@ impl<'a> Scanner<'a> {
         if let Some(problem) = self.check_meta_properties(metadata)? {
             result.problems.push(problem);
         }
+        let root = root.map(Path::to_owned);
+        result.partitions = self.check_partitions(root.as_deref(), metadata, &mut result.problems, on_progress)?;
+        Ok(result)
+    }
+
+    /// Checks each partition. One that cannot be checked is added to `problems` instead of the result. `root` is the
+    /// directory that contains the partitions, if it can be a log.
+    fn check_partitions(
+        &mut self,
+        root: Option<&Path>,
+        metadata: Option<&RecoveredMetadata>,
+        problems: &mut Vec<Problem>,
+        on_progress: &mut dyn FnMut(Progress),
+    ) -> Result<Vec<VerifiedPartition>> {
         let sizes = self.list_partitions(metadata)?;
         let pending_replays = PendingReplays::default();
-        let root = root.map(Path::to_owned);
+        let mut partitions = Vec::new();
         let mut progress = Progress::new(sizes.values().sum());
         on_progress(progress);
         for (name, size) in sizes {
@@ -133,13 +152,11 @@ impl<'a> Scanner<'a> {
                     on_progress(progress);
                 }
             };
-            let path = if self.layout == Layout::SinglePartition {
-                self.path.clone()
-            } else {
-                self.path.join(name.to_string())
-            };
+            let path = self.partition_path(&name);
             let topic_id = expected_topic_id(metadata, &name);
-            let journal_check = match &root {
+            // After a power loss, some data may be only in the log's journal. Such a partition cannot be checked until
+            // the journal has been replayed into its segments.
+            let journal_check = match root {
                 Some(root) => pending_replays.check(self.storage, root, &path),
                 None => Ok(()),
             };
@@ -150,21 +167,28 @@ impl<'a> Scanner<'a> {
             // A running log may have recreated the topic since the metadata was read. After a `Directory` problem, such
             // as a wrong topic id, read the metadata again and repeat the check.
             if topic_id.is_some() && checked.as_ref().is_ok_and(has_directory_problem) {
-                let topic_id = match self.check_metadata()? {
-                    Some((_, latest)) => expected_topic_id(Some(&latest), &name),
-                    None => None,
-                };
+                let topic_id = self.reload_topic_id(&name)?;
                 self.checkpoints = StoredCheckpoints::read(self.storage, &self.path)?;
                 checked = self.check_partition(&path, &name, topic_id, &mut on_bytes);
             }
             match checked {
-                Ok(partition) => result.partitions.push(partition),
-                Err(error) => result.problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
+                Ok(partition) => partitions.push(partition),
+                Err(error) => problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
             }
             progress.done = end;
             on_progress(progress);
         }
-        Ok(result)
+        Ok(partitions)
+    }
+
+    fn partition_path(&self, name: &TopicPartition) -> PathBuf {
+        if self.layout == Layout::SinglePartition { self.path.clone() } else { self.path.join(name.to_string()) }
+    }
+
+    /// Reads the metadata log again, and returns the id that the topic of a partition has now.
+    fn reload_topic_id(&mut self, name: &TopicPartition) -> Result<Option<TopicId>> {
+        let Some((_, latest)) = self.check_metadata()? else { return Ok(None) };
+        Ok(expected_topic_id(Some(&latest), name))
     }
 
     /// Returns the partitions that exist or should exist, each with the total size of its segments in bytes.
@@ -178,6 +202,7 @@ impl<'a> Scanner<'a> {
             return Ok([(name, size(&entries))].into());
         }
         let mut sizes = SortedMap::new();
+        // A partition with a checkpoint should exist, even if its directory is missing.
         if self.layout != Layout::WithoutMetadata {
             for name in self.checkpoints.partitions() {
                 sizes.insert(name.clone(), 0);
@@ -198,6 +223,7 @@ impl<'a> Scanner<'a> {
         }
         sizes.retain(|name, _| name.to_string() != METADATA_DIR);
         let Some(metadata) = metadata else { return Ok(sizes) };
+        // Skip the leftovers of topics that are being deleted, but not a new topic with the same name.
         for (id, deletion) in metadata.image.pending_deletions() {
             let is_recreated = |name: &TopicPartition| {
                 let path = self.path.join(name.to_string()).join(partition_metadata::NAME);
@@ -226,6 +252,7 @@ impl<'a> Scanner<'a> {
         Ok(Some(Problem::new(ProblemKind::DerivedFile, &path, description)))
     }
 
+    /// Checks the metadata log, if the directory should have one. Corrects `layout` if the metadata is a cluster's.
     fn check_metadata(&mut self) -> Result<Option<(VerifiedPartition, RecoveredMetadata)>> {
         let storage = self.storage;
         if self.layout != Layout::StandaloneLog
@@ -233,6 +260,7 @@ impl<'a> Scanner<'a> {
         {
             return Ok(None);
         }
+        // An interrupted repair may have left a partial metadata log, so check the original that it has saved instead.
         let unfinished = Originals::find_unfinished(storage, &self.path)?;
         let root = unfinished.as_ref().unwrap_or(&self.path);
         self.checkpoints = StoredCheckpoints::read(storage, root)?;
@@ -268,6 +296,11 @@ impl<'a> Scanner<'a> {
         self.check_repeatedly(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
     }
 
+    /// Returns whether the log, or else the partition at `path` itself, has a clean-shutdown file.
+    fn is_closed(&self, path: &Path) -> Result<bool> {
+        Ok(self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, path)?.is_clean)
+    }
+
     /// Runs `check`. If it finds problems while the log may be running, repeats it and keeps only the problems that
     /// recur.
     fn check_repeatedly(
@@ -282,9 +315,7 @@ impl<'a> Scanner<'a> {
             self.checkpoints = StoredCheckpoints::read(self.storage, parent_of(&result.path).unwrap_or(&result.path))?;
             // If the log was closed both before and after the check, no file can have changed, so the check need not be
             // repeated.
-            if result.is_clean
-                && (self.checkpoints.is_clean || StoredCheckpoints::read(self.storage, &result.path)?.is_clean)
-            {
+            if result.is_clean && self.is_closed(&result.path)? {
                 break;
             }
             let earlier = result.problems;
@@ -301,6 +332,7 @@ fn has_directory_problem(partition: &VerifiedPartition) -> bool {
     partition.problems.iter().any(|problem| problem.kind == ProblemKind::Directory)
 }
 
+/// Returns the topic id that a partition must have. Incomplete metadata is not used, because it may be outdated.
 fn expected_topic_id(metadata: Option<&RecoveredMetadata>, name: &TopicPartition) -> Option<TopicId> {
     match metadata {
         Some(metadata) if metadata.complete_log.is_some() => metadata.image.topic(&name.topic).map(|topic| topic.id),

@@ -6,8 +6,8 @@
 //! - `partition.metadata` holds the topic id.
 //! - `history.taffrail` holds state that cannot be derived from the records.
 //!
-//! The offset checkpoints and `.kafka_cleanshutdown` are in the partition directory if the partition is unmanaged, and
-//! in its parent otherwise.
+//! The offset checkpoints and `.kafka_cleanshutdown` are usually in the parent directory. An *unmanaged* partition,
+//! which an application opens without a log, has them in its own directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,11 @@
-//! Moves bytes between one client's socket and its connection.
+//! Moves bytes between one client's non-blocking socket and its [`Connection`], which handles the requests.
+//!
+//! Each client has a thread that repeats these steps:
+//!
+//! 1. Pass the bytes that have arrived to the connection.
+//! 2. Take the next responses from the connection, unless earlier ones are still unsent.
+//! 3. Write as much of the responses as the socket accepts.
+//! 4. If there is nothing more to do, wait for the socket, for a delayed response, or for the connection's timeout.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
@@ -32,7 +39,9 @@ pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Opt
         None => Box::new(Socket(socket)),
     };
     let mut unsent: Option<Output> = None;
+    // Whether a read may return bytes. It is set again by each event of the socket.
     let mut is_readable = true;
+    // Whether the client has closed its sending side.
     let mut is_half_closed = false;
     loop {
         // Read everything that has arrived before asking for responses, so that produce requests share an fsync.
@@ -48,10 +57,11 @@ pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Opt
                 None => is_readable = false,
             }
         }
-        let was_writing = unsent.is_some();
-        if !was_writing {
+        let mut has_new_output = false;
+        if unsent.is_none() {
             if let Poll::Ready(Some(output)) = connection.poll_output(context)? {
                 unsent = Some(output);
+                has_new_output = true;
             } else if is_half_closed {
                 // The client has left. Its requests have taken effect, so do not wait for a delayed response.
                 return Ok(());
@@ -62,8 +72,10 @@ pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Opt
             if is_sent {
                 unsent = None;
             }
-            // A new output lets the next request start. Starting it only after the wait would renew the idle timeout.
-            if is_sent || !was_writing {
+            // Taking an output from the connection allows its next request to start, so return to step 1 even if the
+            // socket is full. If that request started only after the wait, it would renew the idle timeout of a client
+            // that does not read.
+            if is_sent || has_new_output {
                 continue;
             }
         }
@@ -96,6 +108,7 @@ fn unless_blocked<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Ends the thread's [`wait`] when the connection can make progress.
 struct PollWaker(mio::Waker);
 
 impl Wake for PollWaker {

@@ -66,29 +66,27 @@ impl ClusterArguments {
         let is_new = directory::is_unused(dir);
         let Some(id) = self.node_id.map(NodeId) else {
             if !is_new {
-                if Log::open_read_only(dir)?.is_cluster_node() {
-                    return Err(format!("{} belongs to a cluster; add its --node-id and --peers", dir.display()).into());
-                }
-                directory::preview(dir)?;
+                check_standalone_log(dir)?;
             }
             return Ok(builder.open()?);
         };
         let voters = self.voter_ids();
-        let is_founder = self.format && is_new && voters.contains(&id);
+        let creates_cluster = self.format && is_new && voters.contains(&id);
         let config = ClusterConfig::new(&self.cluster_id, voters)
             .session_timeout(self.session_timeout)
+            // Keep the ratio of Kafka's defaults, which are 2 s and 9 s.
             .heartbeat_interval(self.session_timeout * 2 / 9)
             .internal_topic_durability(durability);
         self.check_peers()?;
         let transport = Arc::new(self.listen(id, is_insecure)?);
-        if is_founder {
+        if creates_cluster {
             Log::format(dir, id, &config)?;
         }
         if let Some(rack) = &self.rack {
             builder = builder.rack(rack);
         }
         // In a new cluster, wait for all nodes, so that the first topics get all their replicas.
-        let node_count = if is_founder { self.peers.len() } else { 1 };
+        let node_count = if creates_cluster { self.peers.len() } else { 1 };
         let log = builder.cluster(id, config, Arc::clone(&transport)).open()?;
         wait_for_nodes(&log, node_count, &transport, interrupt)?;
         Ok(log)
@@ -148,6 +146,15 @@ impl ClusterArguments {
         }
         Ok(())
     }
+}
+
+/// Fails unless `dir` contains a standalone log that may be opened for writing.
+fn check_standalone_log(dir: &Path) -> Result<()> {
+    if Log::open_read_only(dir)?.is_cluster_node() {
+        return Err(format!("{} belongs to a cluster; add its --node-id and --peers", dir.display()).into());
+    }
+    directory::preview(dir)?;
+    Ok(())
 }
 
 /// Waits until the cluster has `node_count` nodes or the process is interrupted, and prints notes in the meantime.

@@ -1,4 +1,7 @@
 //! `taffrail serve`: serves a log to Kafka clients, alone or as a node of a cluster.
+//!
+//! The main thread opens the log, accepts sockets, and starts a thread for each client. The library's [`Server`]
+//! handles the requests, and the `client` module connects it to a socket.
 
 mod client;
 mod cluster;
@@ -24,15 +27,16 @@ use taffrail::wire::Server;
 use taffrail::{Log, TopicConfig};
 
 use self::reporter::Reporter;
+use self::security::Tls;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::output::{Output, note, plural};
 use crate::settings::Settings;
 
-/// A socket, a poller and a waker.
+/// Each client needs a file descriptor for its socket, its poller and its waker.
 const DESCRIPTORS_PER_CLIENT: u64 = 3;
-/// For the listeners, the other nodes, lock files and directory syncs.
+/// The file descriptors that are set aside for the listeners, the other nodes, lock files and directory syncs.
 const RESERVED_DESCRIPTORS: u64 = 64;
 
 /// The interval between checks of whether the log has failed.
@@ -163,8 +167,18 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!("listening on {address}"))?;
         out.json(&json!({"listening": address.to_string()}))?;
     }
+    serve_and_close(listener, log, &server, tls.as_ref(), &interrupt)
+}
+
+/// Serves each client on its own thread until the process is interrupted or the log fails. Then closes the log.
+fn serve_and_close(
+    listener: TcpListener,
+    log: Log,
+    server: &Server,
+    tls: Option<&Tls>,
+    interrupt: &Interrupt,
+) -> Result<ExitCode> {
     let reporter = &Reporter::start()?;
-    let tls = tls.as_ref();
     thread::scope(|scope| {
         let start_client = |socket: Arc<TcpStream>, peer: SocketAddr| -> Result<()> {
             let connection = server.accept(peer.ip().to_string())?;
@@ -175,7 +189,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
             Ok(())
         };
-        let accepted = accept_clients(listener, &log, &server, &interrupt, reporter, start_client);
+        let accepted = accept_clients(listener, &log, server, interrupt, reporter, start_client);
         // Closing the log ends the clients' threads, so do it even after an error.
         let closed = log.close();
         accepted?;
@@ -215,9 +229,10 @@ fn accept_clients(
     let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
     while !interrupt.is_requested() {
         if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
-            // This call fails if the log has stopped. Unlike `next_tick`, it never waits for a compaction.
+            // Stop serving if a fatal error has stopped the log.
             log.check_open()?;
             sockets.retain(|socket| socket.strong_count() > 0);
+            // If this node's disk does not respond, make the clients move to other nodes.
             if server.is_stalled() {
                 disconnect(&sockets);
             }
