@@ -1,4 +1,11 @@
-//! One check by a lag monitor: collect inputs, sample rates, evaluate alerts and publish metrics.
+//! One check by a lag monitor. The monitor calls the methods of [`LagCheck`] in this order:
+//!
+//! 1. `collect` fetches the committed offsets from the coordinators. It then asks the partitions' leaders how much was
+//!    appended, and to *locate* each offset, which means to report how much of the log follows it.
+//! 2. `queue_losses` notes the unread records that retention has deleted.
+//! 3. `sample` updates the produce and consume rates, and computes the lag.
+//! 4. `evaluate_alerts` returns the alerts that are new since the previous check.
+//! 5. `publish_metrics` updates the gauges.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,7 +109,7 @@ async fn fetch_committed(node: &Node, groups: &SortedSet<String>) -> SortedMap<S
     committed
 }
 
-/// Returns a target for each committed offset whose partition exists.
+/// Returns the groups and partitions for which to compute lag: one target per committed offset whose partition exists.
 fn lag_targets<'a>(topics: &'a Topics, committed: &'a SortedMap<String, CommittedOffsets>) -> Vec<LagTarget<'a>> {
     let mut targets = Vec::new();
     for (group, offsets) in committed {
@@ -128,6 +135,7 @@ impl LagCheck {
         let mut next_cache = CheckCache { groups: groups.clone().unwrap_or(cache.groups), ..CheckCache::default() };
         let committed = fetch_committed(&node, &next_cache.groups).await;
         let targets = lag_targets(&topics, &committed);
+        // Some topics keep records until certain groups have read them, so the offsets of those groups are needed too.
         let holds = fetch_holds(&node, &targets).await;
 
         // There is one query for each target, followed by one for each partition. The responses have the same order.

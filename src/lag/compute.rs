@@ -74,6 +74,7 @@ impl Headroom {
         })
     }
 
+    /// Retention deletes a segment once the segments after it have `max_bytes`.
     fn for_size_limit(location: &OffsetLocation, max_bytes: u64, bytes_per_second: f64) -> Self {
         let remaining = max_bytes.saturating_sub(location.bytes_after_segment);
         let time_to_limit =
@@ -81,6 +82,7 @@ impl Headroom {
         Self { remaining, limit: max_bytes, time_to_limit }
     }
 
+    /// A hold stops protecting a segment once that segment and those after it exceed `max_bytes`.
     fn for_hold_limit(location: &OffsetLocation, max_bytes: u64, bytes_per_second: f64) -> Self {
         let held_bytes = location.segment_bytes.saturating_add(location.bytes_after_segment);
         let remaining = max_bytes.saturating_sub(held_bytes);

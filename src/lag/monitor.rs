@@ -177,6 +177,7 @@ pub struct LagMonitor {
 
 impl Drop for LagMonitor {
     fn drop(&mut self) {
+        // In a forked child process, the monitor belongs to the parent.
         if self.task.is_inherited() {
             return;
         }
@@ -257,6 +258,7 @@ impl MonitorTask {
 
     /// Finishes the check if its inputs have arrived, and otherwise keeps it for a later run.
     fn poll_check(&self, mut pending_check: PendingCheck, now: MonotonicTime) {
+        // Clear the flag before polling, so that a response that arrives during the poll schedules another run.
         self.waker.is_woken.swap(false, Ordering::AcqRel);
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);

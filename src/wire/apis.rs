@@ -82,6 +82,7 @@ impl Api {
         })
     }
 
+    /// Creates the entry for a handler that can also delay or omit its response, or close the connection.
     fn with_outcome<R: Request, F>(handler: impl Fn(RequestContext, R) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Outcome> + Send + 'static,
@@ -93,10 +94,12 @@ impl Api {
         Self { handler: Some(handler), ..Self::in_connection::<R>() }
     }
 
+    /// Creates the entry for a request that the connection handles itself.
     const fn in_connection<R: Request>() -> Self {
         Self { key: R::API_KEY, format: R::FORMAT, handler: None }
     }
 
+    /// Lowers the highest supported version.
     fn up_to(mut self, version: i16) -> Self {
         self.format.versions = RangeInclusive::new(*self.format.versions.start(), version);
         self

@@ -1,8 +1,10 @@
 //! Handles `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
 //!
-//! A topic stores all of its settings. One that equals both the crate's default and the server's is reported as a
-//! default, and any other as set on the topic. A client that replaces all settings with those that are set on the topic
-//! therefore changes nothing. A node reports a few settings that tools ask for, and they cannot be changed.
+//! Unlike in Kafka, a topic stores a value for every setting, not only its overrides. A value is reported as a default
+//! if it equals both this crate's default and the server's default for new topics. Any other value is reported as an
+//! override. A client that sends the overrides back with `AlterConfigs` therefore changes nothing.
+//!
+//! For a broker, only a few read-only settings that tools ask for are reported.
 
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -133,6 +135,13 @@ fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedCo
     Ok(entries.collect())
 }
 
+/// What happens to the settings that a request does not name.
+#[derive(Clone, Copy)]
+enum OtherSettings {
+    Keep,
+    Reset,
+}
+
 /// Replaces all settings of each resource.
 pub(super) async fn alter_configs(context: RequestContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
@@ -146,7 +155,7 @@ pub(super) async fn alter_configs(context: RequestContext, request: AlterConfigs
     });
     let request =
         IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
-    let responses = alter_all(&context, &request, /* keeps other settings */ false).await;
+    let responses = alter_all(&context, &request, OtherSettings::Reset).await;
     AlterConfigsResponse { responses, ..AlterConfigsResponse::default() }
 }
 
@@ -154,60 +163,84 @@ pub(super) async fn incremental_alter_configs(
     context: RequestContext,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let responses = alter_all(&context, &request, /* keeps other settings */ true).await;
+    let responses = alter_all(&context, &request, OtherSettings::Keep).await;
     IncrementalAlterConfigsResponse { responses, ..IncrementalAlterConfigsResponse::default() }
 }
 
 async fn alter_all(
     context: &RequestContext,
     request: &IncrementalAlterConfigsRequest,
-    keeps_others: bool,
+    other_settings: OtherSettings,
 ) -> Vec<AlterConfigsResourceResponse> {
     let duplicates =
         admin::duplicates(request.resources.iter().map(|resource| (resource.resource_type, &resource.resource_name)));
     admin::sync_metadata(context).await;
     let responses = admin::concurrently(&request.resources, |resource| async {
-        let IncrementalAlterConfigsResource { resource_type, resource_name: name, configs } = &*resource;
-        let altered = async {
-            if *resource_type != TOPIC {
-                context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
-                return Err(Error::invalid_request("only the settings of topics can be changed"));
-            }
-            // After a conflict with another change, this node's metadata includes that change.
-            loop {
-                let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
-                admin::reject_duplicate(&duplicates, &(TOPIC, name))?;
-                let defaults = &context.config().topic_defaults;
-                let base = if keeps_others { &current } else { defaults };
-                let mut config = apply_changes(base, defaults, configs)?;
-                config.partitions = current.partitions;
-                config.replication_factor = current.replication_factor;
-                // The controller of a cluster keeps the current minimum if it is unset, so a deletion needs a value.
-                let names_min_isr = configs.iter().any(|change| change.name == "min.insync.replicas");
-                if names_min_isr && config.min_insync_replicas.is_none() && context.node().env().cluster().is_some() {
-                    config.min_insync_replicas = config.replication_factor.map(default_min_isr);
-                }
-                let command =
-                    Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
-                if request.validate_only {
-                    return admin::validate(context, command);
-                }
-                let reply = admin::call(context, name, command).await?;
-                if reply != Reply::Conflict {
-                    return Ok(());
-                }
-            }
-        };
-        let (error, error_message) = codes::fields(&altered.await);
+        let altered = alter_resource(context, resource, &duplicates, other_settings, request.validate_only).await;
+        let (error, error_message) = codes::fields(&altered);
         AlterConfigsResourceResponse {
             error,
             error_message,
-            resource_type: *resource_type,
-            resource_name: name.clone(),
+            resource_type: resource.resource_type,
+            resource_name: resource.resource_name.clone(),
             has_conflict: false,
         }
     });
     responses.await
+}
+
+/// Handles one entry of a request. `duplicates` has the type and name of each resource that the request repeats.
+async fn alter_resource(
+    context: &RequestContext,
+    resource: &IncrementalAlterConfigsResource,
+    duplicates: &SortedSet<(i8, &String)>,
+    other_settings: OtherSettings,
+    validate_only: bool,
+) -> Result<()> {
+    if resource.resource_type != TOPIC {
+        context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
+        return Err(Error::invalid_request("only the settings of topics can be changed"));
+    }
+    let name = &resource.resource_name;
+    // The controller reports a conflict if the topic's config no longer has the fingerprint of `current`. This node's
+    // metadata then includes the conflicting change, so the next attempt builds on it.
+    loop {
+        let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
+        admin::reject_duplicate(duplicates, &(TOPIC, name))?;
+        let config = altered_config(context, &current, &resource.configs, other_settings)?;
+        let command = Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
+        if validate_only {
+            return admin::validate(context, command);
+        }
+        let reply = admin::call(context, name, command).await?;
+        if reply != Reply::Conflict {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns the config that replaces `current`. It has the same partition count and replication factor.
+fn altered_config(
+    context: &RequestContext,
+    current: &TopicConfig,
+    changes: &[AlterableConfig],
+    other_settings: OtherSettings,
+) -> Result<TopicConfig> {
+    let defaults = &context.config().topic_defaults;
+    let base = match other_settings {
+        OtherSettings::Keep => current,
+        OtherSettings::Reset => defaults,
+    };
+    let mut config = apply_changes(base, defaults, changes)?;
+    config.partitions = current.partitions;
+    config.replication_factor = current.replication_factor;
+    // To a cluster's controller, an unset minimum ISR means "unchanged". To delete the setting, send its default.
+    let names_min_isr = changes.iter().any(|change| change.name == "min.insync.replicas");
+    let deletes_min_isr = names_min_isr && config.min_insync_replicas.is_none();
+    if deletes_min_isr && context.node().env().cluster().is_some() {
+        config.min_insync_replicas = config.replication_factor.map(default_min_isr);
+    }
+    Ok(config)
 }
 
 /// Returns the settings of `base` with the changes applied. A deleted setting gets its value from `defaults`.

@@ -1,4 +1,8 @@
 //! One client's connection: splits its bytes into requests, runs them, and returns the responses in order.
+//!
+//! Requests take effect in order, so most of them start only when the previous one has finished. Produce requests and
+//! offset commits are *pipelined*: the next one starts as soon as the previous one is appended, so that they can share
+//! an fsync. A *frame* is the bytes of one request or response, with their size in front.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -26,7 +30,7 @@ use crate::util::sync::{NotifyGuard, ProcessLocal};
 
 /// The number of pipelined requests that may wait for their acknowledgement on one connection.
 const MAX_IN_FLIGHT: usize = 64;
-/// The requests that start without waiting for the responses to earlier ones of these kinds.
+/// The API keys of the pipelined requests.
 const PIPELINED_KEYS: [i16; 2] = [ProduceRequest::API_KEY, OffsetCommitRequest::API_KEY];
 /// The time limit for authenticating, and for sending a request that uses the shared memory pool.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,14 +122,7 @@ impl Connection {
         self.start_requests(context);
         let needs_input = self.needs_input();
         let has_space = if needs_input { self.input.poll_space(context).is_ready() } else { false };
-
-        let is_receiving_large_frame = needs_input && self.input.has_large_frame();
-        if !is_receiving_large_frame {
-            self.large_frame_since = None;
-        } else if self.large_frame_since.is_none() {
-            self.large_frame_since = Some(self.now());
-        }
-
+        self.track_large_frame(needs_input && self.input.has_large_frame());
         if self.timeout().is_zero() {
             return Poll::Ready(Err(Disconnect::TimedOut));
         }
@@ -169,6 +166,7 @@ impl Connection {
                         output = Some(Output::default());
                     }
                 }
+                // The request is unfinished, or it closes the connection and `output` must be sent first.
                 _ => break,
             }
             self.in_flight.pop_front();
@@ -205,12 +203,22 @@ impl Connection {
         self.session.node.clock().monotonic()
     }
 
+    /// Starts or stops the time limit for receiving a request that uses the shared memory pool.
+    fn track_large_frame(&mut self, is_receiving_large_frame: bool) {
+        if !is_receiving_large_frame {
+            self.large_frame_since = None;
+        } else if self.large_frame_since.is_none() {
+            self.large_frame_since = Some(self.now());
+        }
+    }
+
     fn mark_active(&mut self) {
         if self.sasl == SaslState::Complete {
             self.active_at = self.now();
         }
     }
 
+    /// Fails if the node cannot serve clients. Also arranges for the task to be woken when the log is closed.
     fn check_open(&mut self, context: &Context<'_>) -> Result<(), Disconnect> {
         let waker = context.waker();
         let is_subscribed = self.shutdown.as_ref().is_some_and(|subscription| subscription.waker.will_wake(waker));
@@ -227,6 +235,7 @@ impl Connection {
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
     }
 
+    /// Returns the size limit of a request. Before authentication, it is too low to need the shared memory pool.
     fn max_frame_bytes(&self) -> usize {
         let limit = self.session.config.max_request_bytes;
         if self.sasl == SaslState::Complete { limit } else { limit.min(FREE_BYTES / 2) }
@@ -256,7 +265,8 @@ impl Connection {
 
             let frame = self.input.take_frame(size);
             self.large_frame_since = None;
-            // Other requests are copied, because a delayed response or a group's state would keep the buffer in use.
+            // `frame` shares the input buffer. Copy it unless the request is pipelined, because a delayed response or a
+            // group's state would otherwise keep the whole buffer in use.
             let frame = if is_pipelined { frame } else { Bytes::copy_from_slice(&frame) };
             match self.start(frame) {
                 Ok(mut request) => {
@@ -284,11 +294,14 @@ impl Connection {
         }
     }
 
+    /// Closes the connection once the responses to all earlier requests have been returned.
     fn close(&mut self, reason: Disconnect) {
         self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Done(Outcome::Close(reason)) });
     }
 
+    /// Parses a request. Answers `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
+        // After version 0 of the SASL handshake, the credentials and their response have no headers.
         if self.sasl == SaslState::ExpectToken {
             self.authenticate(&frame);
             let outcome =

@@ -1,7 +1,11 @@
 //! Handles `Fetch`. Batches are returned as they are stored, without copying or decompressing them.
 //!
-//! In a fetch session (KIP-227), a response omits the partitions that have no records, no error and no new offsets. The
-//! others are read again for the next request, whether or not it lists them.
+//! A [`FetchSession`] (KIP-227) holds the client's partitions, each at an index called its *slot*. A slot is *ready* if
+//! the partition may have something new for the client. The handler reads only the ready slots. If they have too few
+//! records, it waits for a change and reads again, until the request's `max_wait` has passed.
+//!
+//! A response omits the partitions that have no records, no error and no new offsets. The partitions that it includes
+//! stay ready, so the next request reads them again even if it does not list them.
 
 use std::sync::Arc;
 
@@ -29,9 +33,9 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
 
     let max_wait = request.max_wait.min(context.config().idle_timeout);
     let deadline = context.executor().now().after(max_wait);
-    let Read { results, first_skipped, .. } = loop {
-        let read = read(&context, &request, &mut session);
-        if read.is_ready || context.executor().now() >= deadline {
+    let ReadAttempt { results, first_skipped, .. } = loop {
+        let read = read_ready_partitions(&context, &request, &mut session);
+        if read.should_respond || context.executor().now() >= deadline {
             break read;
         }
         // The records would keep deleted segments on disk during the wait.
@@ -46,7 +50,8 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
         let data = to_response(partition.request.partition, result);
         session.respond(slot, data, &mut responses);
     }
-    // A batch that exceeds its partition's limit is returned only at the start of a response.
+    // Start the next response with the first partition that was skipped. Otherwise it could starve, because a batch
+    // that exceeds the size limits is returned only at the start of a response.
     if let Some(slot) = first_skipped {
         session.continue_at(slot);
     }
@@ -63,17 +68,17 @@ const fn session_error(error: SessionError) -> Error {
 }
 
 /// One attempt to read the ready partitions of a session.
-struct Read {
+struct ReadAttempt {
     /// The slot and result of each partition that the response must include.
     results: Vec<(usize, Result<RawFetch>)>,
     /// The first slot that a size limit has kept from returning any records.
     first_skipped: Option<usize>,
     /// Whether to respond without waiting for more records.
-    is_ready: bool,
+    should_respond: bool,
 }
 
 /// Reads the ready partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
-fn read(context: &RequestContext, request: &FetchRequest, session: &mut FetchSession) -> Read {
+fn read_ready_partitions(context: &RequestContext, request: &FetchRequest, session: &mut FetchSession) -> ReadAttempt {
     let mut reader = PartitionReader {
         isolation: request.isolation_level,
         remaining_bytes: (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES),
@@ -84,6 +89,7 @@ fn read(context: &RequestContext, request: &FetchRequest, session: &mut FetchSes
     let mut results = Vec::new();
     let mut first_skipped = None;
     let mut has_error = false;
+    // Adjacent slots usually have the same topic, so keep the result of the latest lookup.
     let mut requested_topic = None;
     let mut topic = Err(codes::UNKNOWN_TOPIC_OR_PARTITION);
     for slot in session.take_ready() {
@@ -113,12 +119,12 @@ fn read(context: &RequestContext, request: &FetchRequest, session: &mut FetchSes
             results.push((slot, result));
         }
     }
-    let is_ready = has_error
+    let should_respond = has_error
         || session.is_empty()
         || reader.has_stopped_early
         || reader.remaining_bytes == 0
         || reader.response_bytes >= request.min_bytes as usize;
-    Read { results, first_skipped, is_ready }
+    ReadAttempt { results, first_skipped, should_respond }
 }
 
 fn find_topic(context: &RequestContext, topic: &SessionTopic) -> Result<Arc<Topic>> {
@@ -180,13 +186,15 @@ impl PartitionReader {
         if size > 0 && fetched.next_offset < end {
             self.has_stopped_early = true;
         }
+        // The consumer is waiting for records that are not committed yet, so do not wait for the periodic flush.
         if size == 0 && fetched.high_watermark < partition.log_end_offset() {
             partition.expedite_flush();
         }
 
-        // A dropped batch counts too, which bounds the bytes that one request reads.
+        // Subtract the size even if the records are dropped below. This bounds the bytes that one request reads.
         self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
-        if size > max_bytes && self.response_bytes > 0 {
+        let is_first_in_response = self.response_bytes == 0;
+        if size > max_bytes && !is_first_in_response {
             self.skipped_count += 1;
             return Ok(without_records(partition));
         }

@@ -16,8 +16,8 @@ use crate::util::sync::{Notify, NotifyGuard};
 /// The buffer size that is not charged to the pool.
 pub(super) const FREE_BYTES: usize = 64 << 10;
 const INITIAL_BYTES: usize = 8 << 10;
-/// The size to which a buffer may grow in one step, and which it may keep between requests. It fits the requests of
-/// clients with default settings, which therefore never wait for memory while they hold some.
+/// The size to which a buffer may grow in one step, and which it may keep between requests. A request from a client
+/// with default settings fits, so its buffer never has to wait for a second step while it holds memory from the first.
 const STEP_BYTES: usize = 2 << 20;
 const PREFIX_BYTES: usize = 4;
 
@@ -55,13 +55,18 @@ impl MemoryPool {
 }
 
 /// The bytes that a connection has received but not yet handled.
+///
+/// The buffer alternates between two fields, one of which is always empty. It is in `writable` while bytes are
+/// received. Taking a frame moves it to `shared`, so that the frame can refer to it without a copy.
 pub(super) struct InputBuffer {
     pool: Arc<MemoryPool>,
-    /// The buffer, or empty while it is in `shared`.
+    /// The buffer, while bytes can be added to it.
     writable: BytesMut,
     /// The buffer, from the time that a frame is taken until more space is requested.
     shared: Bytes,
+    /// The position of the first byte that has not been taken as part of a frame.
     start: usize,
+    /// The position after the last received byte.
     end: usize,
     /// Set while the buffer waits for the pool.
     subscription: Option<NotifyGuard>,
@@ -113,14 +118,14 @@ impl InputBuffer {
             let new_capacity = self.grown_capacity(needed);
             // Subscribe first, so that no release is missed.
             self.subscription = Some(self.pool.released.subscribe(context.waker().clone()));
-            if !self.pool.try_reserve(charge(new_capacity) - charge(capacity)) {
+            if !self.pool.try_reserve(pool_bytes(new_capacity) - pool_bytes(capacity)) {
                 return Poll::Pending;
             }
             self.subscription = None;
             self.reallocate(new_capacity);
         } else if self.should_shrink(needed) {
             self.reallocate(FREE_BYTES);
-            self.pool.release(charge(capacity));
+            self.pool.release(pool_bytes(capacity));
         }
         Poll::Ready(())
     }
@@ -153,6 +158,7 @@ impl InputBuffer {
     fn grown_capacity(&self, needed: usize) -> usize {
         let wanted = if needed <= STEP_BYTES { needed.next_power_of_two().max(FREE_BYTES) } else { needed };
         let step_limit = STEP_BYTES.max(2 * self.capacity());
+        // One buffer may use at most half of the pool.
         let pool_limit = self.pool.limit / 2 + FREE_BYTES;
         wanted.min(step_limit).min(pool_limit)
     }
@@ -186,11 +192,11 @@ impl InputBuffer {
 impl Drop for InputBuffer {
     fn drop(&mut self) {
         self.subscription = None;
-        self.pool.release(charge(self.capacity()));
+        self.pool.release(pool_bytes(self.capacity()));
     }
 }
 
 /// Returns the number of bytes that a buffer of this capacity takes from the pool.
-const fn charge(capacity: usize) -> usize {
+const fn pool_bytes(capacity: usize) -> usize {
     capacity.saturating_sub(FREE_BYTES)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::codes;
 use super::context::RequestContext;
 use super::security::Operation;
-use crate::error::{ClusterError, Result};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::fetch::read_service::PartitionQuery;
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
@@ -54,6 +54,7 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
     }
 
     let isolation = request.isolation_level;
+    // A lookup that depends on the end of the log succeeds only if the leader's end offsets are up to date.
     let uses_end = |timestamp| !matches!(timestamp, EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP);
     let find = move |partition: &Partition, timestamp| find_offset(partition, timestamp, isolation);
     let results = context.node().reads().look_up(&queries, uses_end, find).await;
@@ -70,7 +71,7 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
             }
             Ok(None) => {}
             // Clients know `OFFSET_NOT_AVAILABLE` since version 5.
-            Err(crate::error::Error::Cluster(ClusterError::OffsetNotAvailable { .. })) if context.version < 5 => {
+            Err(Error::Cluster(ClusterError::OffsetNotAvailable { .. })) if context.version < 5 => {
                 partition.error = Some(codes::LEADER_NOT_AVAILABLE);
             }
             Err(error) => partition.error = Some(codes::for_partition(&error)),
@@ -188,7 +189,7 @@ fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offs
     partition.delete_records(Some(offset))
 }
 
-/// Calls `operation` if this node leads the partition. Errors are bare.
+/// Calls `operation` if this node leads the partition. An error is reduced to the code that clients expect.
 fn with_leader<T>(
     topic: &Result<Arc<Topic>>,
     index: u32,

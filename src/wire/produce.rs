@@ -3,6 +3,15 @@
 //! A request has two phases. The first appends its batches, after which the connection can start the next request. The
 //! second waits until they are durable or replicated. In a standalone log, the first request that waits performs the
 //! fsync for all that were appended.
+//!
+//! Each batch passes through these steps:
+//!
+//! 1. [`check_batch`] finds its replica. A batch that fails here gets its error in the response at once.
+//! 2. The appender writes it, and returns an [`Attempt`]: a future for its acknowledgement.
+//! 3. [`acknowledge`] waits for the attempt, and fills in the response.
+//!
+//! An idempotent producer sends further batches before it learns that one was rejected. The connection therefore
+//! remembers recent rejections in `rejected_batches`, and makes the producer retry the later batches too.
 
 use std::sync::Arc;
 
@@ -58,51 +67,18 @@ struct Target {
     acks: Acks,
 }
 
+/// The result of [`check_batches`]. Both lists have one entry for each partition of `response` that has no error.
+struct CheckedRequest<'a> {
+    response: ProduceResponse,
+    /// The arguments for the appender.
+    batches: Vec<(Arc<Replica>, Bytes, AppendOptions)>,
+    submitted: Vec<SubmittedBatch<'a>>,
+}
+
 pub(super) async fn produce(context: RequestContext, request: ProduceRequest) -> Outcome {
     let deadline = context.started_at.after(request.timeout);
     let acks = decode_acks(request.acks);
-    let checked_acks = match check_request(&context, &request) {
-        Ok(()) => acks.ok_or(codes::INVALID_REQUIRED_ACKS),
-        Err(error) => Err(error),
-    };
-    let transactional_id: Option<Arc<str>> = request.transactional_id.map(Arc::from);
-
-    // `batches` and `submitted` have one entry for each partition of `response` that has no error.
-    let mut response = ProduceResponse::default();
-    let mut batches = Vec::new();
-    let mut submitted = Vec::new();
-    for data in &request.topic_data {
-        let target = match &checked_acks {
-            Ok(acks) => find_topic(&context, data).map(|topic| Target { topic, acks: *acks }),
-            Err(error) => Err(error.clone()),
-        };
-        let mut partition_responses = Vec::with_capacity(data.partition_data.len());
-        for batch in &data.partition_data {
-            let key = PartitionKey { topic_name: &data.name, topic_id: data.topic_id, index: batch.index };
-            let mut partition = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
-            match check_batch(&context, &target, key, &batch.records) {
-                Ok((target, replica)) => {
-                    partition.log_start_offset = Some(replica.partition().log_start_offset());
-                    let options = AppendOptions {
-                        acks: target.acks,
-                        transactional_id: transactional_id.clone(),
-                        topic_id: target.topic.id,
-                        leader_epoch: None,
-                        deadline,
-                    };
-                    batches.push((Arc::clone(replica), batch.records.clone(), options));
-                    submitted.push(SubmittedBatch { key, records: &batch.records });
-                }
-                Err(error) => {
-                    let error = record_rejection(&context, key, &batch.records, error);
-                    partition.error = Some(codes::for_partition(&error));
-                }
-            }
-            partition_responses.push(partition);
-        }
-        let name = data.name.clone();
-        response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
-    }
+    let CheckedRequest { mut response, batches, submitted } = check_batches(&context, &request, deadline);
 
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };
@@ -119,6 +95,56 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     }
     list_invalid_records(&mut response, &attempts, &submitted);
     Outcome::Appended(Box::pin(acknowledge(context, response, attempts, deadline)))
+}
+
+/// Checks every batch of a request, and prepares the appends of those that pass.
+fn check_batches<'a>(
+    context: &RequestContext,
+    request: &'a ProduceRequest,
+    deadline: MonotonicTime,
+) -> CheckedRequest<'a> {
+    let checked_acks = match check_request(context, request) {
+        Ok(()) => decode_acks(request.acks).ok_or(codes::INVALID_REQUIRED_ACKS),
+        Err(error) => Err(error),
+    };
+    let transactional_id: Option<Arc<str>> = request.transactional_id.as_deref().map(Arc::from);
+
+    let mut response = ProduceResponse::default();
+    let mut batches = Vec::new();
+    let mut submitted = Vec::new();
+    for data in &request.topic_data {
+        let target = match &checked_acks {
+            Ok(acks) => find_topic(context, data).map(|topic| Target { topic, acks: *acks }),
+            Err(error) => Err(error.clone()),
+        };
+        let mut partition_responses = Vec::with_capacity(data.partition_data.len());
+        for batch in &data.partition_data {
+            let key = PartitionKey { topic_name: &data.name, topic_id: data.topic_id, index: batch.index };
+            let mut partition = PartitionProduceResponse { index: batch.index, ..PartitionProduceResponse::default() };
+            match check_batch(context, &target, key, &batch.records) {
+                Ok((target, replica)) => {
+                    partition.log_start_offset = Some(replica.partition().log_start_offset());
+                    let options = AppendOptions {
+                        acks: target.acks,
+                        transactional_id: transactional_id.clone(),
+                        topic_id: target.topic.id,
+                        leader_epoch: None,
+                        deadline,
+                    };
+                    batches.push((Arc::clone(replica), batch.records.clone(), options));
+                    submitted.push(SubmittedBatch { key, records: &batch.records });
+                }
+                Err(error) => {
+                    let error = record_rejection(context, key, &batch.records, error);
+                    partition.error = Some(codes::for_partition(&error));
+                }
+            }
+            partition_responses.push(partition);
+        }
+        let name = data.name.clone();
+        response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
+    }
+    CheckedRequest { response, batches, submitted }
 }
 
 /// A request with `acks=0` has no response, so only closing the connection can report a failure.
@@ -141,7 +167,8 @@ fn check_batch<'a>(
     Ok((target, replica))
 }
 
-/// Fails if the batch would overtake a rejected one, and the partition could not tell from its producer state.
+/// Fails if the batch follows a rejected one from a producer that the partition does not know. The partition would
+/// accept any sequence from that producer, so the batch would overtake the retry of the rejected one.
 fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replica, batch: &[u8]) -> Result<()> {
     let Ok(header) = BatchHeader::parse(batch) else { return Ok(()) };
     let follows_rejection = context.session.rejected_batches.lock().has_predecessor(key, &header, context.started_at);
@@ -157,14 +184,15 @@ fn check_order(context: &RequestContext, key: PartitionKey<'_>, replica: &Replic
     Err(codes::NOT_ENOUGH_REPLICAS)
 }
 
+/// Forgets the earlier rejections of the batch's producer in this partition.
 fn record_append(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8]) {
     if let Ok(header) = BatchHeader::parse(batch) {
         context.session.rejected_batches.lock().remove(key, &header);
     }
 }
 
-/// Returns the error for the client. It is retriable if the batch is out of order only because an earlier one has yet
-/// to be retried.
+/// Remembers that a batch was rejected with `error`, and returns the error for the client. If the batch is out of order
+/// only because an earlier one has yet to be retried, returns a retriable error instead.
 fn record_rejection(context: &RequestContext, key: PartitionKey<'_>, batch: &[u8], error: Error) -> Error {
     let Ok(header) = BatchHeader::parse(batch) else { return error };
     let mut rejected = context.session.rejected_batches.lock();

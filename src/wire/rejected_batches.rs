@@ -1,4 +1,7 @@
 //! Keeps a producer's pipelined batches from overtaking one that was rejected.
+//!
+//! The `Produce` handler records each rejection here, and looks for a *predecessor* of each new batch: a recently
+//! rejected batch with the same partition and producer, and a lower sequence.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::Duration;
@@ -10,17 +13,18 @@ use crate::util::collections::SortedMap;
 
 /// The time for which a rejection is kept. It covers the requests that the client had already sent.
 const RETENTION: Duration = Duration::from_secs(30);
-/// Further rejections are not recorded individually.
+/// The maximum number of rejections that are recorded individually.
 const MAX_ENTRIES: usize = 1024;
 
 /// The idempotent batches that were recently rejected on one connection.
 ///
-/// A partition accepts any sequence from a producer that it does not know, because the producer's state may have
-/// expired. If the first batch is rejected and the second accepted, the retry of the first is therefore out of order.
+/// Suppose that a producer has sent batches A and B, and A is rejected with a retriable error. B must then get a
+/// retriable error too, which the partition alone would not give it:
 ///
-/// A partition that knows the producer rejects the second batch as out of order. If the first batch will be retried,
-/// the client must not learn that. librdkafka would start a new epoch in all of its partitions, and send batches again
-/// that other leaders have already written.
+/// - If the partition does not know the producer, it accepts any sequence, because the producer's state may have
+///   expired. It would append B, and then reject the retry of A as out of order.
+/// - If the partition knows the producer, it rejects B as out of order. After that error, librdkafka would start a new
+///   epoch in all of its partitions, and send batches again that other leaders have already written.
 #[derive(Default)]
 pub(super) struct RejectedBatches {
     /// The rejection with the lowest sequence, by a hash of the partition and the producer.
@@ -36,6 +40,7 @@ struct Rejection {
 }
 
 impl RejectedBatches {
+    /// Records the rejection of `batch`, unless it is not idempotent or has a predecessor.
     pub(super) fn insert(&mut self, partition: impl Hash, batch: &BatchHeader, is_retriable: bool, now: MonotonicTime) {
         let Some(sequence) = batch.base_sequence() else { return };
         if self.has_predecessor(&partition, batch, now) {
@@ -64,7 +69,8 @@ impl RejectedBatches {
         self.predecessor(partition, batch, now).is_some()
     }
 
-    /// Returns whether there may be such a batch, and the client will send it again.
+    /// Returns whether `batch` has a predecessor that the client will send again. If none is known, but a retriable
+    /// rejection recently did not fit in the map, assumes that it has one.
     pub(super) fn may_await_retry(&self, partition: impl Hash, batch: &BatchHeader, now: MonotonicTime) -> bool {
         match self.predecessor(partition, batch, now) {
             Some(rejection) => rejection.is_retriable,

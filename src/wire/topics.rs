@@ -1,4 +1,10 @@
 //! Handles `CreateTopics`, `DeleteTopics`, `CreatePartitions` and `ElectLeaders`.
+//!
+//! Each entry of a request is authorized, checked, and sent to the controller as a command. The entries run
+//! concurrently, and succeed or fail independently.
+//!
+//! The controller always chooses the replicas of a new partition. If a client specifies them, the partition is created
+//! first, and then reassigned.
 
 use super::admin::Budget;
 use super::context::RequestContext;

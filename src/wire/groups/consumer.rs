@@ -1,8 +1,10 @@
-//! `ConsumerGroupHeartbeat` (KIP-848).
+//! Handles `ConsumerGroupHeartbeat` (KIP-848), with which a member joins a group, stays in it and leaves it.
+//!
+//! The request is checked and converted to a command for this node's group coordinator.
 
 use super::{check_group, client_host, execute, new_member_id, to_code};
 use crate::error::{Error, GroupError, Result};
-use crate::log::group::state_machine::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, Reply};
+use crate::log::group::state_machine::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, Reply};
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
 use crate::types::check_topic_name;
 use crate::wire::codes;
@@ -14,8 +16,9 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
     mut request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     let member_epoch = request.member_epoch;
+    let is_joining = member_epoch == 0;
     // Since version 1, the client generates its id (KIP-1082).
-    if context.version == 0 && member_epoch == 0 && request.member_id.is_empty() {
+    if context.version == 0 && is_joining && request.member_id.is_empty() {
         request.member_id = new_member_id(&context, &context.client_id);
     }
     let member_id = Some(request.member_id.clone());
@@ -29,18 +32,12 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
             member_id,
             member_epoch: reply.epoch.to_i32(),
             heartbeat_interval: reply.heartbeat_interval,
-            assignment: reply.assignment.map(|assigned| {
-                let topics = assigned.topics();
-                let topics = topics.map(|(topic_id, indexes)| TopicPartitions {
-                    topic_id,
-                    partitions: indexes.iter().copied().collect(),
-                });
-                Assignment { topic_partitions: topics.collect() }
-            }),
+            assignment: reply.assignment.as_ref().map(encode_assignment),
             ..response
         },
+        // The member has left the group.
         Ok(_) => ConsumerGroupHeartbeatResponse { member_id, member_epoch, ..response },
-        Err(Error::Group(GroupError::FencedInstanceId { .. })) if member_epoch == 0 => {
+        Err(Error::Group(GroupError::FencedInstanceId { .. })) if is_joining => {
             ConsumerGroupHeartbeatResponse { error: Some(codes::UNRELEASED_INSTANCE_ID), ..response }
         }
         Err(error) => ConsumerGroupHeartbeatResponse {
@@ -49,6 +46,14 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
             ..response
         },
     }
+}
+
+fn encode_assignment(assigned: &PartitionSet) -> Assignment {
+    let mut topic_partitions = Vec::new();
+    for (topic_id, indexes) in assigned.topics() {
+        topic_partitions.push(TopicPartitions { topic_id, partitions: indexes.iter().copied().collect() });
+    }
+    Assignment { topic_partitions }
 }
 
 fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<ClientHeartbeat> {
@@ -65,8 +70,8 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
             HeartbeatIntent::KeepAlive(Epoch(epoch))
         }
     };
-    // librdkafka 2.16 sends such a join if it subscribes just after leaving. Kafka's `INVALID_REQUEST` is fatal for the
-    // consumer, whereas this error makes it join again with all fields.
+    // librdkafka 2.16 joins without a rebalance timeout if it subscribes just after leaving. Kafka responds with
+    // `INVALID_REQUEST`, which is fatal for the consumer. `UNKNOWN_MEMBER_ID` makes it join again with all fields.
     if intent == HeartbeatIntent::Join && request.rebalance_timeout.is_none() {
         return Err(codes::with_message(&codes::UNKNOWN_MEMBER_ID, "a join requires a rebalance timeout"));
     }
@@ -77,7 +82,7 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
     let owned = request.topic_partitions.map(|topics| {
         topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
     });
-    // An invalid name is like that of any other topic that does not exist.
+    // Ignore an invalid topic name, because subscribing to a topic that does not exist is not an error.
     let topics = request
         .subscribed_topic_names
         .map(|names| names.into_iter().filter(|name| check_topic_name(name).is_ok()).collect());

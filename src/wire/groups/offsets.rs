@@ -1,4 +1,7 @@
-//! `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
+//! Handles `OffsetCommit`, `TxnOffsetCommit`, `OffsetFetch` and `OffsetDelete`.
+//!
+//! Each handler checks the group and the requested partitions, and passes the valid ones to this node's group
+//! coordinator. An invalid partition gets its own error, and does not fail the others.
 
 use std::sync::Arc;
 
@@ -84,8 +87,10 @@ fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
     }
 }
 
-/// Like `Produce`, this has two phases, so that asynchronous commits share an fsync. Otherwise a client that commits
-/// often would queue its heartbeats behind them.
+/// Submits the commit, and returns a future that waits for its acknowledgement.
+///
+/// The connection starts further commits in the meantime, so that they share an fsync. Otherwise, the heartbeats of a
+/// client that commits often would wait behind one fsync per commit.
 pub(in crate::wire) async fn offset_commit(context: RequestContext, request: OffsetCommitRequest) -> Outcome {
     let OffsetCommitRequest { group_id: group, member_id, group_instance_id: instance_id, topics, .. } = request;
     let access = check_group(&context, Operation::Read, &group);
@@ -121,7 +126,8 @@ pub(in crate::wire) async fn txn_offset_commit(
     let topics = topics.into_iter().map(Into::into).collect();
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
     if !offsets.is_empty() {
-        // A member that has lost its generation must be fenced, so it does not count as a non-member.
+        // A request with a member id but no generation is from a member that has lost its generation. Pass on its
+        // identity, so that the coordinator fences it.
         let is_member = generation_id.is_some() || !member_id.is_empty();
         let member = if is_member {
             let epoch = Epoch(generation_id.unwrap_or_default());
@@ -377,7 +383,8 @@ async fn delete(context: &RequestContext, request: OffsetDeleteRequest) -> Resul
     if requested_partitions > MAX_ENTRIES {
         return Err(codes::INVALID_REQUEST);
     }
-    // Check the group first, because it disappears if it has nothing but the offsets that are deleted below.
+    // Deleting no offsets only checks the group. Do that first, because an empty group disappears with its last offset,
+    // so the loop below has to ignore `UnknownGroup`.
     execute(context, Command::DeleteOffsets { group: group.clone(), partitions: Vec::new() }).await?;
     let mut results = Vec::new();
     for requested in topics {
