@@ -22,6 +22,7 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
     )
 }
 
+/// Implements [`Request`] for each row of the form `key: Request => Response, versions, flexible first_version;`.
 macro_rules! apis {
     ($($(#[$condition:meta])? $key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
         $($(#[$condition])? request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*

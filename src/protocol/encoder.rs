@@ -1,4 +1,7 @@
 //! Writes Kafka's primitive types.
+//!
+//! The output is a list of chunks, so that record batches are not copied. Small values go into one buffer. A large byte
+//! string is *shared*: the encoder only notes its position, and [`Encoder::finish`] splits the buffer around it.
 
 use bytes::Bytes;
 

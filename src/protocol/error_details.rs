@@ -66,7 +66,11 @@ pub(super) fn put_variant(code: i64, fields: &[&dyn Detail], out: &mut Vec<u8>) 
     }
 }
 
-/// Expands to a pattern or an expression for a variant of `$type`, or for a reason that one of its variants wraps.
+/// Expands to a pattern or an expression for an enum variant, which may be nested in a variant of another enum:
+///
+/// - `Error::UnknownTopic { name }` stays as it is.
+/// - `Error::NotLeader { partition } in Cluster(ClusterError)` becomes
+///   `Error::Cluster(ClusterError::NotLeader { partition })`.
 macro_rules! variant {
     ($type:ident::$name:ident $({ $($field:tt)* })?) => {
         $type::$name $({ $($field)* })?
@@ -77,7 +81,11 @@ macro_rules! variant {
 }
 pub(super) use variant;
 
-/// Implements [`Detail`] for an enum. For variants that match the pattern after `except`, no bytes are written.
+/// Implements [`Detail`] for an enum, from one row per variant.
+///
+/// For example, the row `Truncated { needed, available } = 101` encodes that variant as the code 101, followed by
+/// `needed` and `available`. A row for a nested variant has an `in` clause, as in [`variant!`]. For variants that match
+/// the pattern after `except`, no bytes are written.
 macro_rules! variants {
     (
         $type:ident {
@@ -198,9 +206,12 @@ variants! {
     }
 }
 
-/// Implements [`Detail`] by converting to and from another type. Each row is `Type as Other, |v| encode, decode;`.
+/// Implements [`Detail`] by converting to and from another type that implements it.
+///
+/// In each row, `encode` converts a value to the other type. `decode` converts back, or returns `None` if the value
+/// is invalid.
 macro_rules! conversions {
-    ($($type:ty as $other:ty, |$value:ident| $to:expr, $from:expr;)*) => {$(
+    ($($type:ty as $other:ty, encode: |$value:ident| $to:expr, decode: |$encoded:ident| $from:expr;)*) => {$(
         impl Detail for $type {
             fn put(&self, out: &mut Vec<u8>) {
                 let $value = self;
@@ -208,7 +219,7 @@ macro_rules! conversions {
             }
 
             fn take(input: &mut DetailReader<'_>) -> Option<Self> {
-                let $value = <$other as Detail>::take(input)?;
+                let $encoded = <$other as Detail>::take(input)?;
                 $from
             }
         }
@@ -216,24 +227,24 @@ macro_rules! conversions {
 }
 
 conversions! {
-    bool as i64, |v| (*v).into(), Some(v != 0);
-    i8 as i64, |v| (*v).into(), v.try_into().ok();
-    i16 as i64, |v| (*v).into(), v.try_into().ok();
-    i32 as i64, |v| (*v).into(), v.try_into().ok();
-    u32 as i64, |v| (*v).into(), v.try_into().ok();
-    u64 as i64, |v| v.cast_signed(), Some(v.cast_unsigned());
-    usize as u64, |v| *v as u64, v.try_into().ok();
-    Offset as u64, |v| v.0, Some(Self(v));
-    Timestamp as i64, |v| v.0, Some(Self(v));
-    LeaderEpoch as i32, |v| v.0, Some(Self(v));
-    ProducerId as i64, |v| v.0, Some(Self(v));
-    ProducerEpoch as i16, |v| v.0, Some(Self(v));
-    Sequence as i32, |v| v.0, Some(Self(v));
-    NodeId as u32, |v| v.0, Some(Self(v));
-    TopicId as String, |v| v.to_string(), v.parse().ok();
-    PathBuf as String, |v| v.display().to_string(), Some(v.into());
-    TopicPartition as (String, u32), |v| (v.topic.clone(), v.partition), Some(v.into());
-    Range<Offset> as (Offset, Offset), |v| (v.start, v.end), Some(v.0..v.1);
+    bool as i64, encode: |v| (*v).into(), decode: |v| Some(v != 0);
+    i8 as i64, encode: |v| (*v).into(), decode: |v| v.try_into().ok();
+    i16 as i64, encode: |v| (*v).into(), decode: |v| v.try_into().ok();
+    i32 as i64, encode: |v| (*v).into(), decode: |v| v.try_into().ok();
+    u32 as i64, encode: |v| (*v).into(), decode: |v| v.try_into().ok();
+    u64 as i64, encode: |v| v.cast_signed(), decode: |v| Some(v.cast_unsigned());
+    usize as u64, encode: |v| *v as u64, decode: |v| v.try_into().ok();
+    Offset as u64, encode: |v| v.0, decode: |v| Some(Self(v));
+    Timestamp as i64, encode: |v| v.0, decode: |v| Some(Self(v));
+    LeaderEpoch as i32, encode: |v| v.0, decode: |v| Some(Self(v));
+    ProducerId as i64, encode: |v| v.0, decode: |v| Some(Self(v));
+    ProducerEpoch as i16, encode: |v| v.0, decode: |v| Some(Self(v));
+    Sequence as i32, encode: |v| v.0, decode: |v| Some(Self(v));
+    NodeId as u32, encode: |v| v.0, decode: |v| Some(Self(v));
+    TopicId as String, encode: |v| v.to_string(), decode: |v| v.parse().ok();
+    PathBuf as String, encode: |v| v.display().to_string(), decode: |v| Some(v.into());
+    TopicPartition as (String, u32), encode: |v| (v.topic.clone(), v.partition), decode: |v| Some(v.into());
+    Range<Offset> as (Offset, Offset), encode: |v| (v.start, v.end), decode: |v| Some(v.0..v.1);
 }
 
 impl Detail for Duration {

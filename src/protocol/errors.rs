@@ -105,6 +105,7 @@ impl Detail for Arc<Error> {
     }
 }
 
+/// Appends an entry of the side table: the error's code and its details.
 fn put_entry(error: &Error, out: &mut Vec<u8>) {
     let mut details = Vec::new();
     error.put(&mut details);
@@ -112,6 +113,7 @@ fn put_entry(error: &Error, out: &mut Vec<u8>) {
     put_bytes(&details, out);
 }
 
+/// Reads the next entry of the side table. Returns `None` if it is missing or malformed.
 fn take_entry(input: &mut DetailReader<'_>) -> Option<Error> {
     let code = i16::take(input)?;
     if code == 0 {
@@ -142,8 +144,16 @@ fn from_code(from: NodeId, code: i16) -> Error {
     Error::Remote { code, kind, message: "no details".to_owned() }
 }
 
-/// Declares Kafka's error codes, each with its variants. A variant lists its fields in wire order, the variant of
-/// [`Error`] that wraps it if there is one, and then its variant code.
+/// Generates a constant for each of Kafka's error codes, the function `error_code`, and the encoding of the details.
+///
+/// Each row has a code, followed by the variants of [`Error`] that are sent with it. For example:
+///
+/// ```text
+/// BROKER_NOT_AVAILABLE = 8: NodeUnavailable { node } in Protocol(ProtocolError) = 126;
+/// ```
+///
+/// This gives Kafka's code 8 to `Error::Protocol(ProtocolError::NodeUnavailable { node })`. Its details are the number
+/// 126, which identifies the variant, followed by the listed fields in order.
 macro_rules! error_codes {
     ($(
         $name:ident = $code:literal:

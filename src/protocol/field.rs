@@ -1,4 +1,7 @@
 //! The types that a field of a request or response can have, and their encodings.
+//!
+//! A message is decoded in place: it starts with the [`Initial`] value of each field, and [`Field::read`] overwrites
+//! the fields that the input has. Kafka encodes null differently for each type, which [`Nullable`] describes.
 
 use std::time::Duration;
 
@@ -90,10 +93,20 @@ impl Null {
 
 const OUT_OF_RANGE: DecodeError = DecodeError::new("value out of range");
 
-/// Implements [`Field`] for types that are encoded as integers. Each row is `Type as WireType = default, null_byte, |v|
-/// encode, decode;`. `None` is encoded by repeating `null_byte`.
+/// Implements [`Field`] for types that are encoded as big-endian integers. Each entry has the type, the integer type on
+/// the wire, and these properties:
+///
+/// - `default`: the value of a field that is absent from the input.
+/// - `null_byte`: the byte that is repeated to encode `None`. 0xff gives −1.
+/// - `encode`: converts a value to the wire type.
+/// - `decode`: converts it back, or returns `None` if it is out of range.
 macro_rules! scalars {
-    ($($type:ty as $wire:ty = $initial:expr, $null:literal, |$value:ident| $encode:expr, $decode:expr;)*) => {$(
+    ($($type:ty as $wire:ty {
+        default: $initial:expr,
+        null_byte: $null:literal,
+        encode: |$value:ident| $encode:expr,
+        decode: |$number:ident| $decode:expr $(,)?
+    })*) => {$(
         impl Initial for $type {
             const INITIAL: Self = $initial;
         }
@@ -109,7 +122,7 @@ macro_rules! scalars {
             }
 
             fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
-                let $value = <$wire>::from_be_bytes(decoder.fixed()?);
+                let $number = <$wire>::from_be_bytes(decoder.fixed()?);
                 let decoded: Option<Self> = $decode;
                 *self = decoded.ok_or(OUT_OF_RANGE)?;
                 Ok(())
@@ -118,7 +131,7 @@ macro_rules! scalars {
             #[cfg(feature = "internals")]
             fn randomize(&mut self, sampler: &mut Sampler) {
                 sampler.integer(&mut |candidate| {
-                    let $value = <$wire>::try_from(candidate).ok()?;
+                    let $number = <$wire>::try_from(candidate).ok()?;
                     let decoded: Option<Self> = $decode;
                     *self = decoded?;
                     Some(())
@@ -133,32 +146,94 @@ macro_rules! scalars {
 }
 
 scalars! {
-    bool as u8 = false, 0xff, |v| v.into(), match v { 0 => Some(false), 1 => Some(true), _ => None };
-    i8 as i8 = 0, 0xff, |v| v, Some(v);
-    i16 as i16 = 0, 0xff, |v| v, Some(v);
-    u16 as u16 = 0, 0xff, |v| v, Some(v);
-    i32 as i32 = 0, 0xff, |v| v, Some(v);
-    u32 as i32 = 0, 0xff, |v| v.try_into().unwrap_or(i32::MAX), v.try_into().ok();
-    i64 as i64 = 0, 0xff, |v| v, Some(v);
-    u64 as u64 = 0, 0xff, |v| v, Some(v);
-    usize as i64 = 0, 0xff, |v| v.try_into().unwrap_or(i64::MAX), v.try_into().ok();
-    [u8; 16] as u128 = [0; 16], 0, |v| u128::from_be_bytes(v), Some(v.to_be_bytes());
-    TopicId as u128 = Self([0; 16]), 0, |v| u128::from_be_bytes(v.0), Some(Self(v.to_be_bytes()));
-    NodeId as i32 = Self(0), 0xff, |v| v.0.try_into().unwrap_or(i32::MAX), v.try_into().ok().map(Self);
-    Offset as i64 = Self(0), 0xff, |v| v.min(Self::MAX).to_i64(), Self::from_i64(v);
-    Timestamp as i64 = Self(0), 0xff, |v| v.0, Some(Self(v));
-    LeaderEpoch as i32 = Self(0), 0xff, |v| v.0, Self::from_i32(v);
-    ProducerId as i64 = Self(0), 0xff, |v| v.0, if v >= 0 { Some(Self(v)) } else { None };
-    ProducerEpoch as i16 = Self(0), 0xff, |v| v.0, if v >= 0 { Some(Self(v)) } else { None };
-    Duration as i32 = Self::ZERO, 0xff,
-        |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
-        Some(Self::from_millis(v.try_into().unwrap_or(0)));
-    IsolationLevel as i8 = Self::ReadUncommitted, 0xff,
-        |v| match v { Self::ReadUncommitted => 0, Self::ReadCommitted => 1 },
-        match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None };
+    bool as u8 {
+        default: false,
+        null_byte: 0xff,
+        encode: |v| v.into(),
+        decode: |v| match v { 0 => Some(false), 1 => Some(true), _ => None },
+    }
+    i8 as i8 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    i16 as i16 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    u16 as u16 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    i32 as i32 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    u32 as i32 {
+        default: 0,
+        null_byte: 0xff,
+        encode: |v| v.try_into().unwrap_or(i32::MAX),
+        decode: |v| v.try_into().ok(),
+    }
+    i64 as i64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    u64 as u64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
+    usize as i64 {
+        default: 0,
+        null_byte: 0xff,
+        encode: |v| v.try_into().unwrap_or(i64::MAX),
+        decode: |v| v.try_into().ok(),
+    }
+    [u8; 16] as u128 {
+        default: [0; 16],
+        null_byte: 0,
+        encode: |v| u128::from_be_bytes(v),
+        decode: |v| Some(v.to_be_bytes()),
+    }
+    TopicId as u128 {
+        default: Self([0; 16]),
+        null_byte: 0,
+        encode: |v| u128::from_be_bytes(v.0),
+        decode: |v| Some(Self(v.to_be_bytes())),
+    }
+    NodeId as i32 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.0.try_into().unwrap_or(i32::MAX),
+        decode: |v| v.try_into().ok().map(Self),
+    }
+    Offset as i64 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.min(Self::MAX).to_i64(),
+        decode: |v| Self::from_i64(v),
+    }
+    Timestamp as i64 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.0,
+        decode: |v| Some(Self(v)),
+    }
+    LeaderEpoch as i32 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.0,
+        decode: |v| Self::from_i32(v),
+    }
+    ProducerId as i64 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.0,
+        decode: |v| if v >= 0 { Some(Self(v)) } else { None },
+    }
+    ProducerEpoch as i16 {
+        default: Self(0),
+        null_byte: 0xff,
+        encode: |v| v.0,
+        decode: |v| if v >= 0 { Some(Self(v)) } else { None },
+    }
+    Duration as i32 {
+        default: Self::ZERO,
+        null_byte: 0xff,
+        encode: |v| v.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(i32::MAX),
+        decode: |v| Some(Self::from_millis(v.try_into().unwrap_or(0))),
+    }
+    IsolationLevel as i8 {
+        default: Self::ReadUncommitted,
+        null_byte: 0xff,
+        encode: |v| match v { Self::ReadUncommitted => 0, Self::ReadCommitted => 1 },
+        decode: |v| match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None },
+    }
 }
 
-/// Rounds a timeout down, as records store it. Encoding alone would round it up.
+/// Rounds a timeout down to whole milliseconds, which is how the coordinators' records store it. Without this, encoding
+/// the `Duration` would round it up.
 pub(crate) fn round_down_to_millis(timeout: Duration) -> Duration {
     Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
 }

@@ -48,6 +48,8 @@ pub(crate) use encoder::{Encoded, Encoder};
 pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
 pub(crate) use field::{Field, Initial, Nullable, round_down_to_millis};
+#[cfg(feature = "internals")]
+pub(crate) use message::MessageType;
 pub(crate) use message::{Format, Message, Request, decode_prefix, request, split_version};
 #[cfg(feature = "cluster")]
 pub(crate) use messages::*;

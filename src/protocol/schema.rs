@@ -42,6 +42,7 @@ macro_rules! structs {
             $($(#[$field_attribute])* pub(crate) $field: $type,)*
         }
 
+        // The unnamed constant gives each struct its own scope for the imports and `SCHEMA`.
         const _: () = {
             use $crate::protocol::schema::Schema;
             use $crate::protocol::{DecodeError, Decoder, Encoder, Field, Initial, Nullable};
@@ -82,6 +83,8 @@ macro_rules! structs {
             impl Nullable for $name {}
         };
     )*};
+    // `@first given, fallback` and `@first fallback` expand to their first argument. This supplies a fallback for an
+    // optional part of a declaration.
     (@first $first:expr $(, $rest:expr)?) => { $first };
     (@is_present) => { false };
     (@is_present $value:expr) => { true };
@@ -116,6 +119,7 @@ impl FieldSpec {
 }
 
 impl Schema {
+    /// Checks the order of the tags, at compile time.
     pub(crate) const fn new(fields: &'static [FieldSpec]) -> Self {
         let mut rest = fields;
         let mut min_tag = 0;

@@ -29,9 +29,9 @@ pub trait PartitionTestExt: Sealed {
     fn compact_all_at(&self, now: ClockReading) -> Result<CompactionReport>;
 }
 
-// Each method calls the private inherent method of the same name.
 impl Sealed for Partition {}
 
+// Each method calls the private inherent method of the same name.
 impl PartitionTestExt for Partition {
     fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
         Self::maintain_at(self, now)

@@ -1,4 +1,5 @@
-//! Lets the extension traits gain methods, because no other crate can implement them.
+//! The supertrait of `LogTestExt` and `PartitionTestExt`. It keeps other crates from implementing them, so adding a
+//! method to them is not a breaking change.
 
 #[expect(unnameable_types, reason = "a trait that cannot be named cannot be implemented")]
 pub trait Sealed {}

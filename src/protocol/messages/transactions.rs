@@ -141,6 +141,8 @@ structs! {
     }
 }
 
+/// Implements `From` between two topic structs with the same fields, so that plain and transactional offset commits can
+/// share code. The braces name each topic's partition struct.
 macro_rules! convert_topic {
     ($from:ident { $from_partition:ident } => $to:ident { $to_partition:ident }) => {
         impl From<$from> for $to {

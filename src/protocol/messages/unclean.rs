@@ -1,4 +1,8 @@
 //! Messages for elections that compare logs, and for the consequences of unclean ones. Kafka has no equivalents.
+//!
+//! If no running replica of a partition is known to have all committed records, the replicas describe their logs, and
+//! the controller elects the most complete one. The election is *unclean* if committed records may be lost. The lost
+//! offsets are then reported to the controller, which keeps them until an operator acknowledges the loss.
 
 use crate::protocol::structs;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, TopicId};
@@ -28,6 +32,7 @@ structs! {
         node_epoch: u64,
         /// The leader epoch in which the partition is offline.
         leader_epoch: LeaderEpoch,
+        /// The latest leader epoch for which the log has every record that was committed in earlier epochs.
         caught_up_epoch: Option<LeaderEpoch>,
         log_end_offset: Offset,
         high_watermark: Offset,

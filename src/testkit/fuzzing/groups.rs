@@ -148,6 +148,7 @@ impl Harness {
         for group in &groups {
             clients.extend(self.resumable_members(group));
         }
+        // Run for long enough that stale sessions expire. Midway, add a partition, and a new member to each group.
         for round in 0..16 {
             self.advance_seconds(5);
             clients.retain_mut(|client| self.heartbeat(client));

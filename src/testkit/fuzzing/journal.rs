@@ -1,4 +1,8 @@
-//! Replays arbitrary journal files.
+//! Fuzzes the replay of the journal.
+//!
+//! The journal is a pair of files with copies of recent writes to many partitions, so that one fsync makes them all
+//! durable. After a crash, its entries are replayed into the segments. An entry applies only to the partition whose
+//! directory has the entry's *token*: an empty file with an id in its name.
 
 use std::path::Path;
 
@@ -54,6 +58,7 @@ fn create_file(storage: &MemoryStorage, path: &Path, contents: &[u8]) {
     storage.set_contents(path, contents).expect("failed to create the file");
 }
 
+/// Builds a valid entry from fuzzer input. Half of the entries have an unknown token, and half an unknown segment.
 fn derive_entry(bytes: &[u8]) -> Option<Entry> {
     let (&[token, segment, position], data) = bytes.split_first_chunk()?;
     Some(Entry {

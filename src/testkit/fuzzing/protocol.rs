@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::protocol::{MESSAGE_TYPES, decode_error, encode_error};
+use crate::protocol::{MESSAGE_TYPES, MessageType, decode_error, encode_error};
 use crate::types::NodeId;
 
 /// Parses `bytes` as an API key (2 bytes), a chunk size (1 byte), length-prefixed error details and a body.
@@ -21,12 +21,7 @@ pub fn messages(bytes: &[u8]) {
     let api_key = i16::from_be_bytes([key_high, key_low]);
     for message_type in MESSAGE_TYPES.iter().filter(|message_type| message_type.api_key == api_key) {
         for version in message_type.format.versions.clone() {
-            let reencode = |body: &[Bytes], details: &[u8]| {
-                let mut message = (message_type.new)();
-                message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;
-                let encoded = message_type.format.encode(&*message, version);
-                Some((encoded.body, encoded.error_details))
-            };
+            let reencode = |body: &[Bytes], details: &[u8]| decode_and_encode(message_type, version, body, details);
             let encoded = reencode(&[Bytes::copy_from_slice(body)], details);
             assert_eq!(reencode(&chunks, details), encoded);
             if let Some((body, details)) = &encoded {
@@ -34,6 +29,19 @@ pub fn messages(bytes: &[u8]) {
             }
         }
     }
+}
+
+/// Decodes a message, and returns its body and error details after encoding it again. Returns `None` if it is invalid.
+fn decode_and_encode(
+    message_type: &MessageType,
+    version: i16,
+    body: &[Bytes],
+    details: &[u8],
+) -> Option<(Vec<Bytes>, Vec<u8>)> {
+    let mut message = (message_type.new)();
+    message_type.format.decode(&mut *message, version, NodeId(0), body, details).ok()?;
+    let encoded = message_type.format.encode(&*message, version);
+    Some((encoded.body, encoded.error_details))
 }
 
 #[cfg(test)]

@@ -79,6 +79,7 @@ pub fn wire(mut bytes: &[u8]) -> WireReport {
     report
 }
 
+/// Returns a request with its size and header. If `is_seed` is set, `body` is the seed from which to generate the body.
 fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> {
     let request = MESSAGE_TYPES.iter().find(|other| other.api_key == key && other.format.versions.contains(&version));
     let is_flexible = request.is_some_and(|request| request.format.is_flexible(version));
@@ -118,7 +119,9 @@ fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Byte
 
 fn check_response(key: i16, version: i16, mut frame: Bytes) {
     const API_VERSIONS: i16 = 18;
+    // The table lists each request before its response, so search from the end.
     let response = MESSAGE_TYPES.iter().rfind(|other| other.api_key == key).expect("the API key should be known");
+    // Only `ApiVersions` responds to an unsupported version, and it does so in version 0.
     let version = if response.format.versions.contains(&version) { version } else { 0 };
     let size = frame.get_u32() as usize;
     assert_eq!(size, frame.len());

@@ -1,6 +1,10 @@
 //! Conformance suite for a [`MetadataQuorum`](crate::testkit::quorum::MetadataQuorum) with several voters.
 //!
 //! The numbers in failure messages refer to the rules documented on that trait.
+//!
+//! A [`Simulation`] runs five [`Host`]s, each with an instance of the quorum and a simulated disk. Each step performs
+//! at most one random action or fault, and then delivers messages, fires timers and syncs writes. A host checks the
+//! outputs of its own instance, and the shared [`History`] checks the rules that span nodes.
 
 mod history;
 mod host;
@@ -274,6 +278,7 @@ impl<'a> Simulation<'a> {
         })
     }
 
+    /// Runs one step with a random action. The width of each range below is the action's frequency per 300 steps.
     fn step_with_faults(&mut self) -> Result<(), String> {
         let leaders: Vec<_> = (0..NODES).filter(|node| self.hosts[*node].led_epoch().is_some()).collect();
         let node = self.random_below(NODES);
@@ -310,6 +315,7 @@ impl<'a> Simulation<'a> {
     }
 
     fn propose(&mut self, node: usize) -> Result<(), String> {
+        // Sometimes pad the payload, so that the entry needs several messages.
         let width = if self.random.one_in(20) { 2 * MAX_MESSAGE_BYTES } else { 1 };
         let payload = Bytes::from(format!("{:width$}", self.step));
         self.call(node, |host, history| {
@@ -429,6 +435,7 @@ impl<'a> Simulation<'a> {
         self.deliver(&forged)
     }
 
+    /// Ends all faults, and checks that every node becomes a voter and then commits a new entry.
     fn check_liveness(&mut self) -> Result<(), String> {
         self.fault_percent = 0;
         self.cut_links.clear();

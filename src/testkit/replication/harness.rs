@@ -1,4 +1,9 @@
 //! Runs the replicas of one partition step by step, and checks each of their decisions.
+//!
+//! Each replica has an instance of the [`Replication`] protocol under test, and a [`ModelLog`]. The harness acts as the
+//! nodes, the network and the controller. Nothing happens unless a [`Step`] causes it, so a scenario can delay or lose
+//! any fetch, response or metadata update. After each step, every replica that could be elected must have all committed
+//! records.
 
 use std::time::Duration;
 
@@ -266,6 +271,7 @@ impl<'a> Harness<'a> {
         self.poll(node);
     }
 
+    /// If `node` is a leader, asks its protocol for the high watermark and any ISR change, and checks and applies them.
     fn poll(&mut self, node: usize) {
         let replica = &mut self.replicas[node];
         if !replica.is_leader() {
@@ -332,6 +338,7 @@ impl<'a> Harness<'a> {
         self.replicas.iter().position(|replica| replica.leads(self.replicas[node].leader_epoch()))
     }
 
+    /// Passes a follower's fetch to its leader, and keeps the response for [`Step::DeliverResponse`].
     fn send_fetch(&mut self, node: usize) {
         let follower = &mut self.replicas[node];
         if follower.is_leader() {
@@ -340,6 +347,7 @@ impl<'a> Harness<'a> {
         follower.response = None;
         let position = follower.protocol.fetch_position(&follower.log.view());
         let fetch = Fetch { follower: follower.id, node_epoch: follower.node_epoch, position };
+        // A position before the end of the log asks the node to truncate first.
         if position.offset < follower.log.end() {
             self.truncate(node, position.offset);
             return;
@@ -381,6 +389,7 @@ impl<'a> Harness<'a> {
         for node in 0..self.replicas.len() {
             let sender = &mut self.replicas[node];
             sender.session = None;
+            // In place of the leader itself, let an unknown node fetch.
             let follower = if node == leader { NodeId(u32::MAX) } else { sender.id };
             let fetch = Fetch { follower, node_epoch: sender.node_epoch, position };
             self.receive_fetch(leader, &fetch);

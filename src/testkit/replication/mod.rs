@@ -50,9 +50,11 @@ pub fn replication_suite(seeds: Range<u64>, factory: &dyn Fn(&ReplicationContext
 }
 
 /// Each scenario starts with three replicas in sync, one committed record, and node 0 as the leader.
+/// The number in a step is the node at which it happens, except in `AlterPartition`. See [`Step`].
 fn run_scenarios(factory: Factory<'_>) {
     let scenario = |name: &str, phases: &[&[Step]]| {
-        let mut harness = Harness::new(format!("scenario \"{name}\""), factory, 3, 2);
+        let mut harness =
+            Harness::new(format!("scenario \"{name}\""), factory, /* replicas */ 3, /* min_isr */ 2);
         harness.run(&[Append(0)]);
         harness.settle();
         harness.run(&phases.concat());
