@@ -28,7 +28,6 @@ mod contention;
 mod data;
 mod durable;
 mod groups;
-mod latency;
 mod measure;
 mod partition;
 mod producer;
@@ -73,7 +72,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    // The next three rows are slow, so a quick run includes one of them only if no earlier row has run.
+    // The next two rows are slow, so a quick run includes one of them only if no earlier row has run.
     if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));
@@ -81,10 +80,6 @@ fn main() -> ExitCode {
     if arguments.is_selected(durable::WRITTEN_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", durable::written_summary(arguments.full_or_quick(200_000, 100_000)));
-    }
-    if arguments.is_selected(latency::ROW) && !(arguments.quick && has_run_a_row) {
-        has_run_a_row = true;
-        println!("\n{}", latency::summary(arguments.full_or_quick(5, 2)));
     }
     if has_run_a_row {
         return ExitCode::SUCCESS;

@@ -9,6 +9,7 @@ use std::{fmt, thread};
 use taffrail::{Consumer, Producer, Record, TopicConfig};
 
 use crate::deployment::Deployment;
+use crate::memory::touch_free_memory;
 use crate::{BenchResult, EVENT_BYTES};
 
 pub(crate) const TOPIC: &str = "events";
@@ -70,6 +71,7 @@ struct Received {
 impl Load {
     pub(crate) fn run(self, deployment: &mut Deployment) -> BenchResult<Outcome> {
         let (producer, mut consumers) = self.open_clients(deployment)?;
+        touch_free_memory(self.max_written_bytes())?;
         let total = OnceLock::new();
         let started = Instant::now();
         thread::scope(|scope| {
@@ -106,6 +108,16 @@ impl Load {
                 cores,
             })
         })
+    }
+
+    /// Estimates the most that three replicas write, with room for preallocation.
+    fn max_written_bytes(self) -> u64 {
+        let events_per_second = match self.rate {
+            Rate::PerSecond(rate) => u64::from(rate),
+            Rate::Unlimited => 500_000,
+        };
+        let seconds = (WARM_UP + self.duration).as_secs();
+        3 * events_per_second * seconds * EVENT_BYTES as u64 + (512 << 20)
     }
 
     /// Creates the topic, and passes one event through each partition to each group.

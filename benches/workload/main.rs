@@ -22,6 +22,7 @@
 
 mod deployment;
 mod load;
+mod memory;
 mod raw;
 
 use std::str::FromStr;

@@ -5,6 +5,7 @@ use std::hint::black_box;
 use std::io::Write as _;
 use std::time::Instant;
 
+use crate::memory::touch_free_memory;
 use crate::{BenchResult, EVENT_BYTES};
 
 const EVENTS: usize = 1 << 20;
@@ -22,6 +23,7 @@ pub(crate) fn events_per_second(file_count: u32) -> BenchResult<f64> {
     let mut event = [0; EVENT_BYTES];
     random.fill(&mut event);
 
+    touch_free_memory((2 * EVENTS * EVENT_BYTES) as u64)?;
     let started = Instant::now();
     for _ in 0..EVENTS {
         let index = random.usize(..files.len());
