@@ -3,5 +3,6 @@
 mod faulty_node;
 mod repair;
 mod stalled_disk;
+mod stalled_peers;
 mod threads;
 mod workload;
