@@ -28,6 +28,9 @@ pub(super) const MAX_SESSIONS: usize = 1000;
 /// The limit on the partitions of all sessions. Each takes about 400 bytes.
 pub(super) const MAX_PARTITIONS: usize = 250_000;
 pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(120);
+/// The limit for a session that has had only its first request. Its consumer may never have received the session's id,
+/// and then cannot close it.
+pub(super) const MAX_UNCONFIRMED_IDLE_TIME: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// No topic has a longer name, so a session need not store one.
 const MAX_TOPIC_NAME_BYTES: usize = 249;
@@ -191,7 +194,9 @@ impl State {
         self.next_eviction = now.after(EVICTION_INTERVAL);
         let mut idle = Vec::new();
         for (&id, entry) in &self.entries {
-            if now.since(entry.last_used) >= MAX_IDLE_TIME {
+            let is_unconfirmed = entry.next_epoch == next_epoch(INITIAL_EPOCH);
+            let max_idle_time = if is_unconfirmed { MAX_UNCONFIRMED_IDLE_TIME } else { MAX_IDLE_TIME };
+            if now.since(entry.last_used) >= max_idle_time {
                 idle.push(id);
             }
         }

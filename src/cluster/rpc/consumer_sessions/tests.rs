@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::cache::{MAX_IDLE_TIME, MAX_PARTITIONS, MAX_SESSIONS, SessionError};
+use super::cache::{MAX_IDLE_TIME, MAX_PARTITIONS, MAX_SESSIONS, MAX_UNCONFIRMED_IDLE_TIME, SessionError};
 use super::{FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION, SessionCache, next_epoch};
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
@@ -114,13 +114,27 @@ fn full_request_closes_a_session_whose_request_still_waits() {
 fn full_cache_evicts_only_idle_sessions() {
     let fixture = Fixture::new(1);
     let ids: Vec<_> = (0..MAX_SESSIONS).map(|_| fixture.open(1)).collect();
+    for &id in &ids {
+        fixture.fetch(request(id, 1, [])).unwrap();
+    }
     fixture.clock.advance(MAX_IDLE_TIME / 2);
     assert_eq!(fixture.fetch(request(NO_SESSION, INITIAL_EPOCH, [0])), Ok((NO_SESSION, vec![0])));
-    fixture.fetch(request(ids[0], 1, [])).unwrap();
+    fixture.fetch(request(ids[0], 2, [])).unwrap();
     fixture.clock.advance(MAX_IDLE_TIME / 2);
     assert_ne!(fixture.open(1), NO_SESSION);
-    fixture.fetch(request(ids[0], 2, [])).unwrap();
-    assert_eq!(fixture.fetch(request(ids[1], 1, [])), Err(SessionError::NotFound));
+    fixture.fetch(request(ids[0], 3, [])).unwrap();
+    assert_eq!(fixture.fetch(request(ids[1], 2, [])), Err(SessionError::NotFound));
+}
+
+#[test]
+fn session_without_a_second_request_is_evicted_early() {
+    let fixture = Fixture::new(1);
+    let abandoned = fixture.open(1);
+    let confirmed = fixture.open(1);
+    fixture.fetch(request(confirmed, 1, [])).unwrap();
+    fixture.clock.advance(MAX_UNCONFIRMED_IDLE_TIME);
+    assert_eq!(fixture.fetch(request(abandoned, 1, [])), Err(SessionError::NotFound));
+    fixture.fetch(request(confirmed, 2, [])).unwrap();
 }
 
 #[test]
