@@ -140,7 +140,8 @@ impl Encoder {
 
     pub(super) fn finish(self) -> Encoded {
         let mut rest = Bytes::from(self.buffer);
-        let mut body = Vec::with_capacity(2 * self.shared.len() + 1);
+        // Leave room for one more chunk, which is the header of the frame.
+        let mut body = Vec::with_capacity(2 * self.shared.len() + 2);
         let mut start = 0;
         for SharedBytes { position, bytes } in self.shared {
             body.push(rest.split_to(position - start));

@@ -1,15 +1,14 @@
 //! A transport for nodes that run in the same process.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Select, Sender};
-
 use super::{Frame, MAX_FRAME_BYTES, Transport};
+use crate::clock::{Clock, SystemClock};
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::{Mutex, ProcessLocal, RwLock};
+use crate::util::sync::{Condvar, Mutex, ProcessLocal, RwLock, wait_for};
 
 const MAX_QUEUED_FRAMES: usize = 4096;
 const MAX_QUEUED_BYTES: usize = 2 * MAX_FRAME_BYTES;
@@ -48,18 +47,11 @@ impl InProcessNetwork {
     /// A node that restarts joins again. Its previous transport can then no longer send, and gets no more frames.
     #[must_use]
     pub fn join(&self, node: NodeId) -> InProcessTransport {
-        let (sender, receiver) = crossbeam_channel::bounded(MAX_QUEUED_FRAMES);
-        let queued_bytes = Arc::default();
+        let inbox = Arc::new(Inbox::default());
         let mut members = self.members.write();
-        members.inboxes.insert(node, Inbox { sender: sender.clone(), queued_bytes: Arc::clone(&queued_bytes) });
+        members.inboxes.insert(node, Arc::clone(&inbox));
         members.disconnected.remove(&node);
-        InProcessTransport {
-            network: ProcessLocal::new(self.clone()),
-            node,
-            sender: ProcessLocal::new(Mutex::new(Some(sender))),
-            receiver: ProcessLocal::new(receiver),
-            queued_bytes,
-        }
+        InProcessTransport { network: ProcessLocal::new(self.clone()), node, inbox: ProcessLocal::new(inbox) }
     }
 
     /// Drops all frames that are sent to or from `node` until it [reconnects](Self::reconnect) or joins again. To the
@@ -74,37 +66,18 @@ impl InProcessNetwork {
     }
 }
 
-/// A frame and its sender.
-type ReceivedFrame = (NodeId, Frame);
-
 /// One node's connection to an [`InProcessNetwork`]. The node leaves the network when this is closed or dropped.
 #[derive(Debug)]
 pub struct InProcessTransport {
     network: ProcessLocal<InProcessNetwork>,
     node: NodeId,
-    /// Keeps the channel open until `close`. When the node joins again with a new transport, the network drops its own
-    /// sender. Without this second sender, `recv` on the old transport would then return immediately instead of
-    /// waiting.
-    sender: ProcessLocal<Mutex<Option<Sender<ReceivedFrame>>>>,
-    receiver: ProcessLocal<Receiver<ReceivedFrame>>,
-    queued_bytes: Arc<AtomicUsize>,
+    inbox: ProcessLocal<Arc<Inbox>>,
 }
 
 impl InProcessTransport {
-    fn wait_for_frame(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        if let Ok(received) = self.receiver.try_recv() {
-            return Some(received);
-        }
-        // Use `Select`, because `recv_timeout` yields before it blocks, which takes milliseconds on a busy machine.
-        let mut select = Select::new();
-        select.recv(&self.receiver);
-        let operation = select.select_timeout(timeout).ok()?;
-        operation.recv(&self.receiver).ok()
-    }
-
     /// Returns `false` if this transport was closed, or was replaced because its node joined again.
     fn is_member(&self, members: &Members) -> bool {
-        members.inboxes.get(&self.node).is_some_and(|inbox| Arc::ptr_eq(&inbox.queued_bytes, &self.queued_bytes))
+        members.inboxes.get(&self.node).is_some_and(|inbox| Arc::ptr_eq(inbox, &self.inbox))
     }
 }
 
@@ -121,10 +94,7 @@ impl Transport for InProcessTransport {
     }
 
     fn recv(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
-        let received = if timeout.is_zero() { self.receiver.try_recv().ok() } else { self.wait_for_frame(timeout) };
-        let (from, frame) = received?;
-        self.queued_bytes.fetch_sub(frame.len(), Ordering::Relaxed);
-        Some((from, frame))
+        self.inbox.pop(timeout)
     }
 
     fn close(&self) {
@@ -133,10 +103,7 @@ impl Transport for InProcessTransport {
             members.inboxes.remove(&self.node);
         }
         drop(members);
-        // Dropping the last sender wakes the receiver.
-        self.sender.lock().take();
-        // Discard the queued frames.
-        while self.recv(Duration::ZERO).is_some() {}
+        self.inbox.close();
     }
 }
 
@@ -150,30 +117,56 @@ impl Drop for InProcessTransport {
 
 #[derive(Debug, Default)]
 struct Members {
-    inboxes: SortedMap<NodeId, Inbox>,
+    inboxes: SortedMap<NodeId, Arc<Inbox>>,
     disconnected: SortedSet<NodeId>,
 }
 
-#[derive(Debug)]
+/// The frames that wait for one transport's `recv`.
+#[derive(Debug, Default)]
 struct Inbox {
-    sender: Sender<ReceivedFrame>,
-    queued_bytes: Arc<AtomicUsize>,
+    state: Mutex<InboxState>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct InboxState {
+    /// The frames and their senders, oldest first.
+    frames: VecDeque<(NodeId, Frame)>,
+    bytes: usize,
+    is_closed: bool,
 }
 
 impl Inbox {
+    /// Queues `frame`, or drops it if it does not fit.
     fn push(&self, from: NodeId, frame: Frame) {
         let len = frame.len();
-        if len > MAX_FRAME_BYTES {
+        let mut state = self.state.lock();
+        if len > MAX_FRAME_BYTES || state.bytes + len > MAX_QUEUED_BYTES || state.frames.len() == MAX_QUEUED_FRAMES {
             return;
         }
-        let previous_bytes = self.queued_bytes.fetch_add(len, Ordering::Relaxed);
-        if previous_bytes + len > MAX_QUEUED_BYTES {
-            self.queued_bytes.fetch_sub(len, Ordering::Relaxed);
-            return;
+        state.bytes += len;
+        state.frames.push_back((from, frame));
+        // Unlock first, or the receiver would wake up only to wait for the lock.
+        drop(state);
+        self.changed.notify_all();
+    }
+
+    fn pop(&self, timeout: Duration) -> Option<(NodeId, Frame)> {
+        let mut state = self.state.lock();
+        let mut remaining = timeout;
+        while state.frames.is_empty() && !state.is_closed && !remaining.is_zero() {
+            let deadline = SystemClock.monotonic().after(remaining);
+            wait_for(&self.changed, &mut state, remaining);
+            remaining = deadline.since(SystemClock.monotonic());
         }
-        let sent = self.sender.try_send((from, frame));
-        if sent.is_err() {
-            self.queued_bytes.fetch_sub(len, Ordering::Relaxed);
-        }
+        let (from, frame) = state.frames.pop_front()?;
+        state.bytes -= frame.len();
+        Some((from, frame))
+    }
+
+    /// Discards the queued frames, and wakes the receivers.
+    fn close(&self) {
+        *self.state.lock() = InboxState { is_closed: true, ..InboxState::default() };
+        self.changed.notify_all();
     }
 }

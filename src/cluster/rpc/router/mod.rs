@@ -44,7 +44,7 @@ use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
-use crate::cluster::transport::Transport;
+use crate::cluster::transport::{Frame, Transport};
 use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
@@ -273,8 +273,8 @@ impl Router {
         operation(peer)
     }
 
-    fn on_frame(&self, from: NodeId, frame: Option<Decoded>) {
-        match frame {
+    fn on_frame(&self, from: NodeId, frame: Frame) {
+        match envelope::decode(frame, self.cluster_id()) {
             Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
@@ -411,8 +411,7 @@ impl Router {
 impl NetworkPoller for Router {
     fn poll(&self, timeout: Duration) -> bool {
         let Some((from, frame)) = self.transport.recv(timeout) else { return false };
-        let decoded = envelope::decode(frame, self.cluster_id());
-        self.executor.call_then_poll_tasks(|| self.on_frame(from, decoded));
+        self.executor.call_then_poll_tasks(|| self.on_frame(from, frame));
         true
     }
 
@@ -422,11 +421,11 @@ impl NetworkPoller for Router {
         self.executor.poll_tasks_until_idle(&mut || {
             self.dispatch_sequence.fetch_add(2, Ordering::Relaxed);
             if let Some((from, frame)) = first_frame.take() {
-                self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+                self.on_frame(from, frame);
             }
             for _ in 0..MAX_FRAMES_PER_DISPATCH {
                 let Some((from, frame)) = self.transport.recv(Duration::ZERO) else { break };
-                self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+                self.on_frame(from, frame);
             }
         });
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
@@ -434,7 +433,7 @@ impl NetworkPoller for Router {
 
     fn receive(&self, timeout: Duration) {
         if let Some((from, frame)) = self.transport.recv(timeout) {
-            self.on_frame(from, envelope::decode(frame, self.cluster_id()));
+            self.on_frame(from, frame);
         }
     }
 

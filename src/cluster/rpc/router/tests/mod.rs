@@ -122,9 +122,7 @@ impl Pair {
         for (to, frame) in frames {
             let router = &self.routers[&to];
             let from = if to == CALLER { CALLEE } else { CALLER };
-            router
-                .executor
-                .call_then_poll_tasks(|| router.on_frame(from, envelope::decode(frame, router.cluster_id())));
+            router.executor.call_then_poll_tasks(|| router.on_frame(from, frame));
         }
     }
 
