@@ -55,7 +55,7 @@ fn main() -> Result<()> {
 
     let output = output.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target/results"));
     fs::create_dir_all(&output)?;
-    fs::write(output.join("report.md"), report)?;
+    fs::write(output.join("peers.md"), report)?;
     plot::write_all(&output, &results)?;
     eprintln!("wrote the report and the plots to {}", output.display());
     Ok(())

@@ -185,7 +185,7 @@ def report(options):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--results", type=Path, default=ROOT / "benches/peers/results/kafka.jsonl")
+    parser.add_argument("--results", type=Path, default=ROOT / "benches/results/kafka.jsonl")
     commands = parser.add_subparsers(required=True)
     command = commands.add_parser("run")
     command.add_argument("scenarios", nargs="+", choices=[*SCENARIOS, "all"])
