@@ -3,6 +3,11 @@
 //! The node remembers the query that was last sent for each partition, until it returns records or an error for it. A
 //! request therefore lists only the partitions that the consumer has consumed or moved since the previous one.
 //!
+//! The prefetcher owns one [`SessionHandler`] per node, and tells it each partition's [`Demand`]: whether the partition
+//! needs records, needs an offset lookup, or still has a buffered result. In a *rescan*, the prefetcher sets the
+//! demands of all assigned partitions again. A *full* request lists every partition that needs records, and an
+//! *incremental* one lists only the changes.
+//!
 //! Invariants:
 //!
 //! - At most one request is in flight. If its response is not received, the node's state is unknown, so the next
@@ -220,6 +225,7 @@ impl SessionHandler {
             Err(Error::Protocol(ProtocolError::InvalidFetchSession)) => self.needs_full_request = true,
             Err(error) => {
                 self.needs_full_request = true;
+                // The error becomes the result of every partition that was waiting for this request.
                 for partition in self.partitions.values() {
                     if partition.is_up_to_date()
                         && let Some(index) = partition.index
@@ -249,6 +255,7 @@ impl SessionHandler {
                 let is_usable = partition.is_up_to_date();
                 let result = fetch_result(data);
                 if needs_consumer_action(&query, &result) {
+                    // The node does not read this partition again until a request lists it.
                     partition.sent = None;
                 }
                 if is_usable && let Some(index) = partition.index {
@@ -256,6 +263,7 @@ impl SessionHandler {
                 }
             }
         }
+        // A response that reached the size limit has probably left out records.
         if response_bytes >= MAX_FETCH_BYTES {
             self.has_backlog = true;
         }

@@ -42,6 +42,8 @@ impl CoordinatorRoute for ClusterRoute {
     }
 
     fn member_seed(&self, _group: &str, seed: u64) -> u64 {
+        // Include the node id and the time, because the application may use the same seed on every node and in every
+        // run.
         let node_seed = mix_seed(seed, self.env.node_id().0.into()).rotate_left(32);
         mix_seed(node_seed, self.env.clock().wall().0.cast_unsigned())
     }
@@ -81,6 +83,7 @@ impl CoordinatorRoute for ClusterRoute {
     ) -> BoxFuture<'a, Result<Vec<GroupSummary>>> {
         let attempt = move |leader: Leader| async move {
             match leader.replica {
+                // `replica` is set only if this node is the leader.
                 Some(_) => self.coordinator.list(index).await,
                 None => groups::list(&self.router, leader.node, index, deadline).await,
             }

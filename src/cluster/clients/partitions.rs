@@ -81,6 +81,7 @@ impl PartitionClient for ClusterPartitionClient {
 }
 
 impl ClusterPartitionClient {
+    /// Sends each query to its leader with `attempt`, with retries. Returns the results in the order of `queries`.
     async fn call_leaders<T: Copy + Send + Sync, R: Clone + Send + Sync>(
         &self,
         queries: &[PartitionQuery<T>],
@@ -118,6 +119,7 @@ impl ClusterPartitionClient {
         let mut backoff = self.env.backoff();
         let mut results = SortedMap::new();
         loop {
+            // Group the pending queries by their current leader.
             let mut by_leader: SortedMap<NodeId, Vec<PendingQuery<T>>> = SortedMap::new();
             for PendingQuery { index, mut query } in std::mem::take(&mut pending) {
                 match self.leader(&query) {
@@ -126,15 +128,16 @@ impl ClusterPartitionClient {
                         by_leader.entry(node).or_default().push(PendingQuery { index, query });
                     }
                     Err(error) => {
-                        if matches!(error, Error::Cluster(ClusterError::LeaderNotAvailable { .. }))
-                            && policy != RetryPolicy::BestEffort
-                        {
+                        let awaits_election = matches!(error, Error::Cluster(ClusterError::LeaderNotAvailable { .. }));
+                        if awaits_election && policy != RetryPolicy::BestEffort {
                             pending.push(PendingQuery { index, query });
                         }
                         results.insert(index, Err(error));
                     }
                 }
             }
+            // Make one attempt per leader. Abandon it at the deadline, or as soon as one of its partitions gets a new
+            // leader epoch.
             for (node, entries) in by_leader {
                 let queries: Vec<_> = entries.iter().map(|entry| entry.query).collect();
                 let abandoned = async {

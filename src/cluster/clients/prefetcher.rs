@@ -7,8 +7,10 @@
 //! same rules as from a leader. Lookups always go to the leader. A fetch that fails on the follower is repeated on the
 //! leader.
 //!
-//! Only a *rescan* visits all partitions. It follows a change of the assignment's revision, a partition's move to
-//! another node, or the need for a lookup. Receiving and consuming records causes none of these.
+//! Each partition has a [`Demand`], which is the request that it needs next. Receiving or consuming records updates
+//! only that partition's demand. A *rescan* collects the demands of all partitions. It is needed only if the
+//! assignment's *revision* (a change counter) has increased, a partition has moved to another node, or a partition
+//! needs a lookup.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -146,6 +148,7 @@ impl ClusterPrefetcher {
         }
     }
 
+    /// Starts a lookup on `node`, unless the one in flight still answers at least one of the needed queries.
     fn send_lookup(&mut self, node: NodeId, needed: &NeededLookups) {
         if let Some(lookup) = self.lookups.get(&node)
             && needed.queries.iter().any(|query| lookup.index_of(query).is_some())
@@ -210,6 +213,7 @@ impl Prefetcher for ClusterPrefetcher {
     }
 
     fn update(&mut self, assignment: &dyn Assignment, index: usize) {
+        // If a rescan is due, it will cover this partition.
         if self.scanned_revision != Some(assignment.revision()) {
             return;
         }
@@ -221,6 +225,7 @@ impl Prefetcher for ClusterPrefetcher {
         {
             session.set_demand(partition.id(), index, demand);
         } else {
+            // The partition needs a lookup, or no longer belongs to the same session. Both require a rescan.
             self.scanned_revision = None;
         }
     }

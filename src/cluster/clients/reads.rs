@@ -44,11 +44,14 @@ pub(crate) struct ReadClient {
 }
 
 impl ReadClient {
-    /// Fetches from `node`. Unless `request.max_wait` is zero, repeats the fetch until there is a result.
+    /// Fetches from `node`. Unless `request.max_wait` is zero, repeats the fetch until there is a result or the session
+    /// id changes.
     ///
-    /// A full request is retried until the node responds. An incremental one fails with
-    /// [`ProtocolError::InvalidFetchSession`] instead. If the node serves any partition as a follower, every error is
-    /// returned as it is, so that the caller can use the leader.
+    /// After a [routing error](is_routing_error), a *full* request, which lists all partitions, is retried. An
+    /// *incremental* request, which continues a session, fails with [`ProtocolError::InvalidFetchSession`] instead.
+    ///
+    /// `has_follower` means that the node serves at least one of the partitions as a follower. Every error is then
+    /// returned unchanged, so that the caller can use the leader.
     ///
     /// The future does not follow leader changes, so the caller must drop it when the leaders change.
     pub(super) async fn fetch(
@@ -78,10 +81,12 @@ impl ReadClient {
                 Ok(FetchResponse { session_id, responses, .. }) => {
                     let next_epoch = next_epoch(request.session_epoch);
                     let previous_id = if is_full { NO_SESSION } else { request.session_id };
-                    if request.max_wait.is_zero() || !responses.is_empty() || session_id != previous_id {
+                    let has_session_changed = session_id != previous_id;
+                    if request.max_wait.is_zero() || !responses.is_empty() || has_session_changed {
                         return Ok(SessionResponse { session_id, next_epoch, topics: responses });
                     }
                     if !is_full {
+                        // The session now has the positions, so the next request need not list them.
                         request.session_epoch = next_epoch;
                         request.topics.clear();
                     }
@@ -166,6 +171,7 @@ pub(super) fn fetch_result(data: FetchPartitionData) -> Result<RawFetch> {
     }
 }
 
+/// Returns `None` if a required field is missing.
 fn raw_fetch(data: FetchPartitionData) -> Option<RawFetch> {
     let mut aborted = Vec::new();
     for AbortedTransaction { producer_id, first_offset, last_offset } in data.aborted_transactions? {

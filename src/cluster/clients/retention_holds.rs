@@ -1,7 +1,9 @@
-//! Fetches the offsets with which the leaders on this node enforce retention holds.
+//! Fetches the committed offsets that the leaders on this node need to enforce retention holds. A *hold* keeps
+//! retention from deleting the records that a consumer group has not consumed yet. If such records are deleted anyway,
+//! that is a *loss*, which is recorded for the lag monitors.
 //!
-//! Each maintenance pass ends by requesting the offsets for the next pass, so no pass waits for a coordinator. If a
-//! group's offsets have not arrived, its hold covers all records.
+//! Retention runs in periodic *passes*. Each pass ends by requesting the offsets for the next one, so no pass waits for
+//! a group coordinator. If a group's offsets have not arrived, its hold covers all records.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -70,6 +72,7 @@ impl HoldingGroups for ClusterHoldingGroups {
         let mut arrived = Vec::new();
         let mut fetches = self.offset_fetches.lock();
         fetches.retain(|_, fetch| now < fetch.expires_at);
+        // Remove the finished requests, and collect the offsets of those that succeeded.
         fetches.retain(|group, fetch| {
             let Some(result) = fetch.task.try_take() else { return true };
             if let Ok(offsets) = result {
@@ -86,6 +89,7 @@ impl HoldingGroups for ClusterHoldingGroups {
     }
 
     fn report_losses(&self, topic_id: TopicId, partition: u32, losses: &[((TopicPartition, String), RetentionLoss)]) {
+        // Combine the losses of each group into one.
         let merged = RetentionLossQueue::default();
         for (key, loss) in losses {
             merged.merge(key, loss);
@@ -95,5 +99,6 @@ impl HoldingGroups for ClusterHoldingGroups {
         self.loss_history.push((topic_id, partition), pass);
     }
 
+    /// Does nothing. In a cluster, lag monitors receive the losses with the statistics of each leader.
     fn subscribe(&self, _queue: Weak<RetentionLossQueue>) {}
 }

@@ -1,4 +1,5 @@
-//! Drives the [`SendWindow`] of one partition of a cluster.
+//! Sends one producer's batches for one partition of a cluster. The [`SendWindow`] holds the unfinished batches and
+//! decides when to send or retry each one. This module locks and polls it.
 //!
 //! The thread that closes a batch sends it immediately if the window allows it. A background task handles responses,
 //! retries and queued batches. The task starts with the first batch, and ends when the sender is dropped. Unfinished

@@ -1,6 +1,18 @@
 //! Switches a replica between leading and following, and passes fetches, responses and timer events to its
 //! [`LeaderReplica`] or [`Follower`] state.
 //!
+//! The replica manager assigns the role, and its tasks make most of the other calls. A replica sends no requests
+//! itself. It adds its id to one of the [`ControllerQueues`], and a task of the manager does the work.
+//!
+//! A replica can have three kinds of problem:
+//!
+//! - It has *failed* if it may have lost records, for example after a failed fsync. It then has no role until the
+//!   controller knows this and [`ClusterReplica::recover`] has reopened it.
+//! - It is *unwritable* if a write has failed, for example on a full disk. It then leaves the ISR if the other members
+//!   are enough, until a *probe* (a test write) succeeds.
+//! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
+//!   other replicas.
+//!
 //! # Locking
 //!
 //! One lock guards the role and the replication protocol, and is acquired before the partition's locks. A follower
@@ -52,12 +64,19 @@ pub(crate) struct ClusterReplica {
 /// The replicas that need a request to the controller, a repair or a probe.
 #[derive(Debug, Default)]
 pub(crate) struct ControllerQueues {
+    /// Leaders that have an ISR change to propose.
     pub(crate) isr_changes: WorkQueue,
+    /// Replicas to report as offline, and then to recover.
     pub(crate) failures: WorkQueue,
+    /// Corrupt leaders that ask the controller to elect another replica.
     pub(crate) corrupt_leaders: WorkQueue,
+    /// Followers that have committed records which their leader lacks.
     pub(crate) divergences: WorkQueue,
+    /// Corrupt replicas to repair.
     pub(crate) repairs: WorkQueue,
+    /// Unwritable replicas that ask to leave the ISR.
     pub(crate) unwritable: WorkQueue,
+    /// Unwritable replicas whose next probe is due.
     pub(crate) write_probes: WorkQueue,
 }
 
@@ -176,6 +195,8 @@ impl ClusterReplica {
         }
     }
 
+    /// Handles any problem of the partition, polls the role, and wakes the tasks that wait for this replica. Returns
+    /// the next time to poll.
     fn poll(&self) -> Option<MonotonicTime> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
@@ -184,7 +205,7 @@ impl ClusterReplica {
             && let Some(cause) = self.partition.poison_cause()
         {
             if !matches!(state.role, Role::Failed) {
-                state.log.writes.on_failure(self.partition.path(), 0, &cause, now);
+                state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &cause, now);
             }
             self.fail(state, &cause);
         }
@@ -247,6 +268,7 @@ impl ClusterReplica {
                 true
             }
         };
+        // Beginning an epoch blocks on the disk, so the lock is released meanwhile.
         if is_new_epoch {
             drop(state);
             let is_only_replica = assignment.state.replicas.len() == 1;
@@ -340,7 +362,12 @@ impl ClusterReplica {
         drop(state);
         if let Err(error) = self.partition.recover() {
             if error.is_not_found() {
-                self.state.lock().log.writes.on_failure(self.partition.path(), 0, &error, self.executor.now());
+                self.state.lock().log.writes.on_failure(
+                    self.partition.path(),
+                    /* bytes */ 0,
+                    &error,
+                    self.executor.now(),
+                );
                 // Another report causes new metadata, with which the node replaces this replica.
                 self.controller.failures.push(self.id);
             }
@@ -366,7 +393,8 @@ impl ClusterReplica {
 
     // Failed writes. See `write_health.rs`.
 
-    /// Queues a probe if one is due, and a report if other replicas are waiting for this one in vain.
+    /// Records a failed write, and queues a probe if one is due. If this replica is unwritable and commits may depend
+    /// on it, also queues a request to leave the ISR, once per partition epoch.
     fn handle_failed_writes(&self, state: &mut State, now: MonotonicTime) {
         if let Some(failed) = self.partition.take_failed_write() {
             state.log.writes.on_failure(self.partition.path(), failed.bytes, &failed.cause, now);
@@ -403,6 +431,8 @@ impl ClusterReplica {
 
     // Repairs
 
+    /// Queues a corrupt replica for repair. A corrupt leader also gives up its leadership if another replica can take
+    /// over.
     fn request_repair(&self, state: &mut State) {
         if !self.partition.needs_repair() {
             state.has_given_up_leadership = false;
@@ -486,6 +516,8 @@ impl ClusterReplica {
 
     // The leader
 
+    /// Runs `operation` under the lock. Fails if this replica is not a working leader, or if `expected` is set and is
+    /// not the current leader epoch.
     fn with_leader<T>(
         &self,
         expected: Option<LeaderEpoch>,
@@ -592,6 +624,7 @@ impl ClusterReplica {
         if was_stored_before_election && was_truncated_after_election { Some(truncation.offsets.clone()) } else { None }
     }
 
+    /// Runs `operation` under the lock. Returns `None` unless this replica is a follower that can append now.
     fn with_follower<T>(&self, operation: impl FnOnce(&mut Follower, &mut ReplicatedLog) -> T) -> Option<T> {
         let state = &mut *self.state.lock();
         if !self.partition.is_writable() || state.is_replaying {
@@ -620,6 +653,7 @@ impl State {
         }
     }
 
+    /// Stores `assignment`, and passes it to the role, the partition and the replication protocol.
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
         self.assignment = Some(assignment.clone());
         self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
@@ -704,8 +738,12 @@ impl ReplicaRole for ClusterReplica {
         let Role::Leader(leader) = &state.role else { return None };
         let assignment = state.assignment.as_ref()?;
         let reassignment = assignment.reassignment.as_ref()?;
-        let fetch_offsets = reassignment.target.iter().filter_map(|node| leader.fetch_offset(*node));
-        let slowest = fetch_offsets.fold(self.partition.log_end_offset(), Offset::min);
+        let mut slowest = self.partition.log_end_offset();
+        for &node in &reassignment.target {
+            if let Some(fetch_offset) = leader.fetch_offset(node) {
+                slowest = slowest.min(fetch_offset);
+            }
+        }
         Some(slowest.max(self.partition.log_start_offset()))
     }
 }

@@ -3,6 +3,18 @@
 //! A follower defends its data. A leader that lacks committed records has lost them, so the follower does not truncate
 //! below its high watermark. It stops instead, and reports the divergence. Only an unclean election or an operator's
 //! acknowledgement lets it continue, and it then keeps the segments that it truncates.
+//!
+//! `ClusterReplica` owns this state. The *fetcher*, the task that fetches from the leader's node, calls
+//! [`Follower::next_fetch`] and [`Follower::on_response`] through it.
+//!
+//! # Terms
+//!
+//! - A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. The
+//!   latest such epoch is its *rank* when an election compares logs. If its records do not show that epoch, it stores a
+//!   [`CatchUpPoint`].
+//! - A replica *stands aside* if its writes fail and the ISR is large enough without it. It keeps fetching, but asks to
+//!   stay out of the ISR.
+//! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,7 +48,7 @@ pub(super) struct Follower {
     reported_synced_offset: Offset,
     /// Whether the latest fetch asked the leader to keep this replica out of the ISR.
     reported_standing_aside: bool,
-    /// Whether the leader may wait for this replica, because it has sent a fetch without that request.
+    /// Whether the leader's high watermark may wait for this replica, because it has fetched without standing aside.
     may_be_awaited: bool,
     /// The log start offset to adopt as soon as the local high watermark allows it.
     target_log_start: Offset,
@@ -64,6 +76,13 @@ enum Refusal {
     None,
     Unreported(Divergence),
     Reported,
+}
+
+/// When to fetch again after a response.
+enum NextFetch {
+    Immediately,
+    /// The follower has made no progress, so an immediate fetch would only get the same response.
+    AfterBackoff,
 }
 
 impl Follower {
@@ -154,10 +173,10 @@ impl Follower {
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return None;
         }
-        let position = match self.position(log, now) {
+        let position = match self.prepare_position(log, now) {
             Ok(position) => position,
             Err(error) => {
-                self.on_local_error(log, 0, &error, now);
+                self.on_local_error(log, /* bytes */ 0, &error, now);
                 return None;
             }
         };
@@ -166,7 +185,9 @@ impl Follower {
         let caught_up_epoch = log.partition.caught_up_epoch(&log.partition.log_state(), position.durable_offset);
         let stays_out_of_isr = log.writes.stands_aside();
         self.reported_standing_aside = stays_out_of_isr;
-        self.may_be_awaited |= !stays_out_of_isr;
+        if !stays_out_of_isr {
+            self.may_be_awaited = true;
+        }
         Some(PartitionFetch {
             leader_epoch: self.epoch,
             position,
@@ -177,7 +198,9 @@ impl Follower {
         })
     }
 
-    fn position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
+    /// Returns the position to fetch from. Before that, advances the log start offset if possible, and truncates the
+    /// log if the replication protocol asks for an earlier position.
+    fn prepare_position(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) -> Result<FetchPosition> {
         if self.can_advance_log_start(&log.partition.log_state()) {
             log.partition.follow_log_start_offset(self.target_log_start)?;
             let is_blocked_by_pin = self.can_advance_log_start(&log.partition.log_state());
@@ -200,10 +223,11 @@ impl Follower {
         Ok(position)
     }
 
-    /// Writes the records of a response, and what it says about the history of the leader's log.
+    /// Stores the tombstone horizon, the records and the catch-up point of a response.
     fn store(&mut self, log: &ReplicatedLog, response: &PartitionResponse) -> Result<()> {
         let partition = &log.partition;
-        if discard_if_tombstones_are_missed(partition, response.tombstone_horizon)? {
+        let was_log_discarded = adopt_tombstone_horizon(partition, response.tombstone_horizon)?;
+        if was_log_discarded {
             return Ok(());
         }
         if !response.records.is_empty() {
@@ -224,7 +248,8 @@ impl Follower {
 
     /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if it must keep them.
     fn truncate(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
-        if !self.give_up_records(log, offset)? {
+        let may_remove = self.prepare_removal(log, offset)?;
+        if !may_remove {
             return Ok(false);
         }
         let offsets = log.partition.log_state();
@@ -239,7 +264,8 @@ impl Follower {
 
     /// Continues with an empty log at `offset`. Returns `false` if the follower must keep records from there on.
     fn restart(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
-        if !self.give_up_records(log, offset)? {
+        let may_remove = self.prepare_removal(log, offset)?;
+        if !may_remove {
             return Ok(false);
         }
         keep_rank(&log.partition, offset)?;
@@ -248,14 +274,16 @@ impl Follower {
     }
 
     /// Returns `true` if the records at and after `offset` may be removed. Saves them first if they may be committed.
-    fn give_up_records(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
+    fn prepare_removal(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
         let partition = &log.partition;
         let offsets = partition.log_state();
         if offset >= offsets.log_end {
             return Ok(true);
         }
         let caught_up_epoch = partition.caught_up_epoch(&offsets, offsets.log_end);
-        if caught_up_epoch < log.accepted_loss_epoch {
+        // An unclean election or an operator may have accepted a loss since this replica last caught up.
+        let is_loss_accepted = caught_up_epoch < log.accepted_loss_epoch;
+        if is_loss_accepted {
             // Records above the high watermark are kept too, because they may have been committed elsewhere.
             partition.keep_segments_from(offset, self.epoch)?;
             trace::warn(partition.path(), || {
@@ -304,12 +332,12 @@ impl Follower {
         }
         match response {
             Ok(response) => match self.apply(log, &response) {
-                Ok(true) => {
+                Ok(NextFetch::Immediately) => {
                     self.backoff = MIN_BACKOFF;
                     self.has_logged_error = false;
                     log.writes.on_append(response.records.len() as u64);
                 }
-                Ok(false) => self.back_off(log.id, now),
+                Ok(NextFetch::AfterBackoff) => self.back_off(log.id, now),
                 Err(error) => self.on_local_error(log, response.records.len() as u64, &error, now),
             },
             Err(error) => self.on_error(log, &error, now),
@@ -318,8 +346,9 @@ impl Follower {
         self.poll(log, now);
     }
 
-    /// Applies a response to the log. Returns `false` if fetching again immediately would only repeat the response.
-    fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<bool> {
+    /// Takes the action that the replication protocol chooses for a response. The application can supply the protocol,
+    /// so the match guards check that the action agrees with the response.
+    fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<NextFetch> {
         let partition = &log.partition;
         let summary = &response.summary;
         let before = partition.log_state();
@@ -338,19 +367,21 @@ impl Follower {
                 stored?;
             }
             FollowerAction::Truncate { offset } => {
-                if !self.truncate(log, offset)? {
-                    return Ok(false);
+                let is_truncated = self.truncate(log, offset)?;
+                if !is_truncated {
+                    return Ok(NextFetch::AfterBackoff);
                 }
                 log.record_truncation(&before, self.epoch);
             }
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
-                if !self.restart(log, offset)? {
-                    return Ok(false);
+                let is_restarted = self.restart(log, offset)?;
+                if !is_restarted {
+                    return Ok(NextFetch::AfterBackoff);
                 }
                 partition.raise_tombstone_horizon(response.tombstone_horizon)?;
                 log.record_truncation(&before, self.epoch);
             }
-            FollowerAction::Retry => return Ok(false),
+            FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
             FollowerAction::Append { .. } | FollowerAction::Restart { .. } => {
                 return Err(Error::Cluster(ClusterError::ReplicationViolation {
                     reason: "the `Replication` implementation returned an action that contradicts the leader's \
@@ -359,10 +390,11 @@ impl Follower {
             }
         }
         if !response.changes_position() {
-            return Ok(true);
+            return Ok(NextFetch::Immediately);
         }
         let after = log.partition.log_state();
-        Ok(view(&after).fetch_position() != view(&before).fetch_position())
+        let has_moved = view(&after).fetch_position() != view(&before).fetch_position();
+        if has_moved { Ok(NextFetch::Immediately) } else { Ok(NextFetch::AfterBackoff) }
     }
 
     /// Handles an error of this replica, rather than of the leader. `bytes` is the size of the records to append.
@@ -407,10 +439,12 @@ fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
     partition.record_catch_up(CatchUpPoint { epoch, offset: offset.min(offsets.log_end) })
 }
 
-/// Adopts the leader's tombstone horizon. Every replica had synced the log up to there, so a log that ends earlier has
-/// lost data, such as a directory from an old copy. It may have records whose tombstones or transaction markers the
-/// leader no longer has, so it is discarded and copied again. Returns `true` in that case.
-fn discard_if_tombstones_are_missed(partition: &Partition, horizon: Offset) -> Result<bool> {
+/// Adopts the leader's tombstone horizon. Returns `true` if the log had to be discarded, so that it is copied again.
+///
+/// Every replica had synced its log up to the horizon. A log that ends earlier has therefore lost data, for example
+/// because it was restored from an old copy. It cannot be kept, because it may have records whose tombstones or
+/// transaction markers the leader no longer has.
+fn adopt_tombstone_horizon(partition: &Partition, horizon: Offset) -> Result<bool> {
     if horizon <= partition.tombstone_horizon() {
         return Ok(false);
     }

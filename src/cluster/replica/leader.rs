@@ -1,5 +1,14 @@
 //! A replica's state as the leader. It applies the high watermarks and ISR changes that the `Replication` protocol
 //! computes, and tracks what has been sent in each follower's fetch session (KIP-227).
+//!
+//! `ClusterReplica` owns this state. The application can supply the protocol, so its output is checked first. Invalid
+//! output is called a *violation*.
+//!
+//! # Catching up
+//!
+//! A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. If the
+//! controller has to compare logs to elect a leader, it ranks them by this epoch. The epoch of a log's last record
+//! usually shows it. Otherwise, the replica stores a [`CatchUpPoint`] on disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,12 +65,14 @@ impl LeaderReplica {
         let start = partition.become_leader(epoch)?;
         let log = partition.log_state();
         let caught_up_epoch = partition.caught_up_epoch(&log, start);
-        let changes_what_is_committed = log.high_watermark < start || caught_up_epoch < accepted_loss_epoch;
+        let has_uncommitted_records = log.high_watermark < start;
+        let predates_accepted_loss = caught_up_epoch < accepted_loss_epoch;
+        let changes_what_is_committed = has_uncommitted_records || predates_accepted_loss;
         if is_only_replica || !changes_what_is_committed {
             return Ok(Self::new(start, caught_up_epoch));
         }
-        // No record will show that this epoch committed the existing ones. Store the epoch, so that this log outranks
-        // an old copy of another replica.
+        // This epoch changes which of the existing records are committed, even if it never gets a record of its own.
+        // Store a catch-up point, so that an election prefers this log to an outdated copy of another replica.
         if log.durable < start {
             partition.sync_log_to(start)?;
         }
@@ -73,6 +84,7 @@ impl LeaderReplica {
         Ok(leader)
     }
 
+    /// Tries again to store the catch-up point for which [`Self::begin_epoch`] found no disk space, if a retry is due.
     fn retry_catch_up(&mut self, log: &mut ReplicatedLog, now: MonotonicTime) {
         let Some(retry_at) = self.retry_catch_up_at else { return };
         if now < retry_at {
@@ -82,7 +94,7 @@ impl LeaderReplica {
         match log.partition.record_catch_up(point) {
             Ok(()) => self.retry_catch_up_at = None,
             Err(error) => {
-                log.writes.on_failure(log.partition.path(), 0, &error, now);
+                log.writes.on_failure(log.partition.path(), /* bytes */ 0, &error, now);
                 self.retry_catch_up_at = Some(now.after(CATCH_UP_RETRY_INTERVAL));
             }
         }
@@ -197,6 +209,7 @@ impl LeaderReplica {
         self.retry_catch_up(log, now);
         let mut offsets = log.partition.log_state();
         if self.retry_catch_up_at.is_some() {
+            // Nothing may be committed until the catch-up point is stored, so report no further records as durable.
             offsets.durable = offsets.high_watermark;
         }
         let output = log.replication.poll(&view(&offsets), now);
@@ -213,18 +226,12 @@ impl LeaderReplica {
             offsets.high_watermark = log.partition.high_watermark();
         }
         let rejected = match output.isr_change {
-            Some(change) if violation.is_none() => {
-                self.proposed_members.extend(change.isr.iter().map(|(node, _)| *node));
-                isr_changes.push(log.id);
-                // An earlier change that was never sent counts as rejected.
-                let superseded = self.unsent_change.take();
-                self.unsent_change = Some(change);
-                superseded
-            }
+            Some(change) if violation.is_none() => self.queue_isr_change(change, log.id, isr_changes),
             Some(invalid) => Some(invalid),
             None => None,
         };
-        self.update_followers(log, &offsets);
+        self.update_fully_replicated_offset(&log.partition, offsets.high_watermark);
+        self.wake_outdated_sessions(log.id, &offsets);
         if let Some(rejected) = rejected {
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
@@ -232,6 +239,17 @@ impl LeaderReplica {
         [output.deadline, self.retry_catch_up_at].into_iter().flatten().min()
     }
 
+    /// Queues `change` for the controller. Returns the previous change if that was never sent, and so counts as
+    /// rejected.
+    fn queue_isr_change(&mut self, change: IsrChange, id: PartitionId, isr_changes: &WorkQueue) -> Option<IsrChange> {
+        for &(node, _node_epoch) in &change.isr {
+            self.proposed_members.insert(node);
+        }
+        isr_changes.push(id);
+        self.unsent_change.replace(change)
+    }
+
+    /// Returns the reason why the protocol's `output` is invalid, if it is.
     fn find_violation(&self, output: &LeaderOutput, offsets: &LogState) -> Option<&'static str> {
         if output.high_watermark > offsets.log_end {
             return Some("the `Replication` implementation returned a high watermark beyond the log end offset");
@@ -246,16 +264,24 @@ impl LeaderReplica {
         None
     }
 
-    fn update_followers(&mut self, log: &ReplicatedLog, offsets: &LogState) {
+    fn update_fully_replicated_offset(&mut self, partition: &Partition, high_watermark: Offset) {
         // Compaction may remove tombstones below the fully replicated offset, so only synced records count towards it.
         // A replica that loses an unsynced tombstone in a power failure must be able to fetch it again.
-        let replicated = self.followers.values().map(|follower| follower.replicated_offset);
-        let local = offsets.high_watermark.min(log.partition.synced_offset());
-        self.fully_replicated_offset = replicated.fold(local, Offset::min);
-        log.partition.set_fully_replicated_offset(self.fully_replicated_offset);
+        let mut offset = high_watermark.min(partition.synced_offset());
+        for follower in self.followers.values() {
+            offset = offset.min(follower.replicated_offset);
+        }
+        self.fully_replicated_offset = offset;
+        partition.set_fully_replicated_offset(offset);
+    }
+
+    /// Wakes the fetch sessions whose followers lack records or the latest offsets.
+    fn wake_outdated_sessions(&self, id: PartitionId, offsets: &LogState) {
         let announcement = self.announcement(offsets);
-        for entry in self.session_entries().filter(|entry| entry.needs_response(offsets.log_end, announcement)) {
-            entry.session.changed.push(log.id);
+        for entry in self.session_entries() {
+            if entry.needs_response(offsets.log_end, announcement) {
+                entry.session.changed.push(id);
+            }
         }
     }
 
@@ -273,7 +299,9 @@ impl LeaderReplica {
     ) -> Result<()> {
         let node = session.follower;
         let mut position = fetch.position;
-        if fetch.caught_up_epoch < self.required_catch_up().map(|point| point.epoch) {
+        let required_epoch = self.required_catch_up().map(|point| point.epoch);
+        if fetch.caught_up_epoch < required_epoch {
+            // The follower must not count towards a commit yet, so treat none of its records as durable.
             position.durable_offset = Offset::ZERO;
         }
         let follower = self.followers.get_mut(&node).ok_or_else(|| {
@@ -283,6 +311,7 @@ impl LeaderReplica {
         })?;
         let input = Fetch { follower: node, node_epoch: session.node_epoch, position };
         let decision = if fetch.stays_out_of_isr {
+            // Hide the fetch from the protocol, which would otherwise wait for this follower and add it to the ISR.
             view(&log.partition.log_state()).check_fetch(&position)
         } else {
             log.replication.on_fetch(&input, &view(&log.partition.log_state()), now)
@@ -398,6 +427,7 @@ struct RemoteReplica {
 }
 
 impl RemoteReplica {
+    /// Returns the latest time at which the node is known to have followed this leader.
     fn confirmed_at(&self) -> Option<MonotonicTime> {
         let Some(entry) = &self.entry else { return self.last_confirmed_at };
         let in_session = *entry.session.confirmed_at.lock();
@@ -426,6 +456,10 @@ struct SessionEntry {
 
 impl SessionEntry {
     fn needs_response(&self, log_end: Offset, announcement: Announcement) -> bool {
-        self.decision.is_some() && (self.fetch.position.offset < log_end || self.announced != Some(announcement))
+        if self.decision.is_none() {
+            return false;
+        }
+        let has_new_records = self.fetch.position.offset < log_end;
+        has_new_records || self.announced != Some(announcement)
     }
 }

@@ -63,7 +63,8 @@ pub(crate) struct PartitionFetch {
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) position: FetchPosition,
     pub(crate) synced_offset: Offset,
-    /// The latest leader epoch in which the durable part of the follower's log has caught up.
+    /// The latest leader epoch in which the follower has *caught up*: the durable part of its log has every record that
+    /// was committed before that epoch.
     pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: u32,
     /// Whether the leader must neither wait for this follower nor add it to the ISR, because its writes fail.

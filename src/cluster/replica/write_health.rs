@@ -58,7 +58,8 @@ impl WriteHealth {
         self.lost_files.as_ref()
     }
 
-    /// Records an append as a follower. Without this, one oversized batch could keep a working replica out for good.
+    /// Records an append as a follower, which makes the next probe smaller. Otherwise, one batch that is too large for
+    /// the disk could keep a working replica out of the ISR forever.
     pub(super) const fn on_append(&mut self, bytes: u64) {
         if let Some(failure) = &mut self.failure {
             failure.missing_bytes = failure.missing_bytes.saturating_sub(bytes);

@@ -1,5 +1,12 @@
 //! The leader's side of the followers' fetch sessions (KIP-227). A session remembers the follower's partitions, so that
 //! requests and responses contain only those that changed.
+//!
+//! A fetch is served in three steps:
+//!
+//! 1. Each position in the request is passed to its replica.
+//! 2. The fetch waits until a replica has something to send, and adds its id to the queue in the [`SessionLink`]. A
+//!    follower that has a new position to report ends the wait with a separate *interrupt* request.
+//! 3. The queued partitions are read. A partition that a reassignment throttles may be postponed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,6 +104,8 @@ impl FetchSessions {
         }
     }
 
+    /// Returns the session that `request` names. A request with session epoch 0 instead creates a session, which
+    /// replaces the follower's previous one.
     fn find_or_create(&self, from: NodeId, node_epoch: u64, request: &FetchRequest) -> Result<Arc<Session>> {
         let mut state = self.state.lock();
         let current = state.sessions.get(&from);
@@ -147,6 +156,8 @@ impl FetchSessions {
         errors
     }
 
+    /// Adds the partitions that change to `responses`, until it is time to respond. On entry, `responses` has only the
+    /// errors of [`Self::update_partitions`].
     async fn wait_for_responses(
         &self,
         session: &Session,

@@ -45,6 +45,7 @@ impl ReplicaFetcher {
             self.changed.ready().await;
             let mut session = Session { node_epoch: self.registry.node_epoch(), ..Session::default() };
             let result = self.run_session(&mut session).await;
+            // The session has ended. Queue its partitions, so that the next session starts with all of them.
             session.partitions.for_each(|id, _| self.changed.push(id));
             if result.is_err() {
                 self.executor.sleep(self.config.retry_backoff).await;

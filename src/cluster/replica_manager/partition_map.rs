@@ -1,4 +1,5 @@
-//! A map for the lookups that every replicated batch needs.
+//! A map keyed by topic id and partition index. Replication looks up a partition for every batch, so the partitions of
+//! a topic are indexed directly instead of searched.
 
 use crate::cluster::replica::PartitionId;
 use crate::types::TopicId;

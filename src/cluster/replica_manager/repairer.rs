@@ -6,7 +6,12 @@
 //!
 //! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
 //! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
+//!
+//! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment, asks the
+//! other replicas for a [`Patch`] whenever it reaches an unreadable range, and finally installs the copy. If no patch
+//! is available, the segment is *stalled* until a later round.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +20,7 @@ use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::runtime::executor::Executor;
-use crate::partition::{Patch, RepairStep, SegmentRepair, WantedRange};
+use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange};
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -70,6 +75,8 @@ impl Repairer {
         }
     }
 
+    /// Tries to repair each corrupt segment. Takes the stalled segments of the previous round, and returns those of
+    /// this round.
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
         let partition = replica.partition();
         let mut stalled = Stalled::new();
@@ -77,6 +84,8 @@ impl Repairer {
             return previous;
         }
         let segments = partition.corrupt_segments();
+        // A replay rebuilds the partition state that was derived from corrupt data. It is needed after a segment is
+        // repaired, and is the only remaining step if no segment is corrupt.
         let mut should_replay = segments.is_empty();
         for base in segments {
             let stalled_at = previous.remove(&base);
@@ -171,6 +180,7 @@ impl Repairer {
         let log = replica.partition().clone();
         let is_compacted = self.executor.run_blocking(move || log.config().cleanup_policy.compacts()).await;
 
+        // Whether every source so far has responded that it lacks `start_offset..lost_end`.
         let mut is_lost = true;
         let mut lost_end = end_offset;
         let mut last_resort = None;
@@ -202,6 +212,7 @@ impl Repairer {
                         None => is_lost = false,
                     }
                 }
+                // In the next two cases, the source lacks the start of the range but may have the rest.
                 Err(Error::Corrupt { offsets, .. }) => lost_end = lost_end.min(offsets.end).max(start_offset.plus(1)),
                 Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
                     lost_end = lost_end.min(log_start_offset);
@@ -210,11 +221,7 @@ impl Repairer {
                 Err(error) => {
                     is_lost = false;
                     awaits_electable |= replica.is_electable(node);
-                    if matches!(
-                        error,
-                        Error::Cluster(ClusterError::RequestTimedOut { .. })
-                            | Error::Protocol(ProtocolError::NodeUnavailable { .. })
-                    ) {
+                    if is_unreachable(&error) {
                         self.unreachable.insert(node);
                     }
                 }
@@ -226,18 +233,32 @@ impl Repairer {
         if !is_lost {
             return Search::NotFound;
         }
-        let partition = replica.partition();
-        let is_newly_marked = partition.mark_unrepairable(base);
-        if is_newly_marked {
-            trace::warn(partition.path(), || {
-                format!(
-                    "no replica has the offsets {start_offset}..{lost_end}; restore the segment from a backup, or call \
-                     `Partition::acknowledge_corruption`"
-                )
-            });
-        }
-        if partition.is_loss_acknowledged(base) { Search::Discard(lost_end) } else { Search::NotFound }
+        report_loss(replica.partition(), base, start_offset..lost_end)
     }
+}
+
+/// Marks the segment at `base` as unrepairable, because no replica has the `lost` offsets. The repair can skip them
+/// once the operator has acknowledged the loss.
+fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Search {
+    let Range { start, end } = lost;
+    let is_newly_marked = partition.mark_unrepairable(base);
+    if is_newly_marked {
+        trace::warn(partition.path(), || {
+            format!(
+                "no replica has the offsets {start}..{end}; restore the segment from a backup, or call \
+                 `Partition::acknowledge_corruption`"
+            )
+        });
+    }
+    if partition.is_loss_acknowledged(base) { Search::Discard(end) } else { Search::NotFound }
+}
+
+/// Returns `true` if `error` means that the other node did not handle the request in time, or is not running.
+const fn is_unreachable(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Cluster(ClusterError::RequestTimedOut { .. }) | Error::Protocol(ProtocolError::NodeUnavailable { .. })
+    )
 }
 
 /// Registers the handler that serves ranges to other nodes that are repairing their replicas.

@@ -1,4 +1,6 @@
 //! Sends ISR changes and replica failures to the controller, and recovers the failed replicas.
+//!
+//! A replica asks for this work by adding its id to one of the [`ControllerQueues`]. Each queue has its own task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,6 +91,7 @@ impl Reporter {
         }
     }
 
+    /// Makes a test write on each queued replica, to find out whether its disk accepts writes again.
     async fn probe_unwritable_replicas(self: Arc<Self>) {
         loop {
             self.queues.write_probes.ready().await;
@@ -112,6 +115,7 @@ impl Reporter {
             for (id, change) in &changes {
                 request.push(to_command(*id, change));
             }
+            // If the whole request fails, there are no results, and every outcome is unknown.
             let results = self.controller.alter_partition(node_epoch, request).await.unwrap_or_default();
             for (index, (id, change)) in changes.iter().enumerate() {
                 if let Some(replica) = self.registry.get(*id) {
@@ -164,6 +168,7 @@ impl Reporter {
                 match self.executor.run_blocking(move || replica.recover()).await {
                     Ok(()) => recovered.push(id),
                     Err(error) => {
+                        // Log only the first attempt after each failure.
                         if failed.contains(&id) {
                             trace::warn(&path, || format!("failed to recover the replica, retrying: {error}"));
                         }
@@ -171,6 +176,7 @@ impl Reporter {
                     }
                 }
             }
+            // These replicas are online again, but may lack records that they had before.
             self.report(&recovered, ReplicaCondition::Incomplete).await;
             self.executor.sleep(RECOVERY_INTERVAL).await;
         }

@@ -1,4 +1,9 @@
-//! Appends producers' batches to the partitions that this node leads in a cluster, and those of Kafka clients.
+//! Appends batches to the partitions that this node leads. They come from producers on this node, from producers on
+//! other nodes, and from Kafka clients. The last two arrive as bytes, which are *untrusted* until they are validated.
+//!
+//! Before the first batch of a transaction is appended to a partition, the transaction coordinator must *verify* that
+//! the partition belongs to the transaction (KIP-890). Meanwhile, the partition holds a *verification guard* for the
+//! producer. A transaction marker clears the guard, so the batch is rejected if its transaction has ended.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -145,6 +150,7 @@ impl LeaderAppender {
         for (replica, batch, options) in batches {
             immediate_results.push(self.append_or_defer(replica, batch, options, &mut unverified));
         }
+        // Each `Ok(None)` stands for a deferred batch, and is replaced with the next deferred result.
         let mut deferred_results = self.verify_and_append(unverified, version).await.into_iter();
         immediate_results
             .into_iter()

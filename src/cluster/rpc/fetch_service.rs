@@ -1,9 +1,13 @@
-//! Reads batches for consumers on other nodes, and *parks* a fetch while there is nothing to return: it delays the
-//! response until records arrive. As an in-sync follower, this node serves only the fetches that ask for a follower.
+//! Serves the fetches of consumers on other nodes. A fetch that has nothing to return is *parked*: its response is
+//! delayed until records arrive. A partition is read from its leader, or from an in-sync follower if the fetch asks for
+//! that.
 //!
-//! Unlike a Kafka client, such a consumer receives records or an error only once for each position that it sends. The
-//! partition is then suspended until a request lists it again, so it can stay in the session while its result is
-//! buffered.
+//! Each consumer has a [`FetchSession`], which stores each partition in a numbered *slot*. A slot is *ready* if its
+//! partition may have changed since it was last read.
+//!
+//! Unlike a Kafka client, the consumer receives records or an error only once for each position that it sends. The
+//! partition is then *suspended* until a request lists it again. It can therefore stay in the session while the
+//! consumer has its result buffered.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -178,7 +182,8 @@ pub(crate) fn needs_consumer_action(query: &PartitionQuery<FetchSpec>, result: &
     match result {
         Ok(fetched) => fetched.next_offset > query.spec.offset,
         Err(_) if query.spec.from_follower => true,
-        // Both nodes must reach the same answer, and these errors arrive as the routing error `NodeUnavailable`.
+        // The consumer's node also calls this function, and must reach the same answer. It receives these errors as the
+        // routing error `NodeUnavailable`.
         Err(Error::Closed { .. } | Error::Forked | Error::Locked { .. }) => false,
         Err(error) => !is_routing_error(error),
     }

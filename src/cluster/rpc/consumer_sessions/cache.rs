@@ -2,6 +2,9 @@
 //!
 //! A session is evicted once it has been idle for [`MAX_IDLE_TIME`]. While the cache is full, new consumers are served
 //! without a session. Evicting an active session instead would only make its consumer evict another one.
+//!
+//! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
+//! and lists only the changes (KIP-227).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +68,7 @@ struct State {
 }
 
 struct Entry {
+    /// Identifies the client that opened the session.
     owner: Vec<u8>,
     uses_topic_ids: bool,
     next_epoch: i32,
@@ -102,7 +106,8 @@ impl SessionCache {
         state.evict_idle(now);
         let is_owner = state.entries.get(&request.session_id).is_some_and(|entry| entry.owner == owner);
 
-        let mut session = if request.session_epoch == INITIAL_EPOCH || request.session_epoch == FINAL_EPOCH {
+        let is_full_request = request.session_epoch == INITIAL_EPOCH || request.session_epoch == FINAL_EPOCH;
+        let mut session = if is_full_request {
             if is_owner {
                 state.remove(request.session_id);
             }
@@ -130,6 +135,7 @@ impl SessionCache {
         }
         // The session may also have been closed or evicted while the request waited.
         let Some(entry) = state.entries.get_mut(&id) else { return NO_SESSION };
+        // `begin` counted every listed partition as new. Replace that estimate with the actual size.
         state.total_size = state.total_size - entry.size + session.slot_count();
         entry.size = session.slot_count();
         entry.last_used = self.executor.now();

@@ -3,6 +3,10 @@
 //! Each partition has a *slot*: an index that stays the same until the consumer forgets the partition. A slot is
 //! *ready* if a request has listed its partition, or its replica or the metadata has changed, since it was last read.
 //! Ready slots are served in round-robin order, so the size limit of a response starves none of them.
+//!
+//! A fetch handler calls [`FetchSession::take_ready`], reads those partitions, and passes the results to
+//! [`FetchSession::respond`]. If it has nothing to send, it calls [`FetchSession::wait`] and starts again. The session
+//! *watches* each replica by subscribing a waker that marks the replica's slot as ready.
 
 use std::mem;
 use std::sync::Arc;
@@ -38,7 +42,8 @@ pub(crate) struct FetchSession {
     topics_subscription: Option<NotifyGuard>,
     /// The version of the topics in which the watched replicas were looked up.
     topics_version: Option<u64>,
-    rechecked_slots: SortedSet<usize>,
+    /// The slots that become ready at `next_recheck`. See [`Self::recheck_later`].
+    slots_to_recheck: SortedSet<usize>,
     next_recheck: MonotonicTime,
 }
 
@@ -56,8 +61,8 @@ pub(crate) struct SessionPartition {
     pub(crate) request: FetchPartition,
     /// While this is set, the partition is not read. A request that lists the partition clears it.
     pub(crate) is_suspended: bool,
-    /// Whether another node expects a result even without records. It does if it has listed the partition in a request
-    /// that opened the session or did not wait.
+    /// Whether a consumer on another node expects a result even if there are no records. This is set when the partition
+    /// is listed in the request that opens the session, or in a request with a `max_wait` of zero.
     pub(crate) expects_result: bool,
     /// The offsets that a Kafka client last received, or `None` if it has received none or an error.
     #[cfg(feature = "wire")]
@@ -88,7 +93,7 @@ impl FetchSession {
             changes: Arc::default(),
             topics_subscription: None,
             topics_version: None,
-            rechecked_slots: SortedSet::new(),
+            slots_to_recheck: SortedSet::new(),
             next_recheck: MonotonicTime::default(),
         };
         if id.is_some() {
@@ -115,15 +120,15 @@ impl FetchSession {
             self.isolation = request.isolation_level;
             self.mark_all_ready();
         }
-        let is_full = self.slots.is_empty();
-        let expects_result = request.max_wait.is_zero() || (is_full && self.id.is_some());
+        let is_first_request = self.slots.is_empty();
+        let expects_result = request.max_wait.is_zero() || (is_first_request && self.id.is_some());
         for listed in mem::take(&mut request.topics) {
             let topic = Arc::new(SessionTopic { id: listed.topic_id, name: listed.topic });
             for partition in listed.partitions {
                 self.update(&topic, partition, expects_result);
             }
         }
-        if is_full {
+        if is_first_request {
             return;
         }
         for forgotten in mem::take(&mut request.forgotten_topics_data) {
@@ -137,6 +142,7 @@ impl FetchSession {
         }
     }
 
+    /// Stores the position of a listed partition and marks it as ready. A new partition gets a slot first.
     fn update(&mut self, topic: &Arc<SessionTopic>, request: FetchPartition, expects_result: bool) {
         let key = (Arc::clone(topic), request.partition);
         if let Some(&slot) = self.slots_by_partition.get(&key)
@@ -148,10 +154,7 @@ impl FetchSession {
             self.mark_ready(slot);
             return;
         }
-        let slot = self.free_slots.pop().unwrap_or(self.slots.len());
-        if slot == self.slots.len() {
-            self.slots.push(None);
-        }
+        let slot = self.allocate_slot();
         self.slots[slot] = Some(SessionPartition {
             topic: Arc::clone(topic),
             request,
@@ -167,6 +170,14 @@ impl FetchSession {
         self.mark_ready(slot);
     }
 
+    fn allocate_slot(&mut self) -> usize {
+        if let Some(slot) = self.free_slots.pop() {
+            return slot;
+        }
+        self.slots.push(None);
+        self.slots.len() - 1
+    }
+
     /// Returns the ready slots in the order in which to serve them. The caller must read each one, or mark it as ready
     /// again.
     pub(crate) fn take_ready(&mut self) -> Vec<usize> {
@@ -177,6 +188,7 @@ impl FetchSession {
 
         let ready = mem::take(&mut self.changes.state.lock().ready);
         let mut slots = Vec::with_capacity(ready.len());
+        // Start at `next_slot`, and wrap around.
         for range in [self.next_slot..usize::MAX, 0..self.next_slot] {
             for &slot in ready.range(range) {
                 let Some(partition) = &mut self.slots[slot] else { continue };
@@ -192,7 +204,7 @@ impl FetchSession {
         slots
     }
 
-    /// Watches and reads all partitions anew if the topics have changed, because any replica may have been replaced.
+    /// Marks all slots as ready if the topics have changed, because any replica may have been replaced.
     fn check_topics(&mut self) {
         let version = Some(self.topics.version());
         if self.topics_subscription.is_none() || self.topics_version == version {
@@ -202,6 +214,8 @@ impl FetchSession {
         self.mark_all_ready();
     }
 
+    /// Marks all slots as ready and drops their subscriptions. [`Self::take_ready`] then subscribes to the current
+    /// replicas.
     fn mark_all_ready(&mut self) {
         for slot in 0..self.slots.len() {
             if let Some(partition) = &mut self.slots[slot] {
@@ -212,11 +226,11 @@ impl FetchSession {
     }
 
     fn start_due_rechecks(&mut self) {
-        if self.rechecked_slots.is_empty() || self.executor.now() < self.next_recheck {
+        if self.slots_to_recheck.is_empty() || self.executor.now() < self.next_recheck {
             return;
         }
         self.next_recheck = self.executor.now().after(RECHECK_INTERVAL);
-        for slot in mem::take(&mut self.rechecked_slots) {
+        for slot in mem::take(&mut self.slots_to_recheck) {
             self.mark_ready(slot);
         }
     }
@@ -233,7 +247,7 @@ impl FetchSession {
 
     /// Makes a later [`Self::take_ready`] return `slot`, whose result can change without a notification.
     pub(crate) fn recheck_later(&mut self, slot: usize) {
-        self.rechecked_slots.insert(slot);
+        self.slots_to_recheck.insert(slot);
     }
 
     /// Makes the round-robin order continue at `slot`.
@@ -265,6 +279,7 @@ impl FetchSession {
     /// Waits until `deadline`, or until something may have changed since the last [`Self::take_ready`].
     pub(crate) async fn wait(&mut self, deadline: MonotonicTime) {
         if self.topics_subscription.is_none() {
+            // Changes have gone unnoticed so far, so the caller must read once more before it can wait.
             self.start_watching();
             return;
         }

@@ -65,6 +65,7 @@ impl Inbound {
         Self { last_session_id: incarnation, sessions: SortedMap::new(), running: SortedMap::new() }
     }
 
+    /// Handles a frame from a caller. Returns what the router must do, or `None` if it must ignore the frame.
     pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
         let key = (from, call.incarnation);
         let Some(session) = self.sessions.get_mut(&key) else {
@@ -80,6 +81,7 @@ impl Inbound {
             Query::Request { window, timeout, request } => {
                 session.apply(&window);
                 let state = session.calls.get_mut(&id)?;
+                // Ignore a duplicate of a request that was already accepted.
                 if !matches!(state, CallState::Expected) {
                     return None;
                 }
@@ -176,6 +178,7 @@ impl Session {
         self.next_id = self.next_id.max(window.next_id);
     }
 
+    /// Returns the reply to a probe, or `None` if the call is still running or the caller no longer waits for it.
     fn status(&self, id: u64, attempt: u32) -> Option<Reply> {
         match self.calls.get(&id) {
             None if id < self.next_id => None,

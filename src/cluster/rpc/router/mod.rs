@@ -71,6 +71,7 @@ pub(crate) struct Router {
     env: Arc<Environment>,
     executor: Arc<Executor>,
     transport: Arc<dyn Transport>,
+    /// A random id for this run of the node. It distinguishes its calls from those made before a restart.
     incarnation: u64,
     /// The handlers by API key and version.
     handlers: Mutex<SortedMap<(i16, i16), Handler>>,
@@ -80,6 +81,7 @@ pub(crate) struct Router {
     dispatch_sequence: AtomicU64,
     inbound: Mutex<Inbound>,
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
+    /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,
@@ -230,6 +232,7 @@ impl Router {
                 self.env.check_open()?;
                 Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
             }
+            // The peer has the same protocol version, so the cluster ids must differ.
             Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::Data(DataError::InconsistentClusterId {
                 path: self.env.directory().to_owned(),
                 found: format!("cluster {}", self.cluster_id()),
@@ -345,14 +348,16 @@ impl Router {
             Ok(handler) => self.run_handler(&handler, context, request.payload).await,
             Err(error) => Err(error),
         };
-        let response: RawResponse = result.map_err(|error| match self.env.check_open() {
-            Ok(()) => encode_error(&error).into(),
-            // During shutdown, replace the error with a retriable one. An error such as a missing handler would stop
-            // the caller from retrying.
+        let response: RawResponse = match result {
+            Ok(payload) => Ok(payload),
+            Err(error) if self.env.check_open().is_ok() => Err(encode_error(&error).into()),
             Err(_) => {
-                encode_error(&Error::Protocol(ProtocolError::NodeUnavailable { node: self.env.node_id() })).into()
+                // During shutdown, replace the error with a retriable one. An error such as a missing handler would
+                // stop the caller from retrying.
+                let unavailable = Error::Protocol(ProtocolError::NodeUnavailable { node: self.env.node_id() });
+                Err(encode_error(&unavailable).into())
             }
-        });
+        };
         // Send first, so that the reply to a concurrent probe cannot overtake the response.
         self.send(context.from, Envelope { call, body: Body::Reply(Reply::Response(response.clone())) });
         self.inbound.lock().complete(context.from, call, permit, response, self.executor.now());
@@ -417,6 +422,8 @@ impl NetworkPoller for Router {
 
     fn poll_until_idle(&self, timeout: Duration) {
         let mut first_frame = self.transport.recv(timeout);
+        // The standby thread reads `dispatch_sequence` to detect that this thread is stuck. Adding 1 makes it odd until
+        // the end of this call. Adding 2 in each round shows progress and keeps it odd.
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.poll_tasks_until_idle(&mut || {
             self.dispatch_sequence.fetch_add(2, Ordering::Relaxed);

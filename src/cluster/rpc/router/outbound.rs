@@ -74,6 +74,7 @@ impl Outbound {
         let id = self.next_id;
         self.next_id += 1;
         self.calls.insert(id, Call { request: request.clone(), deadline, attempt: 0, outcome: None, waker: None });
+        // A request needs a session. The peer opens one in reply to a probe, and `on_reply` then sends the request.
         if self.session == NO_SESSION { self.probe(id) } else { self.request(id, now) }
     }
 

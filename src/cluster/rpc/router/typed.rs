@@ -1,5 +1,7 @@
-//! Futures that convert between responses and their encoding. They are compiled for every message type, so they do
-//! nothing else.
+//! Futures that connect typed messages to the router, which handles only bytes. [`Call`] decodes a response for the
+//! caller, and [`EncodeResponse`] encodes the response of a handler.
+//!
+//! Both are compiled once for every message type, so they contain as little code as possible.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
