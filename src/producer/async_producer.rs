@@ -220,17 +220,17 @@ impl Future for DeliveryFuture {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { delivery, reply } = self.get_mut();
-        let reply = if let Some(reply) = reply {
-            reply
-        } else {
-            if let Some(result) = delivery.try_wait() {
-                return Poll::Ready(result);
-            }
-            delivery.request_flush()?;
-            let (receiver, responder) = Reply::pair();
-            delivery.on_complete(move |delivery| responder.complete_with(|| delivery.wait()));
-            reply.insert(receiver)
-        };
+        if let Some(reply) = reply {
+            return Pin::new(reply).poll(context);
+        }
+        if let Some(result) = delivery.try_wait() {
+            return Poll::Ready(result);
+        }
+        // Let the producer's thread flush the batch and do the blocking wait.
+        delivery.request_flush()?;
+        let (receiver, responder) = Reply::pair();
+        delivery.on_complete(move |delivery| responder.complete_with(|| delivery.wait()));
+        let reply = reply.insert(receiver);
         Pin::new(reply).poll(context)
     }
 }

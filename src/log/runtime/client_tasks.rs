@@ -23,6 +23,7 @@ struct State {
 impl ClientTasks {
     pub(crate) fn register(&self, task: Weak<dyn ScheduledTask>) {
         let mut state = self.state.lock();
+        // Remove the dropped tasks only when the vector would have to grow, instead of on every call.
         if state.all.len() == state.all.capacity() {
             state.all.retain(|task| task.strong_count() > 0);
         }

@@ -8,6 +8,13 @@
 //! the exception, because a hand-off to another thread would cost more than the write. An append can still stall, for
 //! example in the fsync of a segment roll. With background threads, the *control tasks* that handle heartbeats and the
 //! metadata quorum therefore have a queue of their own, which another thread can run in the meantime.
+//!
+//! # Terms
+//!
+//! - A woken task waits in a [`RunQueue`]. A thread must hold the queue's only [`Runner`] to poll its tasks.
+//! - The *driver* is the thread that calls [`Executor::run`]. It is woken if tasks are ready and no thread has the
+//!   runner, or if the next timer becomes earlier.
+//! - The *blocking pool* is a set of threads that the scheduler provides for slow disk operations.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -230,7 +237,7 @@ impl Executor {
     /// Calls `wake_tasks`, then polls the ready tasks on this thread unless another thread is doing so. This saves
     /// waking the timer thread. The caller must hold no locks.
     pub(crate) fn call_then_poll_tasks<T>(&self, wake_tasks: impl FnOnce() -> T) -> T {
-        let runner = self.queue.try_start();
+        let runner = self.queue.try_acquire_runner();
         let output = wake_tasks();
         self.poll_control_tasks();
         self.poll_ready_tasks(runner.as_ref());
@@ -239,7 +246,7 @@ impl Executor {
 
     /// Repeats [`Self::call_then_poll_tasks`] until no task is ready, so that the work stays on this thread.
     pub(crate) fn poll_tasks_until_idle(&self, wake_tasks: &mut dyn FnMut()) {
-        let runner = self.queue.try_start();
+        let runner = self.queue.try_acquire_runner();
         loop {
             wake_tasks();
             self.poll_control_tasks();
@@ -254,7 +261,7 @@ impl Executor {
         if let Some(queue) = self.control_queue.get()
             && queue.needs_runner()
         {
-            self.poll_ready_tasks(queue.try_start().as_ref());
+            self.poll_ready_tasks(queue.try_acquire_runner().as_ref());
         }
     }
 
@@ -303,7 +310,8 @@ impl Executor {
     }
 
     fn fire_timers(&self, now: MonotonicTime) {
-        if !self.next_timer.clear_if_expired(now) {
+        let has_expired = self.next_timer.clear_if_expired(now);
+        if !has_expired {
             return;
         }
         let mut timers = self.timers.lock();
@@ -318,7 +326,8 @@ impl Executor {
     }
 
     fn schedule_timer(&self, deadline: MonotonicTime) {
-        if self.next_timer.schedule(deadline) {
+        let is_earliest = self.next_timer.schedule(deadline);
+        if is_earliest {
             (self.queue.wake_driver)();
         }
     }
@@ -492,8 +501,8 @@ impl Drop for Sleep<'_> {
     }
 }
 
-/// Wakes a task whose deadline changes with almost every poll. It can wake the task early, because it replaces its timer
-/// only if that would be too late.
+/// A timer for a task whose deadline changes with almost every poll. To save work, the timer is kept when the deadline
+/// moves later, so the task may be woken early.
 pub(crate) struct LazyTimer<'a> {
     sleep: Sleep<'a>,
 }
@@ -635,7 +644,7 @@ impl RunQueue {
         !state.ready.is_empty() && !state.has_runner
     }
 
-    fn try_start(&self) -> Option<Runner<'_>> {
+    fn try_acquire_runner(&self) -> Option<Runner<'_>> {
         let had_runner = std::mem::replace(&mut self.state.lock().has_runner, true);
         if had_runner { None } else { Some(Runner(self)) }
     }

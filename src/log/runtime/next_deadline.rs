@@ -34,6 +34,8 @@ impl NextDeadline {
     pub(crate) fn clear_if_expired(&self, now: MonotonicTime) -> bool {
         let is_expired = self.get().is_some_and(|deadline| deadline <= now);
         if is_expired {
+            // A swap, unlike a store, synchronizes with a concurrent `schedule` whose deadline it overwrites. The
+            // caller therefore finds that deadline when it visits the components.
             self.0.swap(NEVER, Ordering::AcqRel);
         }
         is_expired

@@ -342,7 +342,8 @@ impl Scheduler {
                 Some(next_tick) => next_tick.min(deadline),
                 None => deadline,
             };
-            if self.wait_or_receive(signal, wake_at.since(now)) {
+            let was_raised = self.wait_or_receive(signal, wake_at.since(now));
+            if was_raised {
                 return true;
             }
             if self.env.clock().monotonic() >= deadline {
@@ -371,6 +372,7 @@ impl Scheduler {
         self.block_on_pinned(pin!(future))
     }
 
+    /// The body of [`Self::block_on`]. It takes a trait object, so that it is not compiled again for each future.
     fn block_on_pinned<T>(self: &Arc<Self>, mut future: Pin<&mut (dyn Future<Output = T> + '_)>) -> Result<T> {
         let mut output = None;
         self.poll_until_ready(&mut |context| {
@@ -407,7 +409,8 @@ impl Scheduler {
             && let Some(network) = self.network()
         {
             for _ in 0..MAX_FRAMES_PER_TICK {
-                if !network.poll(Duration::ZERO) {
+                let has_received = network.poll(Duration::ZERO);
+                if !has_received {
                     break;
                 }
             }
@@ -439,6 +442,7 @@ impl Scheduler {
         self.map_indexes(items.len(), &|index| operation(&items[index]))
     }
 
+    /// The body of [`Self::parallel_map`]. It takes a trait object, so that it is not compiled again for each closure.
     fn map_indexes<R: Send>(&self, count: usize, operation: &(dyn Fn(usize) -> R + Sync)) -> Vec<R> {
         let mut slots = Vec::with_capacity(count);
         for _ in 0..count {
@@ -514,7 +518,8 @@ impl Scheduler {
 
     fn timer_loop(&self) {
         while !self.stopping.load(Ordering::Acquire) {
-            if self.run_expired_timers(self.env.now()) {
+            let any_ran = self.run_expired_timers(self.env.now());
+            if any_ran {
                 self.timer_waker.signal.wait(COALESCE_DELAY);
                 continue;
             }
@@ -607,6 +612,7 @@ impl Scheduler {
             scheduler.executor.catch_panic(|| run(&scheduler));
         });
         let handle = handle.map_err(|error| Error::io("start a thread for", self.env.directory(), error))?;
+        // Forget the threads that have exited, such as those of dropped lag monitors.
         for finished in threads.handles.extract_if(.., |handle| handle.is_finished()) {
             threads.ids.retain(|id| *id != finished.thread().id());
         }
@@ -686,6 +692,7 @@ impl TimerWaker {
         }
     }
 
+    /// Like [`Self::wake`], but also ends the pause of [`COALESCE_DELAY`], during which the thread counts as awake.
     fn force_wake(&self) {
         self.awake.store(true, Ordering::Release);
         self.signal.raise();

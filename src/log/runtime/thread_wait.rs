@@ -28,6 +28,8 @@ impl ThreadWait {
     pub(crate) fn begin(target: ThreadId) -> Option<Self> {
         let waiter = thread::current().id();
         let mut waits = WAITS.lock();
+        // Follow the chain of waits that starts at `target`. If it ends at this thread, the new wait would close a
+        // cycle.
         let mut last = target;
         while let Some(wait) = waits.iter().find(|wait| wait.waiter == last) {
             last = wait.target;
