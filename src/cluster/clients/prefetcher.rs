@@ -148,7 +148,7 @@ impl ClusterPrefetcher {
         }
     }
 
-    /// Starts a lookup on `node`, unless the one in flight still answers at least one of the needed queries.
+    /// Starts a lookup on `node`, unless the one in flight still covers at least one of the needed queries.
     fn send_lookup(&mut self, node: NodeId, needed: &NeededLookups) {
         if let Some(lookup) = self.lookups.get(&node)
             && needed.queries.iter().any(|query| lookup.index_of(query).is_some())
