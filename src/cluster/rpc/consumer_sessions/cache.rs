@@ -1,7 +1,8 @@
 //! Keeps fetch sessions between requests, and checks their ids and epochs.
 //!
-//! A session is evicted once it has been idle for [`MAX_IDLE_TIME`]. While the cache is full, new consumers are served
-//! without a session. Evicting an active session instead would only make its consumer evict another one.
+//! A session is evicted once it has been idle for [`MAX_IDLE_TIME`], or for [`MAX_UNCONFIRMED_IDLE_TIME`] if it has had
+//! only one request. While the cache is full, new consumers are served without a session. Evicting an active session
+//! instead would only make its consumer evict another one.
 //!
 //! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
 //! and lists only the changes (KIP-227).
