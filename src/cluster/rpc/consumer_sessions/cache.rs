@@ -1,8 +1,8 @@
 //! Keeps fetch sessions between requests, and checks their ids and epochs.
 //!
-//! A session is evicted once it has been idle for [`MAX_IDLE_TIME`], or for [`MAX_UNCONFIRMED_IDLE_TIME`] if it has had
-//! only one request. While the cache is full, new consumers are served without a session. Evicting an active session
-//! instead would only make its consumer evict another one.
+//! A session is evicted once it has been idle for [`MAX_IDLE_TIME`] or, in some cases, [`MAX_UNCONFIRMED_IDLE_TIME`].
+//! While the cache is full, new consumers are served without a session. Evicting an active session instead would only
+//! make its consumer evict another one.
 //!
 //! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
 //! and lists only the changes (KIP-227).
@@ -32,8 +32,8 @@ pub(super) const MAX_SESSIONS: usize = 1000;
 /// The limit on the partitions of all sessions. Each takes about 400 bytes.
 pub(super) const MAX_PARTITIONS: usize = 250_000;
 pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(120);
-/// The limit for a session that has had only its first request. Its consumer may never have received the session's id,
-/// and then cannot close it.
+/// The limit for a session that has had only its first request, while the cache is more than half full. Its consumer may
+/// never have received the session's id, and then cannot close it.
 pub(super) const MAX_UNCONFIRMED_IDLE_TIME: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// No topic has a longer name, so a session need not store one.
@@ -199,10 +199,11 @@ impl State {
             return;
         }
         self.next_eviction = now.after(EVICTION_INTERVAL);
+        let is_crowded = self.entries.len() > MAX_SESSIONS / 2 || self.total_size > MAX_PARTITIONS / 2;
         let mut idle = Vec::new();
         for (&id, entry) in &self.entries {
             let is_unconfirmed = entry.next_epoch == next_epoch(INITIAL_EPOCH);
-            let max_idle_time = if is_unconfirmed { MAX_UNCONFIRMED_IDLE_TIME } else { MAX_IDLE_TIME };
+            let max_idle_time = if is_crowded && is_unconfirmed { MAX_UNCONFIRMED_IDLE_TIME } else { MAX_IDLE_TIME };
             if now.since(entry.last_used) >= max_idle_time {
                 idle.push(id);
             }

@@ -127,14 +127,16 @@ fn full_cache_evicts_only_idle_sessions() {
 }
 
 #[test]
-fn session_without_a_second_request_is_evicted_early() {
+fn only_a_crowded_cache_evicts_sessions_without_a_second_request_early() {
     let fixture = Fixture::new(1);
-    let abandoned = fixture.open(1);
-    let confirmed = fixture.open(1);
-    fixture.fetch(request(confirmed, 1, [])).unwrap();
+    let slow = fixture.open(1);
     fixture.clock.advance(MAX_UNCONFIRMED_IDLE_TIME);
-    assert_eq!(fixture.fetch(request(abandoned, 1, [])), Err(SessionError::NotFound));
-    fixture.fetch(request(confirmed, 2, [])).unwrap();
+    fixture.fetch(request(slow, 1, [])).unwrap();
+
+    let abandoned: Vec<_> = (0..MAX_SESSIONS / 2).map(|_| fixture.open(1)).collect();
+    fixture.clock.advance(MAX_UNCONFIRMED_IDLE_TIME);
+    assert_eq!(fixture.fetch(request(abandoned[0], 1, [])), Err(SessionError::NotFound));
+    fixture.fetch(request(slow, 2, [])).unwrap();
 }
 
 #[test]
