@@ -11,6 +11,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use rustix::time::{ClockId, clock_gettime};
+
 use crate::types::Timestamp;
 
 /// A point on the monotonic clock, in nanoseconds since an arbitrary origin. Only differences are meaningful.
@@ -131,6 +133,19 @@ pub trait Clock: Send + Sync + fmt::Debug + 'static {
 /// The operating system's clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SystemClock;
+
+/// Reads a monotonic clock that can lag by 10 ms, but is several times cheaper to read than [`SystemClock`]. The two
+/// clocks have different origins, so their times must not be compared.
+#[inline]
+pub(crate) fn coarse_monotonic() -> MonotonicTime {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::MonotonicCoarse;
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::Monotonic;
+    let time = clock_gettime(clock);
+    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
+    MonotonicTime(time.tv_sec.unsigned_abs() * 1_000_000_000 + nanos)
+}
 
 impl Clock for SystemClock {
     fn wall(&self) -> Timestamp {

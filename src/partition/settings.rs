@@ -95,6 +95,7 @@ impl AtomicSettings {
 
     /// Returns whether records must be synced before they become visible. With a single replica, `Durability::Auto`
     /// behaves as `Durability::Sync`.
+    #[inline]
     pub(super) fn requires_sync(&self) -> bool {
         let flags = self.flags.load(Ordering::Acquire);
         if flags & DURABILITY_SYNC != 0 {

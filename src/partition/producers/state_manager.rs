@@ -90,11 +90,9 @@ impl ProducerStateManager {
         self.producers.lock().clear_verification_guards();
     }
 
-    /// Validates a batch against the producer state. Returns the original if it is a duplicate.
-    #[inline]
+    /// Validates a batch that has a producer id against the producer state. Returns the original if it is a duplicate.
     pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
-            ProducerCheck::Batch(_) if header.producer_id().is_none() => Ok(None),
             ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
             ProducerCheck::Marker(marker, version) => {
                 let mut producers = self.producers.lock();
@@ -122,6 +120,17 @@ impl ProducerStateManager {
         if !header.is_control() {
             return Ok(None);
         }
+        self.index_marker(active, bytes, header)
+    }
+
+    /// Implements [`Self::index_abort`] for a control batch.
+    #[cold]
+    fn index_marker(
+        &self,
+        active: &mut Segment,
+        bytes: &[u8],
+        header: &BatchHeader,
+    ) -> Result<Option<AbortedTransaction>> {
         let aborted = self.producers.lock().preview_abort(header, parse_control_record(header, bytes));
         let Some(aborted) = aborted else { return Ok(None) };
         if let Err(error) = active.append_aborted_transaction(aborted) {

@@ -73,6 +73,9 @@ impl AppendInfo<'_> {
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[inline]
     pub fn wait(self) -> Result<()> {
+        if !self.partition.inner.settings.requires_sync() {
+            return Ok(());
+        }
         let durable = self.partition.wait_durable(self.ticket());
         durable.map_err(|error| error.after_append(self.partition.name().clone()))
     }

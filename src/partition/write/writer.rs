@@ -297,6 +297,9 @@ impl Writer {
         check: ProducerCheck<'_>,
         header: &BatchHeader,
     ) -> Result<Option<DuplicateBatch>> {
+        if matches!(check, ProducerCheck::Batch(_)) && header.producer_id().is_none() {
+            return Ok(None);
+        }
         self.producers.check(check, header)
     }
 

@@ -81,6 +81,7 @@ impl ActiveIndexes {
     }
 
     /// Indexes the batches that were written at byte `start`.
+    #[inline]
     pub(crate) fn add_batches(&mut self, start: u64, headers: &[BatchHeader]) {
         if start == 0 {
             self.first_timestamp = headers.first().and_then(BatchHeader::max_timestamp);

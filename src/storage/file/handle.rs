@@ -43,20 +43,21 @@ use super::location::{FileId, removed_error};
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
 use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, retry_with_eviction, write_slices};
-use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::clock::{MonotonicTime, coarse_monotonic};
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::util::sync::{self, Mutex, RwLock};
 
 /// Files whose length and capacity are both below this size are cheaper to copy than to map.
 const MIN_MAPPED_BYTES: u64 = 64 << 10;
 
-/// The longest time for which unsynced writes continue without a check that the file is still at its path.
-const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time for which unsynced writes continue without a check that the file is still at its path. With
+/// the lag of the coarse clock, it stays below the documented second.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(950);
 
 /// Zeros are written in blocks of this size.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Unsynced appends are preceded by zeros up to a multiple of a power of two between these sizes.
+/// Ahead of unsynced appends, the file is extended with zeros in steps. A step is a power of two between these sizes.
 const MIN_PREALLOCATION_BYTES: u64 = 16 << 10;
 const MAX_PREALLOCATION_BYTES: u64 = 256 << 10;
 
@@ -68,8 +69,8 @@ const MAX_MAPPED_APPEND_BYTES: u64 = 16 << 10;
 pub(super) struct AccessMethods {
     pub(super) maps_reads: bool,
     pub(super) maps_appends: bool,
-    /// Whether zeros also precede the appends that are not mapped. The page cache then grows by one large folio instead
-    /// of many small ones, which saves more than the zeros cost.
+    /// Whether the file is also extended with zeros ahead of appends that are not mapped. Linux then caches that space
+    /// as one large unit of memory (a *folio*) instead of many pages, which saves more time than the zeros cost.
     pub(super) preallocates: bool,
 }
 
@@ -85,7 +86,7 @@ pub(super) struct FileHandle {
     is_writable: AtomicBool,
     /// The value of the pool's logical clock when the file was last used.
     last_used: AtomicU64,
-    /// The [`MonotonicTime`] from which a write checks the path again. A sync resets it to 0.
+    /// The [`coarse_monotonic`] time from which a write checks the path again. A sync resets it to 0.
     next_path_check: AtomicU64,
     /// Counts modifications. The file is dirty while this differs from `synced_changes`.
     changes: AtomicU64,
@@ -210,7 +211,7 @@ impl FileHandle {
             methods: AccessMethods { maps_reads, ..methods },
             is_writable: AtomicBool::new(is_writable),
             last_used: AtomicU64::new(pool.current_tick()),
-            next_path_check: AtomicU64::new(SystemClock.monotonic().after(PATH_CHECK_INTERVAL).0),
+            next_path_check: AtomicU64::new(coarse_monotonic().after(PATH_CHECK_INTERVAL).0),
             changes: AtomicU64::new(0),
             synced_changes: AtomicU64::new(0),
             deferred_sync_error: Mutex::new(None),
@@ -283,8 +284,9 @@ impl FileHandle {
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
+    #[inline]
     fn check_path_if_due(&self, writer: &Writer) -> io::Result<()> {
-        let now = SystemClock.monotonic();
+        let now = coarse_monotonic();
         if now.0 < self.next_path_check.load(Ordering::Relaxed) {
             return Ok(());
         }
