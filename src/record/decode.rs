@@ -62,6 +62,18 @@ impl<'a> Records<'a> {
             timestamp_delta_mask,
         }
     }
+
+    /// Adds the batch's base offset and timestamp to the deltas of a record.
+    #[inline]
+    fn resolve(&self, raw: RawRecord<'a>) -> RecordView<'a> {
+        let delta = raw.timestamp_delta & self.timestamp_delta_mask;
+        RecordView {
+            offset: Offset(self.base_offset.wrapping_add(u64::from(raw.offset_delta))),
+            timestamp: self.base_timestamp.wrapping_add(delta),
+            base_sequence: self.base_sequence,
+            raw,
+        }
+    }
 }
 
 impl Records<'_> {
@@ -87,13 +99,7 @@ impl<'a> Iterator for Records<'a> {
             self.remaining = 0;
             return None;
         };
-        let delta = raw.timestamp_delta & self.timestamp_delta_mask;
-        Some(RecordView {
-            offset: Offset(self.base_offset.wrapping_add(u64::from(raw.offset_delta))),
-            timestamp: self.base_timestamp.wrapping_add(delta),
-            base_sequence: self.base_sequence,
-            raw,
-        })
+        Some(self.resolve(raw))
     }
 
     #[inline]
@@ -400,14 +406,30 @@ fn read_nullable_bytes<'a>(
 
 /// Validates the framing of every record in a batch. `records` is the entire decompressed payload.
 pub(super) fn validate(header: &BatchHeader, records: &[u8]) -> Result<(), Corruption> {
+    validate_and_visit(header, records, |_, _| {})
+}
+
+/// Validates like [`validate`], and passes each valid record and its byte position in `records` to `visit`.
+#[inline]
+pub(crate) fn validate_and_visit(
+    header: &BatchHeader,
+    records: &[u8],
+    mut visit: impl FnMut(RecordView<'_>, usize),
+) -> Result<(), Corruption> {
+    let batch = Records::new(header, records);
     let mut rest = records;
     let mut min_delta = 0;
     for index in 0..header.record_count {
-        let result = RawRecord::read(&mut rest).and_then(|raw| validate_record(header, &raw, min_delta));
-        match result {
+        let start = records.len() - rest.len();
+        let raw = match RawRecord::read(&mut rest) {
+            Ok(raw) => raw,
+            Err(reason) => return Err(Corruption::Record { index, reason }),
+        };
+        match validate_record(header, &raw, min_delta) {
             Ok(delta) => min_delta = delta + 1,
             Err(reason) => return Err(Corruption::Record { index, reason }),
         }
+        visit(batch.resolve(raw), start);
     }
     if rest.is_empty() {
         return Ok(());

@@ -31,7 +31,7 @@ use crate::types::{Offset, Timestamp};
 /// ```
 #[derive(Clone)]
 pub struct OwnedRecord {
-    /// The encoded record, which has been validated. Its key and headers are parsed on access.
+    /// Starts with the encoded record, which has been validated. Its key and headers are parsed on access.
     encoded: Bytes,
     resolved: ResolvedFields,
     /// The position of the value in `encoded`, or `None` for a tombstone.
@@ -43,7 +43,7 @@ impl OwnedRecord {
     /// Creates an owned handle for `record`, which must have been parsed from `encoded` itself and not from a copy.
     #[expect(clippy::cast_possible_truncation, reason = "the length of a record is an i32")]
     #[inline]
-    pub(super) fn new(encoded: Bytes, record: &RecordView<'_>) -> Self {
+    pub(crate) fn new(encoded: Bytes, record: &RecordView<'_>) -> Self {
         let mut value_start = None;
         let mut value_len = 0;
         if let Some(value) = record.value() {

@@ -1,6 +1,6 @@
 //! Walks the batches of a `.log` file in order, without opening its segment. Recovery, verification, copies, index
-//! builds and searches all use this scan, so that they agree on which batches are valid. Only fetches have their own
-//! loop (`read_batches.rs`), which returns the buffer that it reads.
+//! builds and searches all use this scan, so that they agree on which batches are valid. Only reads by offset have their
+//! own loops (`read_batches.rs` and `plain_records.rs`), which return the buffer that they read.
 
 use std::io;
 use std::ops::Range;
@@ -151,7 +151,8 @@ impl<'a> FileScan<'a> {
             Err(reason) => {
                 let mut second_look = self.without_buffer();
                 let region = self.skip_invalid_region(reason)?;
-                // A writer may have been filling preallocated space. If a later batch is complete, so is this one now.
+                // A writer may have been filling preallocated space while this batch was read. If the scan has found a
+                // later batch, the writer has finished this one in the meantime, so read it again.
                 if !self.is_at_end()
                     && let Ok(header) = second_look.verify()?
                 {

@@ -1,4 +1,7 @@
 //! Reads single records and ranges of records by offset, in either direction.
+//!
+//! A [`RecordRange`] has a buffer of records at each end, and refills an empty one from the offsets between them. Each
+//! read uses the current *view*: the immutable list of segments that the writer last published.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -10,6 +13,7 @@ use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
 use crate::record::OwnedRecord;
+use crate::segment::{ReadBounds, RecordRun, is_plain, read_plain_records};
 use crate::types::Offset;
 
 /// A range first fetches one batch, so that reading a few records is cheap. Later fetches grow between these sizes.
@@ -128,6 +132,7 @@ impl Partition {
             end,
             back: VecDeque::new(),
             fetch_bytes: 0,
+            expects_plain_batches: false,
             generation,
             original_end: end,
         }
@@ -177,6 +182,17 @@ fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl F
     }
 }
 
+/// Collects the visible records of `fetched` that have the given offsets.
+fn collect_records(fetched: &FetchData, offsets: Range<Offset>) -> RecordRun {
+    let mut records = Vec::new();
+    for_each_record(fetched, &offsets, |record| records.push(record));
+    let mut run = RecordRun { records, offsets, is_plain: true };
+    for batch in fetched.batches() {
+        run.is_plain &= is_plain(batch.header());
+    }
+    run
+}
+
 /// A double-ended iterator over records, returned by [`Partition::range`].
 ///
 /// It fetches up to 256 KiB at a time, or one batch if that is larger. It does not keep records from being deleted; use
@@ -194,7 +210,10 @@ pub struct RecordRange<'a> {
     back: VecDeque<OwnedRecord>,
     /// The size limit of the next fetch. It starts at zero, which fetches one batch.
     fetch_bytes: usize,
-    /// The group commit generation in which the log was last known to be unchanged below `original_end`.
+    /// Whether the batches of the previous fetch were all [plain](is_plain), so that the next ones probably are too.
+    expects_plain_batches: bool,
+    /// The generation in which the log was last known to be unchanged below `original_end`. Each truncation or reopen
+    /// starts a new generation.
     generation: u64,
     /// The value of `end` when the range was created.
     original_end: Offset,
@@ -205,13 +224,6 @@ pub struct RecordRange<'a> {
 enum Side {
     Front,
     Back,
-}
-
-/// The result of one fetch for a [`RecordRange`].
-struct RangeFetch {
-    fetched: FetchData,
-    /// The offsets of the range that the fetch covers. Its batches can extend beyond them.
-    covered: Range<Offset>,
 }
 
 impl RecordRange<'_> {
@@ -244,25 +256,26 @@ impl RecordRange<'_> {
         }
     }
 
+    /// Refills the buffer on `side`, which must be empty.
     fn fetch(&mut self, side: Side) -> Result<()> {
         let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
         self.check_unchanged()?;
-        let Some(RangeFetch { fetched, covered }) = result? else {
+        let Some(run) = result? else {
             self.start = Some(self.end);
             return Ok(());
         };
         match side {
-            Side::Front => self.start = Some(covered.end),
-            Side::Back => self.end = covered.start,
+            Side::Front => self.start = Some(run.offsets.end),
+            Side::Back => self.end = run.offsets.start,
         }
-        let buffer = self.buffer(side);
-        for_each_record(&fetched, &covered, |record| buffer.push_back(record));
+        *self.buffer(side) = VecDeque::from(run.records);
+        self.expects_plain_batches = run.is_plain;
         self.fetch_bytes = (self.fetch_bytes * 4).clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES);
         Ok(())
     }
 
     /// Reads batches at one side of the remaining offsets. Returns `None` if nothing remains.
-    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RangeFetch>> {
+    fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RecordRun>> {
         let start = self.start.unwrap_or(view.log_start);
         let end = self.end.min(offsets.log_end);
         view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
@@ -276,18 +289,21 @@ impl RecordRange<'_> {
     }
 
     /// Reads the first batches in `range`. Returns `None` if the read makes no progress.
-    fn read_front(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<Option<RangeFetch>> {
+    fn read_front(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<Option<RecordRun>> {
         let Range { start, end } = range;
+        if let Some(run) = self.read_plain(view, offsets, start..end)? {
+            return Ok(Some(run));
+        }
         let fetched = self.partition.read_below(view, offsets, start..end, self.fetch_bytes)?;
         let next = fetched.next_offset().min(end);
         if next <= start {
             return Ok(None);
         }
-        Ok(Some(RangeFetch { fetched, covered: start..next }))
+        Ok(Some(collect_records(&fetched, start..next)))
     }
 
     /// Reads the last batches in `range`, which must not be empty.
-    fn read_back(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<RangeFetch> {
+    fn read_back(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<RecordRun> {
         let Range { start, end } = range;
         // Batches can only be read forwards. Start early enough that one read usually reaches the end.
         let last = Offset(end.0 - 1);
@@ -296,6 +312,11 @@ impl RecordRange<'_> {
             _ => last,
         };
         let mut from = estimate.clamp(start, last);
+        if let Some(run) = self.read_plain(view, offsets, from..end)?
+            && run.offsets.end == end
+        {
+            return Ok(run);
+        }
         loop {
             let later_offsets = from.plus(1)..end;
             match self.partition.read_below(view, offsets, from..end, self.fetch_bytes) {
@@ -306,7 +327,7 @@ impl RecordRange<'_> {
                         Some(batch) => batch.header().base_offset(),
                         None => from,
                     };
-                    return Ok(RangeFetch { fetched, covered: first.clamp(start, from)..end });
+                    return Ok(collect_records(&fetched, first.clamp(start, from)..end));
                 }
                 // Return the records after the corruption first.
                 Err(Error::Corrupt { offsets: corrupt, .. }) if later_offsets.contains(&corrupt.end) => {
@@ -315,6 +336,17 @@ impl RecordRange<'_> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Tries to read the first records in `range` with [`read_plain_records`], which is faster than a fetch.
+    fn read_plain(&self, view: &LogSegments, offsets: LogOffsets, range: Range<Offset>) -> Result<Option<RecordRun>> {
+        if !self.expects_plain_batches {
+            return Ok(None);
+        }
+        let index = view.segment_index(range.start);
+        let Some(segment) = view.segments.get(index) else { return Ok(None) };
+        let bounds = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, range.end) };
+        read_plain_records(segment, range.start, self.fetch_bytes, &bounds)
     }
 
     /// Fails if part of the range may have been removed since it was created.

@@ -157,6 +157,34 @@ fn range_returns_the_records_on_its_side_of_a_corrupt_batch() {
     }
 }
 
+/// A range decodes most batches without a fetch, so it must make the same checks.
+#[test]
+fn range_detects_a_change_to_any_byte_of_a_batch() {
+    let storage = MemoryStorage::new(1);
+    let partition = thirty_records(&storage);
+    let batch_bytes = partition.stats().bytes / 30;
+    let path = format!("{DIRECTORY}/{:020}.log", 0);
+    for position in 10 * batch_bytes..11 * batch_bytes {
+        storage.flip_bit(&path, position, 0).unwrap();
+        let mut found: Vec<_> = partition.range(..).collect();
+        assert!(matches!(found.pop(), Some(Err(Error::Corrupt { .. }))), "position {position}");
+        assert_eq!(offsets(found.into_iter()), (0..10).collect::<Vec<_>>(), "position {position}");
+        storage.flip_bit(&path, position, 0).unwrap();
+    }
+}
+
+#[test]
+fn range_skips_an_aborted_transaction_between_other_records() {
+    let partition = thirty_records(&MemoryStorage::new(1));
+    put_from_producer(&partition, 1, 0, /* transactional */ true, &[(Some("k"), Some("v"), 1)]);
+    append(&partition, 1, "v");
+    append_marker(&partition, 1, TransactionResult::Aborted, 1);
+    append(&partition, 1, "v");
+    append(&partition, 1, "v");
+    assert_eq!(offsets(partition.range(Offset(28)..)), [28, 29, 31, 33, 34]);
+    assert_eq!(offsets(partition.range(Offset(28)..).rev()), [34, 33, 31, 29, 28]);
+}
+
 /// Runs `check` repeatedly while another thread calls `change` with each round number from 1 to 1,999.
 fn check_during_changes(change: impl Fn(u64) + Send, check: impl Fn()) {
     std::thread::scope(|scope| {
