@@ -162,7 +162,10 @@ impl LogLoader<'_> {
 
         // Make the recovered log durable.
         state.snapshots.remove_above(self.dir, end)?;
-        let synced = self.sync_recovered(&mut state, verified_from, end)?;
+        // The manifest also counts records as synced that were durable only in the journal.
+        let is_journal_replayed = journal_tokens.is_empty();
+        let rewrite_from = if is_journal_replayed && !has_failed_sync { state.synced_end } else { Offset::ZERO };
+        let synced = self.sync_recovered(&mut state, verified_from, rewrite_from, end)?;
         // These tokens were the only evidence of a lost journal until the findings were saved.
         for token in &journal_tokens {
             token.remove(&*self.dir.storage)?;
@@ -712,8 +715,15 @@ impl LogLoader<'_> {
 
     /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
     ///
-    /// `from` is the position from which the log may be unsynced.
-    fn sync_recovered(&self, state: &mut RecoveryState, from: LogPosition, end: Offset) -> Result<Offset> {
+    /// `from` is the position from which the log may be unsynced according to the checkpoint. The records below
+    /// `rewrite_from` are known to have been synced since then.
+    fn sync_recovered(
+        &self,
+        state: &mut RecoveryState,
+        from: LogPosition,
+        rewrite_from: Offset,
+        end: Offset,
+    ) -> Result<Offset> {
         if state.report.clean_shutdown {
             return Ok(end);
         }
@@ -722,7 +732,11 @@ impl LogLoader<'_> {
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
-            segment.rewrite(from.first_byte_in(index))?;
+            let mut start = from.first_byte_in(index);
+            if rewrite_from > state.recovery_point {
+                start = start.max(segment.reader().approximate_position(rewrite_from)?);
+            }
+            segment.rewrite(start)?;
             if requires_sync {
                 segment.reader().sync()?;
             }

@@ -107,6 +107,40 @@ fn close_after_restart_repairs_failed_sync_that_could_not_be_recorded() {
     }
 }
 
+#[test]
+fn recovery_rewrites_only_the_records_after_the_last_successful_sync() {
+    let config = os_config().segment_bytes(1 << 20);
+    let value = "v".repeat(5_000);
+    for seed in 0..8 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage, config.clone());
+        for _ in 0..5 {
+            append(&partition, 1, &value);
+        }
+        partition.sync().unwrap();
+        let synced_bytes = partition.stats().bytes;
+        for _ in 0..3 {
+            append(&partition, 1, &value);
+        }
+        let unsynced_bytes = partition.stats().bytes - synced_bytes;
+        storage.fail_from(storage.operation_count(), Fault::Io);
+        fail_sync_then_crash(partition);
+        storage.clear_faults();
+
+        let storage = storage.kill();
+        storage.record_history();
+        open(&storage, config.clone()).close().unwrap();
+        let mut rewritten_bytes = 0;
+        for operation in storage.history() {
+            if operation.kind == OperationKind::Write && operation.path.extension() == Some("log".as_ref()) {
+                rewritten_bytes += operation.range.end - operation.range.start;
+            }
+        }
+        assert_eq!(rewritten_bytes, unsynced_bytes);
+        assert_eq!(offsets(&open(&storage.crash(seed), config.clone())).unwrap().len(), 8, "seed {seed}");
+    }
+}
+
 /// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.
 #[test]
 fn failed_recovery_keeps_sync_failed_file() {
