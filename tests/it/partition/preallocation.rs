@@ -1,11 +1,13 @@
 //! The zeros that precede unsynced appends.
 
 use taffrail::config::Durability;
+use taffrail::partition::TruncateMode;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::{Partition, PartitionConfig};
+use taffrail::{Offset, Partition, PartitionConfig, Result};
 
 use crate::support::hooked_storage::HookedStorage;
-use crate::support::wal;
+use crate::support::oracle::Oracle;
+use crate::support::{env_count, fault_stride, wal};
 
 const SEGMENT: &str = "t-0/00000000000000000000.log";
 
@@ -102,4 +104,94 @@ fn sync_succeeds_if_there_is_no_space_to_remove_the_preallocation() {
     storage.fail_when(|operation| (operation.kind == OperationKind::Truncate).then_some(Fault::NoSpace));
     partition.sync().unwrap();
     append(&partition, 1);
+}
+
+/// What must survive a failure of [`run_workload`].
+#[derive(Default)]
+struct Progress {
+    oracle: Oracle,
+    synced_end: u64,
+}
+
+/// Appends enough for a partition to start preallocating, and then batches that do and do not fit in the zeros.
+fn append_into_zeros(partition: &Partition, oracle: &mut Oracle) -> Result<()> {
+    for bytes in [128 << 10, 3_000, 64 << 10, 3_000] {
+        let (mut batch, values) = oracle.next_batch(1, bytes);
+        let offset = partition.log_end_offset();
+        oracle.record_attempt(offset, &values);
+        partition.append(&mut batch)?.wait()?;
+        oracle.record_ack(offset, &values);
+    }
+    Ok(())
+}
+
+/// Rolls, syncs, truncates and closes, each time with zeros at the end of the active segment.
+fn run_workload(partition: Partition, progress: &mut Progress) -> Result<()> {
+    let oracle = &mut progress.oracle;
+    append_into_zeros(&partition, oracle)?;
+    partition.roll()?;
+    append_into_zeros(&partition, oracle)?;
+    partition.sync()?;
+    progress.synced_end = partition.log_end_offset().0;
+    append_into_zeros(&partition, oracle)?;
+    let new_end = progress.synced_end + 2;
+    oracle.forget_from(new_end);
+    oracle.record_truncation(partition.truncate_to(Offset(new_end), TruncateMode::Force)?);
+    append_into_zeros(&partition, oracle)?;
+    partition.close()
+}
+
+/// Returns the numbers of the storage operations of [`run_workload`].
+fn workload_operations() -> impl Iterator<Item = u64> {
+    let storage = MemoryStorage::new(0);
+    let partition = open(&storage);
+    let first = storage.operation_count();
+    storage.record_history();
+    run_workload(partition, &mut Progress::default()).unwrap();
+    let extensions = storage.history().iter().filter(|operation| operation.kind == OperationKind::Extend).count();
+    assert!(extensions >= 8, "the workload preallocated only {extensions} times");
+    (first..storage.operation_count()).step_by(fault_stride())
+}
+
+#[test]
+fn acknowledged_records_survive_a_process_crash_at_every_operation() {
+    for operation in workload_operations() {
+        let storage = MemoryStorage::new(operation);
+        let partition = open(&storage);
+        // Failing every later operation simulates a dead process.
+        storage.fail_from(operation, Fault::Io);
+        let mut progress = Progress::default();
+        run_workload(partition, &mut progress).unwrap_err();
+
+        let recovered = open(&storage.kill());
+        assert!(recovered.recovery().is_intact(), "operation {operation}: {:?}", recovered.recovery());
+        progress.oracle.check(&recovered);
+    }
+}
+
+#[test]
+fn synced_records_survive_a_power_loss_at_every_operation() {
+    for operation in workload_operations() {
+        for round in 0..env_count("TAFFRAIL_CRASH_SEEDS", 1) {
+            let seed = operation + 1_000 * round;
+            let storage = MemoryStorage::new(seed);
+            let partition = open(&storage);
+            storage.crash_at(operation);
+            let mut progress = Progress::default();
+            run_workload(partition, &mut progress).unwrap_err();
+
+            let recovered = open(&storage.crash(seed));
+            let report = recovered.recovery();
+            assert_eq!(report.lost_offsets, None, "seed {seed}");
+            // A power loss can tear the unsynced records of a sealed segment, but nothing else may look corrupt.
+            for range in &report.corrupt_ranges {
+                assert!(!range.was_durable && range.offsets.start.0 >= progress.synced_end, "seed {seed}: {range:?}");
+                assert!(!range.offsets.is_empty(), "seed {seed}: zeros were reported as {range:?}");
+            }
+            if report.corrupt_ranges.is_empty() {
+                progress.oracle.forget_from(progress.synced_end);
+                progress.oracle.check(&recovered);
+            }
+        }
+    }
 }
