@@ -2,6 +2,12 @@
 //!
 //! One file read is usually enough. Another is needed only if the target batch is unusually far from its index entry,
 //! or larger than the requested size. The pass stops at the first invalid batch and reports the reason.
+//!
+//! [`read_batches`] serves fetches. It starts at an index entry, skips the batches before the requested offset, and
+//! collects batches up to a limit. `BatchCollector::step` handles any one batch. Once the next base offset is known
+//! exactly, faster loops take over the skipping and the collecting, until they meet a batch that needs `step` again.
+//!
+//! [`read_batches_strict`] serves compaction, which reads by byte position.
 
 use std::hint::black_box;
 use std::ops::Range;
@@ -167,7 +173,8 @@ impl BatchCollector<'_> {
         }
         self.expected = self.request.validator.expected_after(&header);
         self.position += header.size();
-        if !self.expected.exact || self.indexed_offset.is_some() {
+        let is_next_offset_confirmed = self.expected.exact && self.indexed_offset.is_none();
+        if !is_next_offset_confirmed {
             return Ok(());
         }
         if is_skipped {
@@ -191,6 +198,7 @@ impl BatchCollector<'_> {
             return Ok(());
         }
         if self.indexed_offset.is_some() {
+            // No batch has matched the index entry, so the skipped offsets are unconfirmed.
             return Err(Corruption::Missing.into());
         }
         let validator = &self.request.validator;
@@ -244,10 +252,12 @@ impl BatchCollector<'_> {
         let stride = if record_bytes > MAX_PREFETCHED_BATCH_BYTES { record_bytes } else { CACHE_LINE_BYTES };
         let mut combined = 0;
         let mut position = 0;
+        // Load the headers of the skipped batches.
         while position < target.min(bytes.len()) {
             combined ^= bytes[position];
             position += stride;
         }
+        // Load all of the requested batch.
         while position < bytes.len() {
             combined ^= bytes[position];
             position += CACHE_LINE_BYTES;

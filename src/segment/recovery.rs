@@ -330,15 +330,19 @@ impl RecoveryScan<'_> {
         let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
         let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
         let end = position + header.size();
+        if end == self.end {
+            return Ok(true);
+        }
         let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
         let written = last_nonzero.map_or(0, |position| position + 1);
-        // The batch may really end up to `MAX_TRAILING_ZEROS` bytes after the last nonzero byte. For each such end,
-        // take the bytes that the CRC would cover.
-        let mut candidates = (written..=written + MAX_TRAILING_ZEROS).filter_map(|end| bytes.get(CRC_DATA_START..end));
-        // The batch is complete if it ends exactly at the end of the file, or if its checksum matches the bytes up to
-        // one of the candidate ends. The second case detects a corrupt length field, which the checksum does not cover.
-        if end == self.end || candidates.any(|data| crc32c(data) == header.checksum()) {
-            return Ok(true);
+        // The length field may be corrupt, because the checksum does not cover it. The batch then ends up to
+        // `MAX_TRAILING_ZEROS` bytes after the last nonzero byte, and its checksum matches at that end.
+        for candidate_end in written..=written + MAX_TRAILING_ZEROS {
+            if let Some(data) = bytes.get(CRC_DATA_START..candidate_end)
+                && crc32c(data) == header.checksum()
+            {
+                return Ok(true);
+            }
         }
         // Otherwise, the batch is complete only if there is nonzero data near or after its declared end.
         Ok(end < self.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)

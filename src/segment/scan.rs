@@ -268,7 +268,8 @@ fn compare_with_successors(
     if third < expected_third || (validator.contiguous && third != expected_third) {
         return Ok(BaseOffsetCheck::Corrupt);
     }
-    // Gaps can leave room for either batch to have moved.
+    // In a log with gaps, the third batch fits both explanations. Blame the batch for which a single flipped bit in
+    // its base offset explains the conflict.
     if validator.contiguous || !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
         Ok(BaseOffsetCheck::Valid)
     } else if fits_after_bit_flip(&second, header.next_offset()..third) {
@@ -301,6 +302,7 @@ pub(super) fn find_next_valid_batch(
 ) -> io::Result<Option<u64>> {
     let mut probe = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
     let mut position = position;
+    // If either this batch or the next could have the corrupt base offset, skip both.
     if let Ok(header) = probe.read_header(position, validator, expected)?
         && let BaseOffsetCheck::Ambiguous { next_end } =
             compare_with_successors(&mut probe, position, &header, validator, expected)?
@@ -313,6 +315,8 @@ pub(super) fn find_next_valid_batch(
         }
         position = next_end;
     }
+
+    // Step 1: follow the length field. The corrupt batch held at least one offset.
     let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
     if let Some(declared_end) = declared_end_of_corruption(&mut probe, position, validator, expected)? {
         let interior = position + 1..declared_end;
@@ -325,6 +329,8 @@ pub(super) fn find_next_valid_batch(
         }
         return Ok(None);
     }
+
+    // Steps 2 and 3: search up to each anchor in turn, and then try the anchor itself.
     let mut from = position + 1;
     loop {
         let anchor = next_anchor(from - 1).filter(|anchor| (from..end).contains(anchor));

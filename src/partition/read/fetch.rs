@@ -335,6 +335,7 @@ impl FetchSplitter {
     }
 }
 
+/// The batches of a [`FetchData`], without control batches and aborted batches.
 #[derive(Clone, Debug)]
 pub(super) struct VisibleBatches<'a> {
     batches: BatchIter<'a>,

@@ -3,7 +3,7 @@
 //! Indexes are loaded on first use and checked against the batch headers (see `check.rs`). Missing or invalid
 //! ones are rebuilt from the log. An index that cannot be written stays in memory.
 //!
-//! As long as all lookups are for recent records, only the warm end of a large index is read and checked. The first
+//! As long as all lookups are for recent records, only the last 8 KiB of a large index are read and checked. The first
 //! lookup of an older record loads the index again, and checks all of it.
 //!
 //! The indexes of the active segment are append-only and can be read while they grow. Whole indexes are replaced by a

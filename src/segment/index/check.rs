@@ -6,7 +6,7 @@
 //! multi-batch append. The index must also be complete: no batch after its last entry may be one that should have been
 //! indexed.
 //!
-//! The first entry is left out while only the warm end of the index is in use.
+//! The first entry is not compared while lookups use only the most recent entries (see `cache.rs`).
 //!
 //! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
 //! used.
