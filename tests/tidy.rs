@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
+use std::sync::OnceLock;
 
 /// The layers, lowest first. A module belongs to the longest entry that is a prefix of its path. It may import only from
 /// that entry and from lower layers.
@@ -74,6 +75,7 @@ const EXHAUSTIVE_STRUCTS: &[&str] =
 const MAX_ROOT_EXPORTS: usize = 40;
 const MAX_FOLDER_ENTRIES: usize = 25;
 
+#[derive(Clone)]
 struct Source {
     /// The file's path, relative to `src`.
     path: String,
@@ -115,6 +117,11 @@ impl Source {
 }
 
 fn sources() -> Vec<Source> {
+    static SOURCES: OnceLock<Vec<Source>> = OnceLock::new();
+    SOURCES.get_or_init(read_sources).clone()
+}
+
+fn read_sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = Vec::new();
     let mut pending = vec![root.clone()];
@@ -167,7 +174,14 @@ fn paths(mut code: &str) -> Vec<Vec<&str>> {
     let mut paths = Vec::new();
     let mut path = Vec::new();
     let mut group_prefixes = Vec::new();
-    while let Some(first) = code.chars().next() {
+    loop {
+        if path.is_empty() && group_prefixes.is_empty() {
+            // Skip to the start of the next path.
+            let Some(separator) = code.find("::") else { break };
+            let before_path = code[..separator].trim_end_matches(is_identifier_char);
+            code = &code[before_path.len()..];
+        }
+        let Some(first) = code.chars().next() else { break };
         let length = code.find(|c| !is_identifier_char(c)).unwrap_or(code.len());
         let (token, rest) = code.split_at(length.max(first.len_utf8()));
         code = rest;
@@ -221,11 +235,15 @@ fn cyclic_imports(sources: &[Source]) -> Vec<String> {
             }
         }
     }
+    let mut successors: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+    for (from, to) in edges.keys() {
+        successors.entry(from).or_default().push(to);
+    }
     let is_reachable = |start: &String, goal: &String| {
         let mut seen = BTreeSet::new();
         let mut pending = vec![start];
         while let Some(module) = pending.pop() {
-            for (_, to) in edges.keys().filter(|(from, _)| from == module) {
+            for &to in successors.get(module).into_iter().flatten() {
                 let is_new = seen.insert(to);
                 if is_new {
                     pending.push(to);
