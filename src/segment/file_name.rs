@@ -81,7 +81,11 @@ impl fmt::Display for SegmentFileName<'_> {
 
 /// Splits `name` after its leading digits, if there are exactly 20.
 fn split_digits(name: &str) -> Option<(&str, &str)> {
-    let count = name.bytes().take_while(u8::is_ascii_digit).count();
+    let bytes = name.as_bytes();
+    let mut count = 0;
+    while count < bytes.len() && bytes[count].is_ascii_digit() {
+        count += 1;
+    }
     if count == DIGITS { Some(name.split_at(DIGITS)) } else { None }
 }
 

@@ -503,7 +503,8 @@ fn record(position: u64, round: u64) -> [u8; 64] {
 
 fn check_records(bytes: &[u8]) {
     for (index, record) in bytes.chunks(64).enumerate() {
-        assert!(record.chunks(8).all(|word| word == &record[..8]), "record {index} is torn");
+        // Each word must equal the one before it.
+        assert!(record[8..] == record[..record.len() - 8], "record {index} is torn");
         let word = u64::from_be_bytes(record[..8].try_into().expect("the slice is 8 bytes long"));
         assert_eq!(word & 0xff_ffff_fffe, index as u64 * RECORD_BYTES, "record is at the wrong position");
     }
@@ -541,7 +542,10 @@ fn run_writer(file: &dyn StorageFile, directory: &Path, progress: &WriterProgres
     let mut end = 0;
     for round in 0..40_u64 {
         for _ in 0..4 {
-            let records: Vec<u8> = (0..512).flat_map(|i| record(end + i * RECORD_BYTES, round)).collect();
+            let mut records = Vec::new();
+            for index in 0..512 {
+                records.extend_from_slice(&record(end + index * RECORD_BYTES, round));
+            }
             write(file, end, &records);
             end += records.len() as u64;
             progress.end.store(end, Ordering::Release);

@@ -25,6 +25,7 @@ use crate::log::group::state_machine::{
 use crate::log::manager::local_topics::{LocalTopics, Topic};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Task, join_all};
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::state_machine::ProducerIdentity;
@@ -364,9 +365,10 @@ impl ScheduledTask for GroupClient {
         // Urgent work gets a deadline of zero rather than the current time. The current time could be later than the
         // caller's own clock reading, so the work would never appear to be due.
         let is_urgent = self.members().has_pending_leaves() || self.coordinator.has_stale_metadata();
-        let urgent_deadline = if is_urgent { Some(MonotonicTime(0)) } else { None };
-        let deadlines = [urgent_deadline, self.members().deadline(), self.coordinator.runtime().deadline()];
-        deadlines.into_iter().flatten().min()
+        if is_urgent {
+            return Some(MonotonicTime(0));
+        }
+        earlier(self.members().deadline(), self.coordinator.runtime().deadline())
     }
 
     fn run(&self, now: ClockReading) {

@@ -41,3 +41,12 @@ impl NextDeadline {
         is_expired
     }
 }
+
+/// Returns the earlier of two deadlines, where `None` means never.
+pub(crate) const fn earlier(first: Option<MonotonicTime>, second: Option<MonotonicTime>) -> Option<MonotonicTime> {
+    match (first, second) {
+        (Some(first), Some(second)) if second.0 < first.0 => Some(second),
+        (Some(_), _) => first,
+        (None, _) => second,
+    }
+}

@@ -35,6 +35,7 @@ use super::client_tasks::ClientTasks;
 use super::completion::Completion;
 use super::environment::Environment;
 use super::executor::{Executor, MAX_SCANS, join_all};
+use super::next_deadline::earlier;
 use super::scheduled_task::ScheduledTask;
 use super::thread_wait::ThreadWait;
 use crate::clock::{Clock, ClockReading, MonotonicTime};
@@ -432,8 +433,13 @@ impl Scheduler {
         if self.env.failure().is_some() {
             return None;
         }
-        let workers = tasks.workers.iter().filter_map(Weak::upgrade).map(|worker| worker.next_run());
-        workers.chain(tasks.flush_queue.next_deadline()).chain(self.next_timer_deadline()).min()
+        let mut next = earlier(tasks.flush_queue.next_deadline(), self.next_timer_deadline());
+        for worker in &tasks.workers {
+            if let Some(worker) = worker.upgrade() {
+                next = earlier(next, Some(worker.next_run()));
+            }
+        }
+        next
     }
 
     /// Applies `operation` to each item and returns the results in order. Runs in parallel only if background threads
@@ -457,13 +463,14 @@ impl Scheduler {
     }
 
     fn for_each_index(&self, count: usize, operation: &(dyn Fn(usize) + Sync)) {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         // The work mostly waits for syncs, so use more threads than cores, but no more than one for every 8 items.
-        let threads = (cores * 4).min(count.div_ceil(8));
-        if threads <= 1 || !self.background_threads {
+        let max_threads = count.div_ceil(8);
+        if max_threads <= 1 || !self.background_threads {
             (0..count).for_each(operation);
             return;
         }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = max_threads.min(cores * 4);
         let chunk_size = count.div_ceil(threads);
         std::thread::scope(|scope| {
             let mut handles = Vec::new();
@@ -478,14 +485,23 @@ impl Scheduler {
     }
 
     fn coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
-        self.node_tasks.get().into_iter().flat_map(|tasks| &tasks.coordinators).filter_map(Weak::upgrade)
+        self.weak_coordinators().iter().filter_map(Weak::upgrade)
     }
 
-    /// Returns the coordinators, or none if the node has failed. A failed node's coordinators do no work, so their
+    fn weak_coordinators(&self) -> &[Weak<dyn ScheduledTask>] {
+        match self.node_tasks.get() {
+            Some(tasks) => &tasks.coordinators,
+            None => &[],
+        }
+    }
+
+    /// Returns the coordinator, or `None` if the node has failed. A failed node's coordinators do no work, so their
     /// expired deadlines would keep the timer thread spinning.
-    fn running_coordinators(&self) -> impl Iterator<Item = Arc<dyn ScheduledTask>> {
-        // The check is repeated for each coordinator, because running one can fail the node.
-        self.coordinators().take_while(|_| self.env.failure().is_none())
+    fn running_coordinator(&self, coordinator: &Weak<dyn ScheduledTask>) -> Option<Arc<dyn ScheduledTask>> {
+        if self.env.failure().is_some() {
+            return None;
+        }
+        coordinator.upgrade()
     }
 
     fn network(&self) -> Option<Arc<dyn NetworkPoller>> {
@@ -493,24 +509,37 @@ impl Scheduler {
     }
 
     fn next_timer_deadline(&self) -> Option<MonotonicTime> {
-        let tasks = self.client_tasks.active().into_iter().chain(self.running_coordinators());
-        tasks.filter_map(|task| task.deadline()).chain(self.executor.deadline()).min()
+        let mut next = None;
+        for task in &self.client_tasks.active() {
+            next = earlier(next, task.deadline());
+        }
+        for coordinator in self.weak_coordinators() {
+            if let Some(coordinator) = self.running_coordinator(coordinator) {
+                next = earlier(next, coordinator.deadline());
+            }
+        }
+        earlier(next, self.executor.deadline())
     }
 
     /// Runs the tasks and coordinators whose deadline has passed. Returns `true` if any ran. Also runs the executor.
     fn run_expired_timers(&self, now: ClockReading) -> bool {
         let is_expired =
             |task: &Arc<dyn ScheduledTask>| task.deadline().is_some_and(|deadline| deadline <= now.monotonic);
-        let expired: Vec<_> = self.client_tasks.active().into_iter().filter(is_expired).collect();
+        let mut expired = self.client_tasks.active();
+        expired.retain(is_expired);
         for task in &expired {
             task.run(now);
         }
         let mut any_ran = !expired.is_empty();
         // Check each coordinator's deadline just before running it, because the tasks and coordinators that ran earlier
         // may have given it work.
-        for coordinator in self.running_coordinators().filter(is_expired) {
-            coordinator.run(now);
-            any_ran = true;
+        for coordinator in self.weak_coordinators() {
+            if let Some(coordinator) = self.running_coordinator(coordinator)
+                && is_expired(&coordinator)
+            {
+                coordinator.run(now);
+                any_ran = true;
+            }
         }
         self.executor.run(now.monotonic);
         any_ran

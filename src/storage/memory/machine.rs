@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::content::Content;
+use super::content::{Content, to_usize};
 use super::crash_outcomes::CrashOutcomes;
 use super::faults::{FaultDecision, FaultInjector, PendingOperation};
 use super::inode::Inode;
@@ -210,15 +210,18 @@ impl SimulatedMachine {
     /// Returns the space occupied by directories, and by files that are linked or open.
     pub(super) fn used_bytes(&self) -> u64 {
         let tree = self.namespace.current();
-        let mut inodes_in_use: SortedSet<u64> = tree.files().map(|(_, inode)| inode).collect();
+        let mut is_in_use = vec![false; to_usize(self.next_inode)];
+        for (_, inode) in tree.files() {
+            is_in_use[to_usize(inode)] = true;
+        }
         for (number, handle) in &self.handles {
             if !self.released_handles.contains(number) {
-                inodes_in_use.insert(handle.inode);
+                is_in_use[to_usize(handle.inode)] = true;
             }
         }
         let mut blocks = tree.directory_count() as u64;
-        for number in inodes_in_use {
-            if let Some(inode) = self.inode(number) {
+        for (number, inode) in &self.inodes {
+            if is_in_use[to_usize(*number)] {
                 blocks += inode.content().len().div_ceil(BLOCK_BYTES);
             }
         }

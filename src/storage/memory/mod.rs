@@ -386,7 +386,7 @@ fn normalize_path(path: &Path) -> io::Result<String> {
             format!("unsupported path {}: must be UTF-8 without `..`", path.display()),
         )
     };
-    let mut normalized = String::new();
+    let mut normalized = String::with_capacity(path.as_os_str().len());
     for component in path.components() {
         let part = match component {
             Component::RootDir => "/",
@@ -394,7 +394,7 @@ fn normalize_path(path: &Path) -> io::Result<String> {
             Component::Normal(part) => part.to_str().ok_or_else(invalid)?,
             Component::ParentDir | Component::Prefix(_) => return Err(invalid()),
         };
-        if !normalized.is_empty() && !normalized.ends_with('/') {
+        if !matches!(normalized.as_bytes(), [] | [b'/']) {
             normalized.push('/');
         }
         normalized.push_str(part);

@@ -33,8 +33,8 @@ pub(super) enum NamespaceChange {
 struct UnsyncedChange {
     sequence: u64,
     change: NamespaceChange,
-    /// The directories that must still be synced.
-    pending_directories: SortedSet<Arc<str>>,
+    /// The parent directory of each of the change's paths, or `None` once it has been synced.
+    pending_directories: [Option<String>; 2],
 }
 
 #[derive(Clone, Debug, Default)]
@@ -60,7 +60,12 @@ impl Namespace {
     /// Applies a change and records it as unsynced.
     pub(super) fn apply(&mut self, sequence: u64, change: NamespaceChange) {
         self.current.apply(&change);
-        let pending_directories = change.paths().map(|path| Arc::from(parent(path))).collect();
+        let pending_directories = match &change {
+            NamespaceChange::Add { path, .. } | NamespaceChange::Remove { path } => {
+                [Some(parent(path).to_owned()), None]
+            }
+            NamespaceChange::Rename { from, to, .. } => [Some(parent(from).to_owned()), Some(parent(to).to_owned())],
+        };
         self.unsynced.push(UnsyncedChange { sequence, change, pending_directories });
     }
 
@@ -74,12 +79,16 @@ impl Namespace {
     /// Simulates a sync of `directory`. A change becomes durable if this was the last of its directories to be synced.
     /// Earlier changes to the same paths become durable with it.
     pub(super) fn sync(&mut self, directory: &str) {
-        let mut required_paths: SortedSet<Arc<str>> = SortedSet::new();
+        let mut required_paths = Vec::new();
         let mut persisted = Vec::new();
         for (index, unsynced) in self.unsynced.iter_mut().enumerate().rev() {
-            unsynced.pending_directories.remove(directory);
-            if unsynced.pending_directories.is_empty() || unsynced.change.touches(&required_paths) {
-                required_paths.extend(unsynced.change.paths().cloned());
+            for pending in &mut unsynced.pending_directories {
+                if matches!(pending, Some(pending) if pending == directory) {
+                    *pending = None;
+                }
+            }
+            if matches!(unsynced.pending_directories, [None, None]) || unsynced.change.touches(&required_paths) {
+                unsynced.change.add_paths_to(&mut required_paths);
                 persisted.push(index);
             }
         }
@@ -104,7 +113,9 @@ impl Namespace {
         let mut lost: Vec<&NamespaceChange> = Vec::new();
         for unsynced in &self.unsynced {
             let survives = outcomes.survives(unsynced.sequence);
-            let depends_on_lost_change = lost.iter().any(|earlier| earlier.touches(unsynced.change.paths()));
+            let mut paths = Vec::new();
+            unsynced.change.add_paths_to(&mut paths);
+            let depends_on_lost_change = lost.iter().any(|earlier| earlier.touches(&paths));
             if survives && !depends_on_lost_change {
                 surviving.apply(&unsynced.change);
             } else {
@@ -135,18 +146,23 @@ impl Node {
 }
 
 impl NamespaceChange {
-    fn paths(&self) -> impl Iterator<Item = &Arc<str>> {
-        let paths = match self {
-            Self::Add { path, .. } | Self::Remove { path } => [Some(path), None],
-            Self::Rename { from, to, .. } => [Some(from), Some(to)],
-        };
-        paths.into_iter().flatten()
+    fn add_paths_to<'a>(&'a self, paths: &mut Vec<&'a str>) {
+        match self {
+            Self::Add { path, .. } | Self::Remove { path } => paths.push(path),
+            Self::Rename { from, to, .. } => {
+                paths.push(from);
+                paths.push(to);
+            }
+        }
     }
 
     /// Returns whether the change affects one of `names` or a path below one. Paths below count too, so that a
     /// directory that was removed and recreated never has its old entries after a crash.
-    fn touches<'a>(&self, names: impl IntoIterator<Item = &'a Arc<str>>) -> bool {
-        names.into_iter().any(|name| self.paths().any(|path| is_within(path, name)))
+    fn touches(&self, names: &[&str]) -> bool {
+        match self {
+            Self::Add { path, .. } | Self::Remove { path } => is_within_any(path, names),
+            Self::Rename { from, to, .. } => is_within_any(from, names) || is_within_any(to, names),
+        }
     }
 
     fn node(&self) -> Option<Node> {
@@ -227,10 +243,17 @@ impl Tree {
     }
 }
 
-/// Returns whether `path` is `ancestor` or lies below it.
-fn is_within(path: &str, ancestor: &str) -> bool {
-    let Some(rest) = path.strip_prefix(ancestor) else { return false };
-    rest.is_empty() || rest.starts_with('/')
+/// Returns whether `path` is one of `ancestors` or lies below one.
+fn is_within_any(path: &str, ancestors: &[&str]) -> bool {
+    let bytes = path.as_bytes();
+    for &ancestor in ancestors {
+        let end = ancestor.len();
+        let is_end_of_name = end == bytes.len() || (end < bytes.len() && bytes[end] == b'/');
+        if is_end_of_name && path.starts_with(ancestor) {
+            return true;
+        }
+    }
+    false
 }
 
 fn is_root(path: &str) -> bool {

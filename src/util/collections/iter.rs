@@ -5,7 +5,7 @@
 use std::{mem, slice, vec};
 
 /// The place of an entry in a map. `index` may also be the length of the chunk, for the place after its last entry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy)]
 pub(super) struct Position {
     pub(super) chunk: usize,
     pub(super) index: usize,
@@ -13,6 +13,10 @@ pub(super) struct Position {
 
 impl Position {
     pub(super) const START: Self = Self { chunk: 0, index: 0 };
+
+    const fn is_before(self, other: Self) -> bool {
+        self.chunk < other.chunk || (self.chunk == other.chunk && self.index < other.index)
+    }
 }
 
 /// The entries from `start` up to, but not including, `end`.
@@ -33,8 +37,10 @@ impl<'a, K, V> Iterator for Range<'a, K, V> {
     type Item = (&'a K, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
-        while self.start < self.end {
-            if let Some((key, value)) = self.chunks[self.start.chunk].get(self.start.index) {
+        while self.start.is_before(self.end) {
+            let entries = self.chunks[self.start.chunk].as_slice();
+            if self.start.index < entries.len() {
+                let (key, value) = &entries[self.start.index];
                 self.start.index += 1;
                 return Some((key, value));
             }
@@ -46,7 +52,7 @@ impl<'a, K, V> Iterator for Range<'a, K, V> {
 
 impl<K, V> DoubleEndedIterator for Range<'_, K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        while self.start < self.end {
+        while self.start.is_before(self.end) {
             if self.end.index > 0 {
                 self.end.index -= 1;
                 let (key, value) = &self.chunks[self.end.chunk][self.end.index];

@@ -126,11 +126,11 @@ impl<K, V> SortedMap<K, V> {
     }
 
     fn at(&self, position: Position) -> &(K, V) {
-        &self.chunks[position.chunk][position.index]
+        &self.chunks.as_slice()[position.chunk].as_slice()[position.index]
     }
 
     fn value_at(&mut self, position: Position) -> &mut V {
-        &mut self.chunks[position.chunk][position.index].1
+        &mut self.chunks.as_mut_slice()[position.chunk].as_mut_slice()[position.index].1
     }
 
     fn insert_at(&mut self, mut position: Position, entry: (K, V)) -> &mut V {
@@ -266,21 +266,23 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Returns the position of `key`, or as the error, the position at which to insert it.
     ///
-    /// The binary searches are written out, because those of the standard library generate much more code.
+    /// The binary searches are written out, because those of the standard library generate much more code. They
+    /// index slices, because indexing a `Vec` takes several calls in an unoptimized build.
     fn search<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
     where
         K: Borrow<Q>,
     {
-        if self.is_empty() {
+        if self.len == 0 {
             return Err(Position::START);
         }
+        let chunks = self.chunks.as_slice();
 
         // Find the last chunk that starts at or before the key. A key before all others belongs to the first chunk.
         let mut chunk = 0;
-        let mut end = self.chunks.len();
+        let mut end = chunks.len();
         while chunk + 1 < end {
-            let middle = usize::midpoint(chunk, end);
-            let (first_key, _) = &self.chunks[middle][0];
+            let middle = chunk + (end - chunk) / 2;
+            let (first_key, _) = &chunks[middle].as_slice()[0];
             if key.cmp(first_key.borrow()).is_lt() {
                 end = middle;
             } else {
@@ -288,11 +290,11 @@ impl<K: Ord, V> SortedMap<K, V> {
             }
         }
 
-        let entries = &self.chunks[chunk];
+        let entries = chunks[chunk].as_slice();
         let mut index = 0;
         let mut end = entries.len();
         while index < end {
-            let middle = usize::midpoint(index, end);
+            let middle = index + (end - index) / 2;
             match key.cmp(entries[middle].0.borrow()) {
                 Ordering::Less => end = middle,
                 Ordering::Equal => return Ok(Position { chunk, index: middle }),
