@@ -26,7 +26,7 @@ use super::network::Network;
 pub const DIRECTORY: &str = "/log";
 /// The virtual time after which [`TestCluster::run_until`] fails.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
-const MILLISECOND: Duration = Duration::from_millis(1);
+const NEVER: MonotonicTime = MonotonicTime(u64::MAX);
 
 #[must_use]
 pub struct TestClusterBuilder {
@@ -146,7 +146,7 @@ impl TestCluster {
     }
 
     pub fn run_for(&self, duration: Duration) {
-        self.world.run(None, self.now().after(duration), &mut || false);
+        self.world.run_due_nodes(None, self.now().after(duration), &mut || false);
     }
 
     /// Runs until `condition` is true, and panics after two minutes of virtual time.
@@ -418,10 +418,71 @@ impl World {
                 return false;
             }
             let next = self.next_event(blocked_node).into_iter().chain(next_step).fold(deadline, Ord::min);
-            // Whole milliseconds keep the wall clock in step with the monotonic one.
-            self.clock
-                .advance(Duration::from_millis(next.0.saturating_sub(now.0).div_ceil(1_000_000)).max(MILLISECOND));
+            self.advance_to(next);
         }
+    }
+
+    /// Like [`Self::run`], for a `condition` that uses no node. Only a deadline or a frame can then give a node work, so
+    /// each step skips the other nodes.
+    fn run_due_nodes(
+        &self,
+        blocked_node: Option<u32>,
+        deadline: MonotonicTime,
+        condition: &mut dyn FnMut() -> bool,
+    ) -> bool {
+        if self.on_step.get().is_some() {
+            // The callback may use any node.
+            return self.run(blocked_node, deadline, condition);
+        }
+        let mut nodes = Vec::new();
+        for (&id, node) in lock(&self.running).iter() {
+            if !node.is_paused && Some(id) != blocked_node {
+                nodes.push((node.clone(), node.next_tick().unwrap_or(NEVER)));
+            }
+        }
+        self.schedule_arrivals(&mut nodes);
+        loop {
+            let now = self.clock.monotonic();
+            for (node, due) in &mut nodes {
+                if *due <= now {
+                    node.log.tick();
+                    *due = node.next_tick().unwrap_or(NEVER);
+                }
+            }
+            if condition() {
+                return true;
+            }
+            if now >= deadline {
+                return false;
+            }
+            let mut next = self.schedule_arrivals(&mut nodes).min(deadline);
+            if let Some(id) = blocked_node
+                && let Some(arrival) = lock(&self.network).next_arrival(id)
+            {
+                next = next.min(arrival);
+            }
+            self.advance_to(next);
+        }
+    }
+
+    /// Makes each node due no later than its next frame arrives. Returns the time at which the first node is due.
+    fn schedule_arrivals(&self, nodes: &mut [(RunningNode, MonotonicTime)]) -> MonotonicTime {
+        let network = lock(&self.network);
+        let mut first = NEVER;
+        for (node, due) in nodes {
+            if let Some(arrival) = network.next_arrival(node.process.id) {
+                *due = arrival.min(*due);
+            }
+            first = first.min(*due);
+        }
+        first
+    }
+
+    /// Advances the clock to `time`, and by at least a millisecond.
+    fn advance_to(&self, time: MonotonicTime) {
+        // Whole milliseconds keep the wall clock in step with the monotonic one.
+        let millis = time.0.saturating_sub(self.clock.monotonic().0).div_ceil(1_000_000);
+        self.clock.advance(Duration::from_millis(millis.max(1)));
     }
 
     /// Returns the next time at which a frame arrives or a node has work.
@@ -441,6 +502,7 @@ impl World {
     }
 }
 
+#[derive(Clone)]
 struct RunningNode {
     log: Log,
     process: Arc<Process>,
@@ -491,7 +553,7 @@ impl Transport for Process {
         let receive = || lock(&self.world.network).receive(self.id, self.world.clock.monotonic());
         let mut received = receive();
         if received.is_none() && !timeout.is_zero() {
-            self.world.run(Some(self.id), self.world.clock.monotonic().after(timeout), &mut || {
+            self.world.run_due_nodes(Some(self.id), self.world.clock.monotonic().after(timeout), &mut || {
                 self.is_dead() || {
                     received = receive();
                     received.is_some()

@@ -1,6 +1,6 @@
 //! A simulated network with seeded faults, for `TestCluster`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use taffrail::clock::MonotonicTime;
@@ -20,8 +20,12 @@ impl Faults {
     pub const LOSSY: Self = Self { drop_percent: 10, duplicate_percent: 10, max_delay_ms: 10 };
 }
 
-/// The frames in flight to one node: maps (arrival time, sequence number) to (sender, frame).
-type Inbox = BTreeMap<(MonotonicTime, u64), (u32, Frame)>;
+#[derive(Debug)]
+struct InFlight {
+    arrival: MonotonicTime,
+    from: u32,
+    frame: Frame,
+}
 
 #[derive(Debug, Default)]
 pub struct Network {
@@ -33,8 +37,8 @@ pub struct Network {
     /// The links that hold back their frames, as (sender, destination), with the time at which they release them.
     pub clogged: BTreeMap<(u32, u32), MonotonicTime>,
     random_state: u64,
-    sequence: u64,
-    inboxes: BTreeMap<u32, Inbox>,
+    /// The frames in flight to each node, in the order in which they arrive.
+    inboxes: BTreeMap<u32, VecDeque<InFlight>>,
 }
 
 impl Network {
@@ -56,16 +60,16 @@ impl Network {
 
     /// Returns a frame that has arrived at `node`, and its sender.
     pub fn receive(&mut self, node: u32, now: MonotonicTime) -> Option<(u32, Frame)> {
-        let first = self.inboxes.get_mut(&node)?.first_entry()?;
-        let (arrival, _) = *first.key();
-        if arrival > now {
+        let inbox = self.inboxes.get_mut(&node)?;
+        if inbox.front()?.arrival > now {
             return None;
         }
-        Some(first.remove())
+        let first = inbox.pop_front()?;
+        Some((first.from, first.frame))
     }
 
     pub fn next_arrival(&self, node: u32) -> Option<MonotonicTime> {
-        self.inboxes.get(&node)?.first_key_value().map(|((arrival, _), _)| *arrival)
+        Some(self.inboxes.get(&node)?.front()?.arrival)
     }
 
     /// Returns the next number of the `SplitMix64` generator.
@@ -79,7 +83,8 @@ impl Network {
     fn enqueue(&mut self, from: u32, to: u32, frame: Frame, now: MonotonicTime, max_delay_ms: u64) {
         let departure = self.clogged.get(&(from, to)).map_or(now, |until| now.max(*until));
         let arrival = departure.after(Duration::from_millis(1 + self.random() % (max_delay_ms + 1)));
-        self.sequence += 1;
-        self.inboxes.entry(to).or_default().insert((arrival, self.sequence), (from, frame));
+        let inbox = self.inboxes.entry(to).or_default();
+        let index = inbox.partition_point(|other| other.arrival <= arrival);
+        inbox.insert(index, InFlight { arrival, from, frame });
     }
 }

@@ -31,7 +31,7 @@ fn collect_entries(directory: &Path, tree: &mut Tree) {
 
 /// Returns a snapshot of every file in `storage`.
 pub(crate) fn snapshot_storage(storage: &MemoryStorage) -> Tree {
-    let bytes = |path: &PathBuf| storage.contents(path).map(|bytes| bytes.to_vec());
+    let bytes = |path: &PathBuf| storage.contents(path).map(Vec::from);
     storage.paths().into_iter().map(|path| (path.clone(), bytes(&path))).collect()
 }
 
