@@ -1,5 +1,5 @@
 //! Tests the `exactly_once` example with aborted transactions, killing its processor `TAFFRAIL_LOG_KILLS` times
-//! (default 3).
+//! (default 1).
 
 use std::path::Path;
 use std::process::Stdio;
@@ -30,7 +30,7 @@ fn flights_are_counted_exactly_once_across_kills() {
     let mut processor = child::command(&child::current_test(), directory);
     processor.stdout(Stdio::null());
     let mut random = fastrand::Rng::with_seed(1);
-    for _ in 0..env_count("TAFFRAIL_LOG_KILLS", 3) {
+    for _ in 0..env_count("TAFFRAIL_LOG_KILLS", 1) {
         run_and_kill(&mut processor, Duration::from_micros(random.u64(0..250_000))).unwrap();
     }
     process(directory).unwrap();

@@ -20,6 +20,7 @@ use crate::support::clients::ClientFixture;
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{append_numbers, numbers, read_values};
+use crate::support::sample;
 
 /// Returns a log whose topic `t` has three sealed segments of ten records, and an empty active segment.
 fn writer(config: TopicConfig) -> ClientFixture {
@@ -119,7 +120,7 @@ fn retention_truncation_and_topic_deletion_are_reported() {
 fn every_intermediate_state_of_a_compaction_is_readable() {
     let original = writer(compacted());
     original.log.close().unwrap();
-    for step in 0.. {
+    for step in sample(0..) {
         let writer = ClientFixture::standalone(original.storage.snapshot());
         writer.storage.kill_at(writer.storage.operation_count() + step);
         let is_complete = writer.log.compact(("t", 0)).is_ok();

@@ -12,6 +12,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::{Compression, IsolationLevel, ParseError};
 use taffrail::{Acks, Error, Log, Result, Timestamp, TopicConfig};
 
+use crate::support::sample;
 use crate::support::settings::{pairs_of_changes, sorted_text};
 
 /// The public properties in Kafka 4.4.0's `LogConfig`, with their defaults.
@@ -267,7 +268,7 @@ fn enums_use_kafka_spellings() {
 fn every_pair_of_settings_is_read_back() {
     let log = memory_log();
     log.create_topic("t", TopicConfig::new()).unwrap();
-    for pair in pairs_of_changes() {
+    for pair in sample(pairs_of_changes()) {
         log.set_topic_config("t", TopicConfig::new()).unwrap();
         for (key, value) in pair {
             let config = log.describe_topic("t").unwrap().config;

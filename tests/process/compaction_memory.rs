@@ -14,12 +14,12 @@ use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, Record, Timesta
 
 use crate::heap;
 use crate::support::child::isolated;
-use crate::support::env_count;
+use crate::support::{env_count, scaled};
 
 #[test]
 fn offset_map_fits_in_dedupe_buffer() {
     isolated(|| {
-        let count = env_count("TAFFRAIL_COMPACTION_KEYS", 200_000);
+        let count = env_count("TAFFRAIL_COMPACTION_KEYS", scaled(200_000));
         let directory = tempfile::tempdir().unwrap();
         // 28 bytes per key is 280 MB for ten million keys, which leaves 20 MB for other allocations.
         let buffer_size = usize::try_from(count * 28).unwrap();

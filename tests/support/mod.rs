@@ -22,6 +22,7 @@ pub(crate) mod sha256;
 pub(crate) mod trees;
 pub(crate) mod wal;
 
+use std::iter::StepBy;
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -72,6 +73,11 @@ pub(crate) fn seeds() -> Range<u64> {
 /// or 1 to try all of them.
 pub(crate) fn fault_stride() -> usize {
     usize::try_from(env_count("TAFFRAIL_FAULT_STRIDE", 1)).unwrap()
+}
+
+/// Returns the cases that a slow test tries: the first, and then one in every [`fault_stride`]. `.ci/run` tries all.
+pub(crate) fn sample<I: IntoIterator>(cases: I) -> StepBy<I::IntoIter> {
+    cases.into_iter().step_by(fault_stride())
 }
 
 /// Divides the number of repetitions or the size of a slow test by [`fault_stride`], rounding up.

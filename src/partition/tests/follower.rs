@@ -134,7 +134,7 @@ fn truncating_batch_that_spans_log_start_keeps_log_start_offset() {
 fn full_truncation_leaves_prefix_or_new_log_after_crash() {
     let config = || PartitionConfig::new().durability(Durability::Sync);
     for start in [1, 50] {
-        for step in 0.. {
+        for step in (0..).step_by(crate::util::fault_stride()) {
             let storage = MemoryStorage::new(1);
             let partition = open_replica(&storage, config());
             for (base, sequence) in (0..5).zip(0..) {

@@ -56,7 +56,7 @@ fn delivery_fails_if_partition_is_closed() {
 /// A send that races with the close is either rejected or completed.
 #[test]
 fn concurrent_close_completes_all_deliveries() {
-    for round in 0..200 {
+    for round in (0..200).step_by(crate::util::fault_stride()) {
         let fixture = Fixture::unsynced(2);
         let producer = fixture.lingering_producer();
         std::thread::scope(|scope| {
@@ -105,7 +105,7 @@ fn close_waits_for_in_flight_append() {
 /// Closing a partition syncs its records, so a concurrent waiter must see success.
 #[test]
 fn wait_succeeds_during_partition_close() {
-    for round in 0..400 {
+    for round in (0..400).step_by(crate::util::fault_stride()) {
         let fixture = Fixture::new(1, &PartitionConfig::new());
         let producer = fixture.lingering_producer();
         let send = |value| producer.send("orders", Record::new(value)).unwrap();

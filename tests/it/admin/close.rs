@@ -9,6 +9,8 @@ use taffrail::clock::ManualClock;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{Error, Log, Timestamp, TopicConfig};
 
+use crate::support::sample;
+
 fn open(storage: &MemoryStorage, clock: &Arc<ManualClock>, use_background_threads: bool) -> Log {
     let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(clock) as Arc<_>);
     builder.background_threads(use_background_threads).seed(1).open().unwrap()
@@ -40,7 +42,7 @@ fn tick_after_close_does_no_io() {
 /// Guards against creating a topic after `close` returns, when another log may already have opened the directory.
 #[test]
 fn close_waits_for_in_flight_admin_calls() {
-    for round in 0..60_u64 {
+    for round in sample(0..60_u64) {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, /* use_background_threads */ round % 2 == 0);
@@ -75,7 +77,7 @@ fn close_waits_for_in_flight_admin_calls() {
 /// complete.
 #[test]
 fn concurrent_closes_all_wait_for_shutdown() {
-    for round in 0..40 {
+    for round in sample(0..40) {
         let storage = MemoryStorage::new(round);
         let clock = Arc::new(ManualClock::at(Timestamp(0)));
         let log = open(&storage, &clock, /* use_background_threads */ true);

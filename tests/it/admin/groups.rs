@@ -10,6 +10,7 @@ use taffrail::error::GroupError;
 use taffrail::{Error, Offset, Record, Timestamp, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::scaled;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -191,8 +192,10 @@ fn offsets_are_removed_on_expiry_and_topic_deletion(mode: Mode) {
     let mut consumer = fixture.log.consumer("live").subscribe(["orders"]).open().unwrap();
     fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
-    for _ in 0..7 * 24 {
-        fixture.advance(Duration::from_secs(3600));
+    let week = Duration::from_secs(7 * 24 * 3600);
+    let steps: u32 = scaled(7 * 24);
+    for _ in 0..steps {
+        fixture.advance(week / steps);
         consumer.try_poll().unwrap();
     }
     for _ in 0..30 {

@@ -14,7 +14,7 @@ use taffrail::types::TopicId;
 use taffrail::{Acks, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
-use crate::support::fault_stride;
+use crate::support::{fault_stride, sample};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -129,7 +129,7 @@ fn deletion_by_crashed_process_is_made_durable() {
     let clock = Arc::new(ManualClock::at(Timestamp(0)));
     let config = || TopicConfig::new().partitions(2);
     for crash_point in (0..120).step_by(fault_stride()) {
-        for seed in 0..8 {
+        for seed in sample(0..8) {
             let storage = MemoryStorage::new(1);
             let log = open(&storage, &clock);
             log.create_topic("orders", config()).unwrap();
@@ -232,7 +232,7 @@ fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_crash() {
 /// Like the previous test, but with an I/O error and a retry instead of a crash.
 #[test]
 fn recreated_topic_inherits_no_offsets_after_failed_deletion_and_io_error() {
-    for fault in [Fault::SyncFailure, Fault::NoSpace, Fault::Io] {
+    for fault in sample([Fault::SyncFailure, Fault::NoSpace, Fault::Io]) {
         let mut failed = 0;
         for fault_point in (0..).step_by(fault_stride()) {
             let (storage, clock, log, id) = setup_failed_deletion();

@@ -19,7 +19,7 @@ use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
-use crate::support::fault_stride;
+use crate::support::{fault_stride, sample};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -106,7 +106,7 @@ fn voter_must_be_formatted_exactly_once() {
 
 #[test]
 fn interrupted_format_can_be_repeated() {
-    for step in 0.. {
+    for step in sample(0..) {
         let storage = MemoryStorage::new(step);
         storage.crash_at(step);
         if builder(&storage).format(NodeId(0), &config()).is_ok() {

@@ -13,6 +13,7 @@ use taffrail::{Offset, Producer, Record, Result, TopicConfig};
 
 use crate::support::broken_disk::BrokenDisk;
 use crate::support::cluster::{TestCluster, TestClusterBuilder, active_nodes};
+use crate::support::sample;
 
 const TOPIC: &str = "t";
 const OFFSETS: &str = "__consumer_offsets";
@@ -150,7 +151,7 @@ fn leader_with_a_full_disk_is_replaced() {
 
 #[test]
 fn follower_with_a_broken_disk_leaves_the_isr_at_once() {
-    for disk in BrokenDisk::ALL {
+    for disk in sample(BrokenDisk::ALL) {
         assert_replica_is_replaced(disk, |fixture| fixture.cluster.followers(TOPIC, 0)[0]);
     }
 }
@@ -172,7 +173,7 @@ fn leader_that_cannot_roll_is_replaced_without_affecting_its_other_partitions() 
 
 #[test]
 fn replica_at_its_quota_is_replaced_until_retention_frees_space() {
-    for limited in 1..=3 {
+    for limited in sample(1..=3) {
         let builder = builder().customize(move |id, builder| {
             if id == limited { builder.disk_quota(DiskQuota::new(1 << 20, QuotaPolicy::RejectWrites)) } else { builder }
         });
@@ -204,9 +205,9 @@ fn leadership_reaches_the_only_replica_with_room() {
 
 #[test]
 fn leadership_settles_and_reads_and_retention_work_when_every_replica_is_full() {
-    for min_isr in 1..=3 {
+    for min_isr in sample(1..=3) {
         // Without a reserve, a new leader cannot even store its leader epoch.
-        for reserve in [0, 256 << 10] {
+        for reserve in sample([0, 256 << 10]) {
             let builder = builder().customize(move |_, builder| builder.disk_reserve_bytes(reserve));
             let config = topic().min_insync_replicas(min_isr);
             let mut fixture = Fixture::with(builder, config.clone());
@@ -336,7 +337,7 @@ fn new_topic_works_although_one_node_cannot_create_replicas() {
 #[test]
 fn transactions_and_offset_commits_continue_when_a_coordinator_cannot_write() {
     for internal_topic in [OFFSETS, TRANSACTIONS] {
-        for fault in [Fault::PermissionDenied, Fault::Io, Fault::NoSpace] {
+        for fault in sample([Fault::PermissionDenied, Fault::Io, Fault::NoSpace]) {
             let cluster = builder().start();
             cluster.create_topic(TOPIC, topic());
             let log = cluster.log(0);

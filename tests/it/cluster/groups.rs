@@ -20,7 +20,7 @@ use taffrail::types::NodeId;
 use taffrail::{Consumer, Error, ErrorKind, Log, Offset, Result, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster, TestClusterBuilder};
-use crate::support::wal;
+use crate::support::{sample, wal};
 
 const TOPIC: &str = "orders";
 const GROUP: &str = "billing";
@@ -283,7 +283,7 @@ fn revocation_waits_for_the_automatic_commit_without_blocking() {
 
 #[test]
 fn commits_apply_in_order_across_retries_and_failover() {
-    for seed in 0..4 {
+    for seed in sample(0..4) {
         let (cluster, [coordinator, ..]) = start_with(TestCluster::builder(3).seed(seed));
         cluster.set_faults(Faults::LOSSY);
         let mut consumer = if seed % 2 == 0 { manual_consumer(&cluster, 0) } else { join(subscriber(&cluster, 0)) };
@@ -321,7 +321,7 @@ fn commits_queued_behind_an_in_flight_commit_are_merged() {
 
 #[test]
 fn group_rebalances_over_a_lossy_network() {
-    for seed in 0..4 {
+    for seed in sample(0..4) {
         // Member ids must differ even though the nodes have the same seed.
         let (cluster, _) = start_with(TestCluster::builder(3).seed(seed).customize(|_, builder| builder.seed(1)));
         cluster.set_faults(Faults::LOSSY);

@@ -9,6 +9,7 @@ use taffrail::types::NodeId;
 use taffrail::{Error, TopicConfig};
 
 use crate::support::cluster::{Faults, TestCluster, active_nodes};
+use crate::support::sample;
 
 #[test]
 fn malformed_frames_are_counted_and_change_nothing() {
@@ -50,7 +51,7 @@ fn admin_calls_run_once_and_deterministically_on_a_lossy_network() {
         assert!(log.list_topics().is_empty());
         (cluster.now(), [0, 1, 2].map(|id| cluster.storage(id).operation_count()))
     };
-    for seed in 0..3 {
+    for seed in sample(0..3) {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
 }

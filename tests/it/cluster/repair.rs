@@ -12,7 +12,7 @@ use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Record, Time
 
 use crate::support::cluster::TestCluster;
 use crate::support::damage::{Damage, files_in};
-use crate::support::{fault_stride, wal};
+use crate::support::{fault_stride, sample, scaled, wal};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The number of records in `t-0`. Each is in its own batch, and they fill three segments with four batches each.
@@ -103,7 +103,7 @@ fn missing_data_is_detected_at_open_and_restored_without_a_read() {
     for policy in [CleanupPolicy::Delete, CleanupPolicy::Compact] {
         let (cluster, [node, ..]) = start(topic().cleanup_policy(policy));
         for damage in [Damage::Delete, Damage::Empty, Damage::Halve] {
-            for base in [0, 4, 8] {
+            for base in sample([0, 4, 8]) {
                 cluster.stop(node);
                 damage.apply(&cluster.storage(node), segment_path(base));
                 cluster.restart(node);
@@ -140,7 +140,7 @@ fn missing_first_segment_is_detected_without_the_segment_list_file() {
 
 #[test]
 fn missing_first_segment_is_detected_after_a_power_loss() {
-    for index in 0..3 {
+    for index in sample(0..3) {
         let (cluster, nodes) = start(topic().durability(Durability::Sync));
         cluster.power_loss(nodes[index]);
         Damage::Delete.apply(&cluster.storage(nodes[index]), segment_path(0));
@@ -151,7 +151,7 @@ fn missing_first_segment_is_detected_after_a_power_loss() {
 
 #[test]
 fn loss_on_the_only_eligible_leader_does_not_spread() {
-    for lost in [segment_path(0), segment_path(4), segment_path(8), "/log/t-0".to_owned()] {
+    for lost in sample([segment_path(0), segment_path(4), segment_path(8), "/log/t-0".to_owned()]) {
         let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
         for node in [second, third, leader] {
             cluster.stop(node);
@@ -199,7 +199,7 @@ fn replicas_that_are_all_corrupt_repair_each_other() {
 #[test]
 fn corrupt_last_batch_after_a_kill_is_not_mistaken_for_a_torn_write() {
     // These byte positions are in a batch's base offset, length and value.
-    for position in [7, 10, 69] {
+    for position in sample([7, 10, 69]) {
         let (cluster, [leader, second, third]) = start(topic());
         for node in [second, third] {
             cluster.stop(node);
@@ -510,7 +510,7 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
             Some("metadata" | "properties") => 10,
             Some(_) => 23,
         };
-        for position in (0..size).step_by(step).take(6) {
+        for position in (0..size).step_by(step).take(scaled(6)) {
             if cluster.storage(leader).contents(&path).is_some() {
                 Damage::Flip(position).apply(&cluster.storage(leader), &path);
             }
@@ -529,7 +529,7 @@ fn flipped_bit_outside_the_log_files_loses_nothing_even_without_another_replica(
 /// On a full disk, only `segments.taffrail` records that the first segments were deleted on purpose.
 #[test]
 fn segments_deleted_on_full_disk_are_not_reported_as_lost_after_power_loss() {
-    for seed in 0..12 {
+    for seed in sample(0..12) {
         let cluster = TestCluster::builder(1).seed(seed).start();
         cluster.create_topic("t", topic().replication_factor(1));
         let producer = cluster.log(0).producer().open().unwrap();

@@ -15,8 +15,8 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Offset, Record, TopicConfig};
 
 use crate::support::cluster::{TestCluster, active_nodes};
-use crate::support::fault_stride;
 use crate::support::trees::copy_over;
+use crate::support::{fault_stride, sample};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than the session timeout.
@@ -109,7 +109,7 @@ fn volume_that_loses_unsynced_writes_without_a_reboot_erases_nothing() {
 
 #[test]
 fn directory_restored_from_an_old_copy_erases_nothing() {
-    for durability in [Durability::Auto, Durability::Sync] {
+    for durability in sample([Durability::Auto, Durability::Sync]) {
         let cluster = start(TopicConfig::new().durability(durability));
         send(&cluster, 0..100);
         let copy = copy_directory(&cluster, 3);
@@ -123,7 +123,7 @@ fn directory_restored_from_an_old_copy_erases_nothing() {
 
 #[test]
 fn snapshot_of_a_running_node_erases_nothing_in_any_start_order() {
-    for damaged in 1..=3 {
+    for damaged in sample(1..=3) {
         let orders = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
         for order in orders.into_iter().step_by(fault_stride()) {
             let cluster = start(TopicConfig::new().durability(Durability::Sync));
@@ -159,9 +159,9 @@ fn snapshot_that_is_copied_over_a_cleanly_stopped_node_erases_nothing() {
 
 #[test]
 fn snapshot_that_is_copied_over_newer_segments_leaves_no_gap() {
-    for policy in [CleanupPolicy::Compact, CleanupPolicy::Delete] {
-        for directory in ["/log", "/log/t-0"] {
-            for stopped in [&[1][..], &[1, 2, 3]] {
+    for policy in sample([CleanupPolicy::Compact, CleanupPolicy::Delete]) {
+        for directory in sample(["/log", "/log/t-0"]) {
+            for stopped in sample([&[1][..], &[1, 2, 3]]) {
                 let cluster = start(TopicConfig::new().cleanup_policy(policy).segment_bytes(1_000));
                 send(&cluster, 0..20);
                 cluster.run_for(OUTAGE);

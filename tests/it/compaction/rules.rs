@@ -23,6 +23,7 @@ use taffrail::types::{Compression, IsolationLevel};
 use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Timestamp};
 
 use crate::support::compacted::*;
+use crate::support::sample;
 
 const HUNDRED_MS: Duration = Duration::from_millis(100);
 /// The size of one slot in the cleaner's offset map. The cleaner always leaves some slots empty.
@@ -532,7 +533,7 @@ fn truncation_deletion_reopen_and_close_interrupt_compaction() {
     let leftovers = |storage: &MemoryStorage| {
         storage.paths().iter().filter(|p| p.extension().is_some_and(|e| e == "cleaned" || e == "swap")).count()
     };
-    for steps in 0..40 {
+    for steps in sample(0..40) {
         let (partition, ..) = prepare();
         (0..steps).take_while(|_| step(&partition)).count();
         let in_progress = batch_layout(&partition).len() == 40;

@@ -111,7 +111,8 @@ fn cleaner_respects_io_rate_limit() {
         let bytes = partition.stats().bytes;
         fixture.clock.advance(Duration::from_secs(20));
         let mut millis = 0;
-        while record_count(&partition) > 1000 {
+        // Counting the records is slow, so wait for the size to change first.
+        while partition.stats().bytes == bytes || record_count(&partition) > 1000 {
             log.tick();
             fixture.clock.advance(Duration::from_millis(50));
             millis += 50;

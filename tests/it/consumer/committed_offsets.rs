@@ -19,6 +19,7 @@ use taffrail::{Consumer, Error, Log, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::committed_offset;
+use crate::support::sample;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -71,7 +72,7 @@ fn commit_is_durable_on_return() {
     let mut consumer = fixture.member("orders").open().unwrap();
     fixture.join_and_drain(&mut consumer);
     consumer.commit().unwrap();
-    for seed in 0..20 {
+    for seed in sample(0..20) {
         let recovered = ClientFixture::standalone(fixture.storage.crash(seed));
         let consumer = recovered.member("orders").open().unwrap();
         assert_eq!(committed_offset(&consumer, "orders", 0), Some(2), "{seed}");

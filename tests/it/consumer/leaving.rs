@@ -11,6 +11,7 @@ use taffrail::{Consumer, Error};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
 use crate::support::consumers::{RecordingListener, assigned_names, committed_offset};
+use crate::support::sample;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -77,7 +78,7 @@ fn transaction_cannot_commit_records_read_before_unsubscribing(mode: Mode) {
 fn removing_a_static_member_releases_its_partitions(mode: Mode) {
     let stops: [fn(Consumer); 2] =
         [|consumer| consumer.close().unwrap(), |mut consumer| consumer.unsubscribe().unwrap()];
-    for stop in stops {
+    for stop in sample(stops) {
         let fixture = ClientFixture::with_topic(mode, "t", 2);
         let mut stopped = fixture.member("t").instance_id("a").open().unwrap();
         let mut remaining = fixture.member("t").instance_id("b").open().unwrap();

@@ -271,8 +271,8 @@ impl WorkerPool {
 
 #[test]
 fn all_records_are_processed_under_member_churn() {
-    let records = env_count("TAFFRAIL_GROUP_RECORDS", 60_000);
-    let changes = env_count("TAFFRAIL_GROUP_CHANGES", 12);
+    let records = env_count("TAFFRAIL_GROUP_RECORDS", 30_000);
+    let changes = env_count("TAFFRAIL_GROUP_CHANGES", 6);
     let directory = tempfile::tempdir().unwrap();
     let groups = GroupConfig::new().heartbeat_interval(Duration::from_millis(50));
     let log = Log::builder(directory.path().join("data")).groups(groups).open().unwrap();

@@ -11,7 +11,7 @@ use taffrail::{Log, Offset, ReadOptions, Record, TopicConfig};
 
 use super::disk::{Disk, MIB, commit, send, send_until_full};
 use crate::support::cluster::TestCluster;
-use crate::support::wait_until;
+use crate::support::{sample, wait_until};
 
 const POLICIES: [QuotaPolicy; 2] = [QuotaPolicy::RejectWrites, QuotaPolicy::DeleteOldest];
 /// A quota that about 100 transaction markers fill.
@@ -69,7 +69,7 @@ fn state_values(log: &Log) -> Vec<Option<String>> {
 
 #[test]
 fn commit_per_record_does_not_fill_the_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, MIB, policy);
         log.create_topic("wide", TopicConfig::new().partitions(40)).unwrap();
@@ -88,7 +88,7 @@ fn commit_per_record_does_not_fill_the_quota() {
 fn ten_compacted_topics_of_one_key_do_not_fill_the_quota() {
     let value = "x".repeat(10_000);
     let topics: Vec<_> = (0..10).map(|index| format!("state{index}")).collect();
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(64);
         let log = open(&disk, 16 * MIB, policy);
         for topic in &topics {
@@ -120,7 +120,7 @@ fn log_that_is_opened_above_its_quota_compacts_and_continues() {
 
 #[test]
 fn transaction_state_does_not_fill_the_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, 100_000, policy);
         let mut producer = log.transactional_producer("i".repeat(200)).open().unwrap();
@@ -135,7 +135,7 @@ fn transaction_state_does_not_fill_the_quota() {
 
 #[test]
 fn markers_of_committed_and_aborted_transactions_do_not_fill_the_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, SMALL_QUOTA, policy);
         log.create_topic("state", compacted()).unwrap();
@@ -159,7 +159,7 @@ fn markers_of_committed_and_aborted_transactions_do_not_fill_the_quota() {
 
 #[test]
 fn transactional_offset_commits_do_not_fill_the_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, SMALL_QUOTA, policy);
         let writer = log.producer().linger(DAY).delivery_timeout(2 * DAY).open().unwrap();
@@ -208,7 +208,7 @@ fn markers_that_were_compacted_before_a_restart_do_not_fill_the_quota() {
 
 #[test]
 fn tombstones_of_deleted_groups_do_not_fill_the_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(32);
         let log = open(&disk, SMALL_QUOTA, policy);
         let groups: Vec<_> = (0..30).map(|index| format!("{index:0200}")).collect();
@@ -353,7 +353,7 @@ fn commits_do_not_use_up_the_reserve_of_a_full_disk() {
 
 #[test]
 fn every_node_of_a_cluster_compacts_to_stay_within_its_quota() {
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let quota = DiskQuota::new(MIB / 2, policy);
         let cluster = TestCluster::builder(3).customize(move |_, builder| builder.disk_quota(quota)).start();
         cluster.create_topic("user", TopicConfig::new().replication_factor(3));
@@ -374,7 +374,7 @@ fn every_node_of_a_cluster_compacts_to_stay_within_its_quota() {
 #[test]
 fn concurrent_writers_never_reach_the_quota_with_background_threads() {
     let value = "x".repeat(10_000);
-    for policy in POLICIES {
+    for policy in sample(POLICIES) {
         let disk = Disk::in_memory(256);
         let builder = Log::builder(disk.path("log")).storage(Arc::clone(&disk.storage));
         let log = builder.disk_quota(DiskQuota::new(MIB, policy)).open().unwrap();

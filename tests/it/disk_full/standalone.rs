@@ -16,7 +16,7 @@ use taffrail::{Log, Offset, Partition, PartitionConfig, ReadOptions, Record, Top
 
 use super::disk::{Disk, MIB, RECORD_BYTES, commit, send, send_until_full};
 use crate::support::consumers::committed_offset;
-use crate::support::{scaled, wal};
+use crate::support::{sample, scaled, wal};
 
 /// Runs each function on a simulated and on a mounted disk of 32 MiB.
 macro_rules! on_both_disks {
@@ -291,7 +291,7 @@ fn writes_resume_when_another_program_frees_space() {
 
 #[test]
 fn log_opens_on_a_full_disk_after_a_crash() {
-    for (seed, reserve_bytes) in (0..8).zip([0, MIB].into_iter().cycle()) {
+    for (seed, reserve_bytes) in sample((0..8).zip([0, MIB].into_iter().cycle())) {
         let open = |storage: &MemoryStorage| -> Log {
             Disk::from_storage(storage.clone()).builder().disk_reserve_bytes(reserve_bytes).open().unwrap()
         };

@@ -296,7 +296,13 @@ fn pipeline_is_consistent_wherever_it_stopped() {
 
     let mut counts = Vec::new();
     let mut has_aborted = false;
-    for state in states.lock().unwrap().iter() {
+    let states = states.lock().unwrap();
+    for (index, state) in states.iter().enumerate() {
+        // Even a short run needs a state with an open transaction, and the last state.
+        let remaining = states.len() - 1 - index;
+        if has_aborted && !remaining.is_multiple_of(fault_stride()) {
+            continue;
+        }
         let recovered = check_restored(&builder(&state.snapshot(), DIRECTORY).open().unwrap());
         let report = export(state);
         has_aborted |= !report.aborted_partitions.is_empty();

@@ -18,6 +18,7 @@ use taffrail::{
 };
 
 use crate::support::clients::{ClientFixture, Mode};
+use crate::support::sample;
 use crate::support::trees::{Tree, snapshot_directory, snapshot_storage};
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/kafka-broker/broker.tar.gz");
@@ -392,7 +393,7 @@ fn interrupted_import_is_recognized_and_can_be_repeated() {
     let counted = original.snapshot();
     import(&counted).unwrap();
     let operations = counted.operation_count();
-    for crash_point in (1..4).map(|quarter| operations * quarter / 4).chain(operations - 3..operations) {
+    for crash_point in sample((1..4).map(|quarter| operations * quarter / 4).chain(operations - 3..operations)) {
         let crashed = original.snapshot();
         crashed.crash_at(crash_point);
         assert!(import(&crashed).is_err());

@@ -21,7 +21,7 @@ use taffrail::{
 
 use crate::support::kafka::{check_content, check_epochs, check_timestamps, copy_fixture};
 use crate::support::trees::{snapshot_directory, snapshot_storage};
-use crate::support::{fault_stride, seeds};
+use crate::support::{fault_stride, sample, seeds};
 
 const CLUSTER: &str = "ASNFZ4mrze_-3LqYdlQyEA";
 const OTHER_CLUSTER: &str = "AAECAwQFBgcICQoLDA0ODw";
@@ -302,7 +302,7 @@ fn check_import_at_every_crash_point(created_by_log: bool, closed_cleanly: bool)
 #[test]
 fn closed_unmanaged_partition_is_imported() {
     let closed_cleanly = true;
-    for created_by_log in [true, false] {
+    for created_by_log in sample([true, false]) {
         check_import_at_every_crash_point(created_by_log, closed_cleanly);
     }
 }
@@ -310,7 +310,7 @@ fn closed_unmanaged_partition_is_imported() {
 #[test]
 fn crashed_unmanaged_partition_is_imported() {
     let closed_cleanly = false;
-    for created_by_log in [true, false] {
+    for created_by_log in sample([true, false]) {
         check_import_at_every_crash_point(created_by_log, closed_cleanly);
     }
 }

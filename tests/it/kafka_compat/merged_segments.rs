@@ -13,7 +13,7 @@ use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, ReadOptions, Record, Timestamp, TopicConfig};
 
 use crate::support::damage::files_in;
-use crate::support::wal;
+use crate::support::{sample, wal};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
     let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
@@ -156,7 +156,7 @@ fn replacement_survives_a_power_loss_at_every_operation() {
         (20, batches(21..23)),
         (30, batches(31..35)),
     ]);
-    for operation in 0.. {
+    for operation in sample(0..) {
         let storage = original.snapshot();
         storage.crash_at(operation);
         let has_opened = builder(&storage, "data").open().is_ok_and(|log| log.partition(("t", 0)).is_ok());

@@ -29,7 +29,7 @@ use crate::support::pipeline::{read_values, values_below};
 use crate::support::wal::{
     DIRECTORY, append_as_follower, config, far_future, leader_batch, open, read_all, read_from, try_open,
 };
-use crate::support::{env_count, fault_stride};
+use crate::support::{env_count, fault_stride, sample};
 
 fn batch(offsets: Range<u64>) -> BatchBuilder {
     push_records(BatchBuilder::new(), offsets)
@@ -323,7 +323,7 @@ fn truncation_after_a_gap_survives_a_crash_at_every_operation() {
 #[test]
 fn repair_after_an_interrupted_truncation_reports_no_lost_records() {
     let original = filled_storage(config());
-    for step in 0.. {
+    for step in sample(0..) {
         let storage = original.snapshot();
         let partition = open(&storage, config());
         storage.kill_at(storage.operation_count() + step);

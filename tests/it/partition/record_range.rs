@@ -9,6 +9,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result};
 
 use crate::support::compacted::{append_marker, put_from_producer};
+use crate::support::scaled;
 use crate::support::wal::{DIRECTORY, append, append_as_follower, append_unsynced, config, leader_batch, open};
 
 fn offsets(records: impl Iterator<Item = Result<OwnedRecord>>) -> Vec<u64> {
@@ -185,10 +186,10 @@ fn range_skips_an_aborted_transaction_between_other_records() {
     assert_eq!(offsets(partition.range(Offset(28)..).rev()), [34, 33, 31, 29, 28]);
 }
 
-/// Runs `check` repeatedly while another thread calls `change` with each round number from 1 to 1,999.
+/// Runs `check` repeatedly while another thread calls `change` with consecutive round numbers, from 1.
 fn check_during_changes(change: impl Fn(u64) + Send, check: impl Fn()) {
     std::thread::scope(|scope| {
-        let writer = scope.spawn(move || (1..2000).for_each(change));
+        let writer = scope.spawn(move || (1..scaled(2000)).for_each(change));
         while !writer.is_finished() {
             check();
         }

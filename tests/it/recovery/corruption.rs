@@ -17,6 +17,7 @@ use taffrail::{Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions
 
 use crate::support::damage::reboot;
 use crate::support::oracle::{Oracle, read_content};
+use crate::support::sample;
 
 const DIRECTORY: &str = "data/wal-0";
 
@@ -188,7 +189,7 @@ fn torn_tail_is_truncated() {
     let (path, batches) = segments.last().unwrap();
     let (position, header) = *batches.last().unwrap();
     let bytes = storage.contents(path).unwrap();
-    for len in 0..header.size() {
+    for len in sample(0..header.size()) {
         for filler in [None, Some(0), Some(0xff)] {
             let torn = storage.snapshot();
             let keep = usize::try_from(position + len).unwrap();

@@ -15,7 +15,7 @@ use taffrail::{BatchBuilder, Log, LogBuilder, Offset, Partition, ReadOptions, Re
 
 use crate::support::compacted::append_marker;
 use crate::support::damage::files_in;
-use crate::support::wal;
+use crate::support::{sample, wal};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 const TOPICS: [&str; 2] = ["orders", "state"];
@@ -111,7 +111,7 @@ fn check_each_file(intact: &MemoryStorage, directory: &str) {
     let expected = open_contents(&intact.snapshot(), directory).unwrap();
     let expected_read_only = read_only_contents(intact, directory).unwrap();
     let mut failures = Vec::new();
-    for path in files_in(intact, directory) {
+    for path in sample(files_in(intact, directory)) {
         let storage = intact.snapshot();
         storage.remove(&path).unwrap();
         let name = path.display();

@@ -280,7 +280,7 @@ fn damaged_segment_list_and_checkpoints_are_not_reported_as_data_loss() {
             if name.ends_with("segments.taffrail") || name.ends_with("-checkpoint") && !name.contains("metadata") {
                 for damage in [Damage::Delete, Damage::Empty, Damage::Halve]
                     .into_iter()
-                    .chain((0..40).step_by(2).map(Damage::Flip))
+                    .chain((0..40).step_by(2 * fault_stride()).map(Damage::Flip))
                 {
                     let storage = original.snapshot();
                     damage.apply(&storage, &path);

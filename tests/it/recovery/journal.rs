@@ -27,7 +27,7 @@ use taffrail::{
 
 use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::{env_count, fault_stride};
+use crate::support::{env_count, fault_stride, sample};
 
 const PARTITIONS: u32 = 4;
 /// The first of the journal's two files.
@@ -612,7 +612,7 @@ fn assert_all_partitions_offline(storage: &MemoryStorage, context: &str) {
 fn deleted_journal_is_reported_after_an_interrupted_recovery() {
     let (storage, _) = only_in_journal();
     remove_durably(&storage, &["segments.taffrail", FIRST_FILE]);
-    for number in 0.. {
+    for number in sample(0..) {
         let attempt = storage.snapshot();
         attempt.kill_at(number);
         let result = builder(&attempt).open();
@@ -689,7 +689,7 @@ fn token_that_a_killed_process_removed_does_not_outlive_the_journal() {
     storage.fail_when(|operation| (operation.path == Path::new("data/t-0")).then_some(Fault::Io));
     log.close().unwrap_err();
     let killed = storage.kill();
-    for number in 0.. {
+    for number in sample(0..) {
         let attempt = killed.snapshot();
         attempt.crash_at(number);
         let result = builder(&attempt).open();

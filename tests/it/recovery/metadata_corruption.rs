@@ -12,6 +12,8 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
 use taffrail::{Error, ErrorKind, Log, Result, TopicConfig};
 
+use crate::support::{fault_stride, sample, scaled};
+
 const METADATA_DIR: &str = "data/__taffrail_metadata-0";
 
 fn open(storage: &MemoryStorage) -> Result<Log> {
@@ -85,12 +87,12 @@ fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     assert!(has_location, "byte {position} of {path}: {error}");
 }
 
-/// Corrupts every `step`th byte of `path` in turn. Returns how many opens succeeded and how many were rejected.
+/// Corrupts a sample of every `step`th byte of `path`. Returns how many opens succeeded and how many were rejected.
 fn corrupt_each_byte(storage: &MemoryStorage, path: &str, step: usize, expected: &Topics) -> (u64, u64) {
     let end = storage.contents(path).unwrap().len() as u64;
     let mut opened = 0;
     let mut rejected = 0;
-    for position in (0..end).step_by(step) {
+    for position in sample((0..end).step_by(step)) {
         let (corrupted, result) = open_corrupted(storage, path, position);
         match result {
             Ok(topics) => {
@@ -142,7 +144,7 @@ fn snapshot_corruption_loses_no_topic() {
     log.close().unwrap();
     let path = format!("{METADATA_DIR}/catalogue.taffrail");
     let (opened, rejected) = corrupt_each_byte(&storage, &path, 1, &expected);
-    assert!(opened == 0 && rejected > 100);
+    assert!(opened == 0 && rejected > scaled::<u64>(100));
     let (opened, rejected) = corrupt_each_byte(&storage, &metadata_segment_path(&storage), 17, &expected);
     assert!(rejected > opened);
     let missing = storage.snapshot();
@@ -164,7 +166,7 @@ fn corruption_after_kill_loses_only_last_record() {
     let bytes = storage.contents(&path).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
     let mut torn = 0;
-    for position in (0..end + 64).chain([bytes.len() as u64 - 1]) {
+    for position in sample(0..end + 64).chain([bytes.len() as u64 - 1]) {
         match open_corrupted(&storage, &path, position).1 {
             Ok(topics) if topics == expected => {}
             Ok(mut topics) => {
@@ -177,7 +179,7 @@ fn corruption_after_kill_loses_only_last_record() {
             Err(error) => assert_locates_corruption(&error, &path, position),
         }
     }
-    assert!(torn > 0 && torn < 400, "{torn} byte positions were treated as a torn write");
+    assert!(torn > 0 && torn * fault_stride() < 400, "{torn} byte positions were treated as a torn write");
 }
 
 /// If the open succeeded, new metadata entries would reuse Raft log indexes that the snapshot covers. Every later open

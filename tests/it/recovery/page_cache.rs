@@ -13,8 +13,8 @@ use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Offset, Partition, PartitionConfig};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::wal;
 use crate::support::wal::{DIRECTORY, append, append_as_follower, config, leader_batch, offsets, open};
+use crate::support::{sample, wal};
 
 fn os_config() -> PartitionConfig {
     config().durability(Durability::Os)
@@ -81,7 +81,7 @@ fn segment_appended_to_during_sync_is_synced_again() {
 #[test]
 fn new_segment_directory_entry_is_synced_after_recovery() {
     for (manual_watermark, reopens) in [(true, true), (true, false), (false, true), (false, false)] {
-        for seed in 0..60 {
+        for seed in sample(0..60) {
             let config = || {
                 if manual_watermark { os_config().high_watermark_mode(HighWatermarkMode::Manual) } else { os_config() }
             };

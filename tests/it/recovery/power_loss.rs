@@ -25,7 +25,7 @@ use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
 use crate::support::damage::assert_verifies;
 use crate::support::oracle::{Content, Oracle, read_content};
-use crate::support::{env_count, fault_stride};
+use crate::support::{env_count, fault_stride, sample};
 
 const DIRECTORY: &str = "data/wal-0";
 
@@ -145,7 +145,7 @@ fn crash_during_recovery(
         drop(partition);
         operations
     };
-    for crash_point in 0..operations {
+    for crash_point in sample(0..operations) {
         for seed in 0..seed_count {
             let copy = survivor.snapshot();
             copy.crash_at(crash_point);

@@ -13,6 +13,8 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
+use crate::support::sample;
+
 fn open(storage: &MemoryStorage) -> Partition {
     let config = PartitionConfig::new()
         .segment_bytes(1_500)
@@ -187,7 +189,7 @@ fn open_damaged(offsets: &[u64], damages: &[Damage]) -> Partition {
 fn truncation_does_not_turn_corrupt_batches_into_a_gap() {
     let kinds = [Damage::None, Damage::ZeroedHeader, Damage::Payload, Damage::LastOffsetDelta];
     for offsets in [[0, 1, 2, 3, 4], [0, 3, 6, 9, 12]] {
-        for combination in 0..256 {
+        for combination in sample(0..256) {
             let damages = [1, 4, 16, 64].map(|digit| kinds[combination / digit % 4]);
             for target in [offsets[3], offsets[4]] {
                 let context = format!("offsets {offsets:?} with {damages:?}, truncated to {target}");

@@ -13,7 +13,7 @@ use taffrail::{ErrorKind, Log, LogBuilder, Offset, Record, Result, TopicConfig};
 
 use crate::support::damage::{Damage, assert_verifies, files_in};
 use crate::support::kafka::FORMATTED_BROKER;
-use crate::support::wal;
+use crate::support::{sample, wal};
 
 const TOPICS: [&str; 3] = ["t", "__consumer_offsets", "__transaction_state"];
 
@@ -58,7 +58,7 @@ fn assert_reports_loss<T: Debug>(result: Result<T>, topic: &str) {
 
 #[test]
 fn backup_fails_until_the_loss_is_acknowledged() {
-    for topic in TOPICS {
+    for topic in sample(TOPICS) {
         let (storage, index) = log_with_loss(topic);
         let previous = storage.contents("backup/backup.taffrail");
         let log = builder(&storage).open().unwrap();
@@ -76,7 +76,7 @@ fn backup_fails_until_the_loss_is_acknowledged() {
 
 #[test]
 fn export_to_kafka_fails_until_the_loss_is_repaired() {
-    for topic in TOPICS {
+    for topic in sample(TOPICS) {
         let (storage, _) = log_with_loss(topic);
         for (name, bytes) in FORMATTED_BROKER {
             storage.set_contents(Path::new("/broker").join(name), bytes).unwrap();

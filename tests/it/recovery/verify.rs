@@ -27,6 +27,7 @@ use crate::support::cluster::TestCluster;
 use crate::support::damage::{Damage, files_in, reboot};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::kafka::{copy_fixture, fixture_path};
+use crate::support::sample;
 use crate::support::trees::snapshot_storage;
 
 const METADATA: &str = "data/__taffrail_metadata-0/00000000000000000000.log";
@@ -225,12 +226,14 @@ fn check_every_file(intact: &MemoryStorage, is_selected: fn(&Path) -> bool) {
     assert_eq!(problems(intact), []);
     let log = builder(&intact.snapshot()).open().unwrap();
     let expected = TOPICS.map(|topic| records(&log, topic).0);
-    let mut failures = Vec::new();
+    let mut cases = Vec::new();
     for path in files_in(intact, "data").iter().filter(|path| is_selected(path)) {
-        for damage in DAMAGES {
-            let check = std::panic::AssertUnwindSafe(|| check_damage(intact, &expected, path, damage));
-            failures.extend(std::panic::catch_unwind(check).err().map(|_| (path.clone(), damage)));
-        }
+        cases.extend(DAMAGES.map(|damage| (path.clone(), damage)));
+    }
+    let mut failures = Vec::new();
+    for (path, damage) in sample(cases) {
+        let check = std::panic::AssertUnwindSafe(|| check_damage(intact, &expected, &path, damage));
+        failures.extend(std::panic::catch_unwind(check).err().map(|_| (path.clone(), damage)));
     }
     assert!(failures.is_empty(), "{failures:?}");
 }
@@ -269,7 +272,7 @@ fn offline_partition_and_deleted_directory_are_repaired() {
 #[test]
 fn one_flipped_bit_in_the_metadata_loses_no_settings() {
     let intact = closed_log();
-    for position in (0..intact.contents(METADATA).unwrap().len()).step_by(5) {
+    for position in sample((0..intact.contents(METADATA).unwrap().len()).step_by(5)) {
         let storage = intact.snapshot();
         Damage::Flip(position).apply(&storage, METADATA);
         let report = repair(&storage);
@@ -348,7 +351,7 @@ fn interrupted_repair_can_be_repeated() {
     let damaged = reboot(&damaged);
     let counted = damaged.snapshot();
     repair(&counted);
-    for operation in (0..counted.operation_count()).step_by(3) {
+    for operation in sample((0..counted.operation_count()).step_by(3)) {
         let storage = damaged.snapshot();
         storage.crash_at(operation);
         // The crash interrupts the repair.

@@ -21,6 +21,7 @@ use taffrail::{Error, ErrorKind, Log, Offset, Record, TopicConfig};
 
 use crate::support;
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::sample;
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -431,7 +432,7 @@ fn truncated_transaction_cannot_commit() {
 /// would expose aborted records.
 #[test]
 fn lost_marker_is_rewritten_after_power_loss() {
-    for seed in 0..40 {
+    for seed in sample(0..40) {
         let should_commit = seed % 2 == 0;
         let fixture = setup(Mode::Local, Durability::Os);
         let mut producer = open_producer(&fixture);
@@ -494,7 +495,7 @@ fn lost_marker_is_rewritten_once_the_coordinator_has_loaded() {
 /// second transaction must not commit the records of the aborted one.
 #[test]
 fn marker_commits_only_its_own_transaction() {
-    for seed in 0..40 {
+    for seed in sample(0..40) {
         let fixture = setup(Mode::Local, Durability::Os);
         let mut producer = open_producer(&fixture);
         for end in ["aborted", "committed"] {
@@ -765,7 +766,7 @@ fn transaction_of_one_record_takes_three_syncs() {
 
 #[test]
 fn transaction_of_one_batch_is_atomic_across_power_loss() {
-    for seed in 0.. {
+    for seed in sample(0..) {
         let fixture = setup(Mode::Local, Durability::Sync);
         let mut producer = open_producer(&fixture);
         commit_one(&mut producer, "first");

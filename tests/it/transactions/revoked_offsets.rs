@@ -14,6 +14,7 @@ use taffrail::types::IsolationLevel;
 use taffrail::{Consumer, Error, Offset, Record, Result, TopicPartition};
 
 use crate::support::clients::{ClientFixture, Mode, local_and_remote};
+use crate::support::{sample, scaled};
 
 // Each of these tests runs twice: on a standalone log (local), and as a client of a simulated cluster (remote).
 local_and_remote!(
@@ -62,7 +63,7 @@ impl RebalanceListener for PauseOnAssign {
 /// Adds a paused member to the group, and calls `poll` on `first` until each of the two members owns one partition.
 fn add_second_member(fixture: &ClientFixture, first: &mut Consumer, mut poll: impl FnMut(&mut Consumer)) -> Consumer {
     let mut second = fixture.member("orders").max_bytes(1).rebalance_listener(PauseOnAssign).open().unwrap();
-    for _ in 0..60 {
+    for _ in 0..scaled::<u32>(60).max(24) {
         fixture.advance(Duration::from_millis(500));
         assert!(second.try_poll().unwrap().is_empty());
         poll(first);
@@ -96,7 +97,7 @@ fn output_counts(fixture: &ClientFixture) -> BTreeMap<String, usize> {
 
 /// Processes the remaining input with one transaction per poll, and asserts exactly one output per record.
 fn finish_and_verify(fixture: &ClientFixture, producer: &mut TransactionalProducer, consumers: &mut [&mut Consumer]) {
-    for _ in 0..60 {
+    for _ in 0..scaled::<u32>(60).max(15) {
         fixture.advance(Duration::from_millis(500));
         for consumer in consumers.iter_mut() {
             consumer.resume(PartitionSelector::All).unwrap();
@@ -117,7 +118,9 @@ fn finish_and_verify(fixture: &ClientFixture, producer: &mut TransactionalProduc
 /// because the application aborts it. The consumer then seeks to its committed offsets, continues from its position, or
 /// commits directly.
 fn revocation_fails_only_current_transaction(mode: Mode) {
-    for recovery in ["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"] {
+    for recovery in
+        sample(["seek after rejection", "continue after rejection", "seek after abort", "commit after abort"])
+    {
         let (fixture, mut producer, mut first) = setup(mode);
         let transaction = producer.begin().unwrap();
         assert_eq!(process(&fixture, &mut first, &transaction, 2), 2);
@@ -186,7 +189,7 @@ fn fenced_membership_fails_transaction(mode: Mode) {
 
 /// Revocation is safe if the offsets were sent to the open transaction, committed directly or discarded by a seek.
 fn revocation_without_uncommitted_records_is_allowed(mode: Mode) {
-    for covered_by in ["a transaction", "the consumer", "a seek"] {
+    for covered_by in sample(["a transaction", "the consumer", "a seek"]) {
         let (fixture, mut producer, mut first) = setup(mode);
         let transaction = producer.begin().unwrap();
         if covered_by == "a transaction" {

@@ -17,6 +17,8 @@ use taffrail::testkit::PartitionTestExt as _;
 use taffrail::types::{IsolationLevel, ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
+use crate::support::{fault_stride, sample};
+
 const PRODUCER_ID: ProducerId = ProducerId(7);
 const DIRECTORY: &str = "data/wal-0";
 
@@ -312,7 +314,7 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
         storage.paths().into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "txnindex"))
     {
         let length = storage.contents(&path).unwrap().len() as u64;
-        for (position, bit) in (0..length).flat_map(|position| (0..8).map(move |bit| (position, bit))) {
+        for (position, bit) in sample((0..length).flat_map(|position| (0..8).map(move |bit| (position, bit)))) {
             let flipped = storage.snapshot();
             flipped.flip_bit(&path, position, bit).unwrap();
             let partition = open(&flipped);
@@ -327,7 +329,7 @@ fn corrupt_transaction_index_exposes_no_aborted_records() {
             flips += 1;
         }
     }
-    assert!(flips > 1000, "{flips}");
+    assert!(flips * fault_stride() > 1000, "{flips}");
 }
 
 /// A reader can filter out aborted records without the index if their abort marker is in the same fetch.

@@ -11,8 +11,8 @@ use taffrail::{Error, Log, Record, Transport};
 
 use super::workload::{PARTITIONS, VOTER, cluster_config, topic_config, wait_until_fenced};
 use crate::heap;
-use crate::support::WATCHDOG;
 use crate::support::child::isolated;
+use crate::support::{WATCHDOG, sample};
 
 const FAULTY_NODE: NodeId = NodeId(3);
 
@@ -101,7 +101,7 @@ fn panic_fails_the_node_and_moves_its_leaderships() {
 #[test]
 fn heap_is_bounded_while_a_peer_is_slow_or_down() {
     isolated(|| {
-        for fault in [Fault::Slow, Fault::Down] {
+        for fault in sample([Fault::Slow, Fault::Down]) {
             with_fault(fault, |healthy, _| {
                 let producer = healthy.producer().buffer_memory(4 << 20).open().unwrap();
                 let value = "v".repeat(256 << 10);

@@ -364,7 +364,7 @@ fn transactional_offsets_apply_on_commit() {
 /// The marker arrives while one offset commit is being written and a second commit is waiting for that write.
 #[test]
 fn commit_acknowledged_during_marker_write_is_durable() {
-    for seed in 0..20 {
+    for seed in (0..20).step_by(crate::util::fault_stride()) {
         let fixture = Fixture::new();
         fixture.create_topic("orders", 3);
         fixture.node.groups().ensure_offsets_topic().unwrap();

@@ -84,12 +84,16 @@ fn large_frame_on_a_slow_link_is_resent_once_per_loss() {
 
 #[test]
 fn calls_run_exactly_once_despite_loss_duplication_and_reordering() {
-    (0..20).for_each(|seed| run_with_faults(seed, /* with restarts */ false));
+    for seed in (0..20).step_by(crate::util::fault_stride()) {
+        run_with_faults(seed, /* with restarts */ false);
+    }
 }
 
 #[test]
 fn calls_run_at_most_once_across_restarts() {
-    (0..20).for_each(|seed| run_with_faults(seed, /* with restarts */ true));
+    for seed in (0..20).step_by(crate::util::fault_stride()) {
+        run_with_faults(seed, /* with restarts */ true);
+    }
 }
 
 /// Runs four clients that each make one call after another, and sometimes abandon one.

@@ -500,7 +500,7 @@ fn step(client: &mut Client, harness: &mut Harness) {
 
 #[test]
 fn random_schedules_keep_assignments_exclusive_and_converge() {
-    for seed in 0..60 {
+    for seed in (0..60).step_by(crate::util::fault_stride()) {
         let mut random = Random::seeded(seed);
         let mut harness = new_harness();
         let mut clients =
