@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   new ─────────────────────────────────► Live ──► Deleted     <name> ──► <name>.<serial>.deleted
+//!   create_pending ──► Pending ──────────► Live                 <base>.log.pending ──► <base>.log
 //!   create_cleaned ──► Cleaned ──► Swap ──► Live                <name>.cleaned ──► <name>.swap ──► <name>
 //! ```
 //!
@@ -23,6 +24,9 @@ use crate::types::Offset;
 use crate::util::sync::Mutex;
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::util::trace;
+
+/// The suffix of a segment that receives appends while the previous one is still being synced.
+pub(crate) const PENDING_LOG_SUFFIX: &str = ".log.pending";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileKind {
@@ -85,6 +89,8 @@ pub(crate) struct SegmentFiles {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileState {
     Live,
+    /// Waiting for the previous segment to be synced. The indexes already have their final names.
+    Pending,
     /// Compaction output that is still being written.
     Cleaned,
     /// Complete compaction output that is about to replace the original segments.
@@ -96,7 +102,10 @@ pub(super) enum FileState {
 fn file_name_in_state(base_offset: Offset, kind: FileKind, state: FileState) -> String {
     let name = SegmentFileName::new(base_offset, kind.suffix());
     match state {
-        FileState::Live => name.to_string(),
+        FileState::Pending if kind == FileKind::Log => {
+            SegmentFileName::new(base_offset, PENDING_LOG_SUFFIX).to_string()
+        }
+        FileState::Live | FileState::Pending => name.to_string(),
         FileState::Cleaned => format!("{name}.cleaned"),
         FileState::Swap => format!("{name}.swap"),
         FileState::Deleted(serial) => format!("{name}.{serial}.deleted"),
@@ -135,6 +144,19 @@ impl SegmentFiles {
             files.mark_txn_index_dirty();
         }
         Ok(files)
+    }
+
+    /// Creates a `.log.pending` file.
+    pub(super) fn create_pending(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        capacity: u64,
+        max_index_bytes: u64,
+    ) -> Result<Self> {
+        let path = SegmentFileName::new(base_offset, PENDING_LOG_SUFFIX).path_in(directory);
+        let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
+        Ok(Self::from_log(storage, directory, base_offset, log, max_index_bytes, FileState::Pending))
     }
 
     /// Creates a `.log.cleaned` file, first removing any files left by an earlier compaction attempt.
@@ -309,6 +331,19 @@ impl SegmentFiles {
 
     pub(super) fn is_deleted(&self) -> bool {
         matches!(*self.state.lock(), FileState::Deleted(_))
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        *self.state.lock() == FileState::Pending
+    }
+
+    /// Gives the `.log.pending` file its final name.
+    pub(super) fn install_pending(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        let path = self.path_in_state(FileKind::Log, FileState::Live);
+        self.log.rename(&path).map_err(|e| Error::io("rename a pending segment to", path, e))?;
+        *state = FileState::Live;
+        Ok(())
     }
 
     /// Renames the files from `.cleaned` to `.swap`, starting with the `.log`.

@@ -55,6 +55,7 @@ pub use builder::SegmentBuilder;
 pub(crate) use config::SegmentConfig;
 pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
+pub(crate) use files::PENDING_LOG_SUFFIX;
 pub use index::offset_index::{IndexEntry, OffsetIndex};
 pub use index::time_index::{TimeIndex, TimeIndexEntry};
 pub use index::txn_index::{AbortedTransaction, TxnIndex};

@@ -279,6 +279,11 @@ impl SegmentReader {
         self.log.files.is_deleted()
     }
 
+    /// Returns `true` if the segment's file is still named `.log.pending`.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.log.files.is_pending()
+    }
+
     /// Closes the `.log` file until it is next used.
     pub(crate) fn release_file(&self) {
         self.log.file().release();

@@ -111,6 +111,20 @@ impl Segment {
         Ok(segment.init_empty(created))
     }
 
+    /// Like [`Self::create_unsynced`], but names the file `.log.pending` until [`Self::install_pending`] is called.
+    pub(crate) fn create_pending(
+        storage: &Arc<dyn Storage>,
+        directory: &Path,
+        base_offset: Offset,
+        config: &SegmentConfig,
+        created: Timestamp,
+    ) -> Result<Self> {
+        let capacity = config.segment_bytes.into();
+        let index_bytes = config.segment_index_bytes.into();
+        let files = SegmentFiles::create_pending(storage, directory, base_offset, capacity, index_bytes)?;
+        Ok(Self::from_files(files, base_offset, 0, config).init_empty(created))
+    }
+
     /// Opens an existing segment without reading its records or indexes. `len` is the length of the `.log` file in
     /// bytes, and is used as the segment size.
     ///
@@ -686,6 +700,11 @@ impl Segment {
     /// Truncates the `.txnindex` to the entries in memory, after a failed write or after removing entries.
     pub(crate) fn trim_txn_index_file(&mut self) -> Result<()> {
         self.txn_writer.trim_file(&self.reader.log, &self.reader.txn_cache)
+    }
+
+    /// Gives the `.log.pending` file its final name, without syncing the directory.
+    pub(crate) fn install_pending(&self) -> Result<()> {
+        self.files().install_pending()
     }
 
     /// Renames the files to `.swap`. The segment must be sealed and synced.

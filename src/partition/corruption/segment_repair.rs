@@ -86,10 +86,15 @@ impl SegmentRepair {
     /// Like [`Self::start`], for a caller that has already stopped compaction.
     pub(crate) fn start_with_cleaner_paused(partition: &Partition, base: Offset) -> Result<Option<Self>> {
         let inner = &*partition.inner;
+        let is_active = || inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base);
         let mut writer = inner.lock_writer()?;
-        let log_end = inner.published.log_end();
-        if base < log_end && inner.published.view().segments.last().is_some_and(|active| active.base_offset() == base) {
-            writer.roll(log_end)?;
+        while base < inner.published.log_end() && is_active() {
+            let has_rolled = writer.try_roll_unchecked(inner.published.log_end())?;
+            if !has_rolled {
+                drop(writer);
+                inner.flusher.sync_for_roll()?;
+                writer = inner.lock_writer()?;
+            }
         }
         let view = inner.published.view();
         let index = view.segment_index(base);

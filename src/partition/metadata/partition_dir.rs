@@ -74,7 +74,7 @@ use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Re
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
 use crate::partition::replica::history::ReplicaHistory;
-use crate::segment::SegmentFileName;
+use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
 use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
 };
@@ -898,6 +898,7 @@ pub(crate) fn is_own_file(entry: &DirEntry) -> bool {
         || name.trim_end_matches(".tmp").ends_with(".taffrail")
         || name.ends_with(".copy.deleted")
         || file_base_offset(name.trim_end_matches(".swap")).is_some()
+        || SegmentFileName::parse_offset(name, PENDING_LOG_SUFFIX).is_some()
         || is_leftover(name)
         || is_set_aside
 }

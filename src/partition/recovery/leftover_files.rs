@@ -26,7 +26,7 @@ use crate::partition::metadata::partition_dir::{
 };
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::write::batch_split;
-use crate::segment::{Segment, SegmentFileName};
+use crate::segment::{PENDING_LOG_SUFFIX, Segment, SegmentFileName};
 use crate::storage::DirEntry;
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
@@ -39,6 +39,8 @@ type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 pub(crate) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(crate) segment_files: Vec<(Offset, u64)>,
+    /// The same for each `.log.pending` file. A power loss can undo a rename, so there can be several.
+    pub(crate) pending_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
     /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(crate) has_flags: bool,
@@ -80,8 +82,17 @@ pub(crate) fn clean_up_directory(
         }
         None => false,
     };
+    let mut pending_files = Vec::new();
+    for entry in &entries {
+        if !entry.is_directory
+            && let Some(base) = SegmentFileName::parse_offset(&entry.name, PENDING_LOG_SUFFIX)
+        {
+            pending_files.push((base, entry.len));
+        }
+    }
     Ok(DirectoryContents {
         segment_files,
+        pending_files,
         has_active_txn_index,
         has_flags,
         has_failed_sync,

@@ -23,6 +23,7 @@
 //!   second run truncates the same bytes.
 //! - The log ends at the first invalid batch in the active segment that could be an interrupted write. If valid
 //!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
+//! - A pending segment (see `writer.rs`) has no synced records. It is deleted unless the log reaches its base offset.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::ops::Range;
@@ -53,7 +54,7 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::segment_list::SegmentList;
 use crate::partition::write::local_log::LocalLogFiles;
-use crate::segment::{InvalidTail, Segment, SegmentConfig, SegmentFileName, SegmentReader};
+use crate::segment::{InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::storage::directory::parent_of;
 use crate::types::{LeaderEpoch, Offset};
@@ -118,6 +119,7 @@ impl LogLoader<'_> {
         // Read the directory, and work out which data it should have.
         let DirectoryContents {
             mut segment_files,
+            pending_files,
             snapshots,
             has_flags,
             has_failed_sync,
@@ -143,6 +145,9 @@ impl LogLoader<'_> {
         // Verify the batches, and record any loss.
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
+        for (base, len) in pending_files {
+            self.recover_pending_segment(&mut state, verified_from, base, len)?;
+        }
         integrity.check_segment_ends(&state)?;
         if self.has_fatal_data_loss(&state) {
             return Err(self.data_loss_error(&state));
@@ -388,12 +393,16 @@ impl LogLoader<'_> {
             }
             let from = self.dir.join(&name);
             let to = self.dir.join(&kept_name);
-            // Renaming through a handle works even if readers have the file open.
-            let file = self.dir.storage.open(&from, 0).map_err(|error| Error::io("open", &from, error))?;
-            file.rename(&to).map_err(|error| Error::io("rename", &from, error))?;
+            self.rename(&from, &to)?;
             quarantined.push(to);
         }
         Ok(())
+    }
+
+    /// Renames a file through a handle, which works even if readers have the file open.
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        let file = self.dir.storage.open(from, 0).map_err(|error| Error::io("open", from, error))?;
+        file.rename(to).map_err(|error| Error::io("rename", from, error))
     }
 
     /// Opens the segments and reads the remaining metadata files, without verifying any batch.
@@ -510,11 +519,11 @@ impl LogLoader<'_> {
         }
     }
 
-    /// Opens a segment, reusing an existing reader unless its file was replaced or deleted.
+    /// Opens a segment, reusing an existing reader unless its file was replaced, deleted or pending.
     fn open_segment(&self, base: Offset, len: u64) -> Result<Segment> {
         if let Ok(index) = self.open_segments.binary_search_by_key(&base, |reader| reader.base_offset()) {
             let reader = &self.open_segments[index];
-            if !self.replaced.contains(&base) && !reader.is_deleted() {
+            if !self.replaced.contains(&base) && !reader.is_deleted() && !reader.is_pending() {
                 return Segment::reopen_for_append(reader);
             }
         }
@@ -562,6 +571,11 @@ impl LogLoader<'_> {
         // Later snapshots may describe records lost to a truncation or power loss.
         state.snapshots.remove_above(self.dir, start)?;
         self.rebuild_producers(state, start)?;
+        self.continue_scan(state, from)
+    }
+
+    /// Like [`Self::scan_segments`], if the producer state already covers the log before `from`.
+    fn continue_scan(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
         let had_producers = state.flags.has_producers;
         for index in from.segment..state.segments.len() {
             if index > from.segment {
@@ -581,6 +595,37 @@ impl LogLoader<'_> {
             self.dir.sync_directory()?;
         }
         Ok(())
+    }
+
+    /// Adds the pending segment at `base`, which has `len` bytes, to the verified log if it continues that log.
+    /// Otherwise deletes it. `from` is the position from which the log may be unsynced.
+    fn recover_pending_segment(
+        &self,
+        state: &mut RecoveryState,
+        from: LogPosition,
+        base: Offset,
+        len: u64,
+    ) -> Result<()> {
+        let name = SegmentFileName::new(base, PENDING_LOG_SUFFIX).to_string();
+        let index = state.segments.len();
+        let continues_log = len > 0 && state.end == base && state.segments[index - 1].base_offset() < base;
+        if !continues_log {
+            // The offsets will be used again, so the file must not come back.
+            self.dir.remove(&name)?;
+            return self.dir.sync_directory();
+        }
+        state.report.clean_shutdown = false;
+        // The earlier segments must be durable before the rename is. See `sync_recovered` for why they are rewritten.
+        for earlier in from.segment..index {
+            let segment = &mut state.segments[earlier];
+            segment.rewrite(from.first_byte_in(earlier))?;
+            segment.reader().sync()?;
+        }
+        self.dir.sync_directory()?;
+        self.rename(&self.dir.join(&name), &SegmentFileName::log(base).path_in(&self.dir.path))?;
+        state.segments.push(self.open_segment(base, len)?);
+        state.write_snapshot(self.dir, index);
+        self.continue_scan(state, LogPosition::start_of_segment(index))
     }
 
     /// Rebuilds the producer state up to `end`, if the partition has ever had a producer.

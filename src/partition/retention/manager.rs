@@ -348,7 +348,7 @@ impl PartitionRetention {
                 Err(error) if lacked_space(&error) => error,
                 result => return result,
             };
-            let mut writer = self.lock_writer()?;
+            let mut writer = self.flusher.finish_roll_and_lock()?;
             if self.count_unchanged(planned) == 0 {
                 return Err(error);
             }
@@ -371,7 +371,7 @@ impl PartitionRetention {
         if planned.is_empty() && start <= previous_start {
             return Ok(());
         }
-        let mut writer = self.lock_writer()?;
+        let mut writer = self.flusher.finish_roll_and_lock()?;
         let includes_active = || self.count_unchanged(planned) == self.published.view().segments.len();
         while includes_active() {
             let has_rolled = writer.try_roll(self.published.log_end())?;
@@ -381,7 +381,7 @@ impl PartitionRetention {
             // The active segment must be synced before it can roll.
             drop(writer);
             self.flusher.sync_for_roll()?;
-            writer = self.lock_writer()?;
+            writer = self.flusher.finish_roll_and_lock()?;
         }
         let sealed_count = self.published.view().segments.len().saturating_sub(1);
         let deletion = writer.prepare_deletion(self.count_unchanged(planned).min(sealed_count), start)?;

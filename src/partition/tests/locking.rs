@@ -57,6 +57,11 @@ fn rolls_deletions_and_checkpoints_sync_outside_the_writer_lock() {
     assert_eq!(partition.append_from_leader(&batches, LeaderEpoch(0)).unwrap().offsets, Offset(8)..Offset(50));
     assert_eq!(partition.stats().segments, 3);
     check("follower append that spans segments");
+    partition.sync().unwrap();
+    partition.set_config(partition.config().durability(Durability::Os)).unwrap();
+    check("sync that preallocates");
+    partition.roll().unwrap();
+    check("roll that only removes the preallocation");
 }
 
 #[test]

@@ -263,6 +263,9 @@ impl Partition {
     /// Seals the active segment and starts a new one at the log end offset. Does nothing if the active segment is
     /// empty.
     ///
+    /// If the partition requires syncs, this waits until the sealed segment is synced. Appends on other threads
+    /// continue meanwhile, until they have filled the new segment.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::Io`] if a file operation fails, or [`Error::Poisoned`], [`Error::Closed`] or [`Error::Forked`]

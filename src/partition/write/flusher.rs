@@ -28,7 +28,7 @@ use crate::partition::published::PublishedState;
 use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::settings::AtomicSettings;
 use crate::types::Offset;
-use crate::util::sync::Mutex;
+use crate::util::sync::{Mutex, MutexGuard};
 
 /// Runs syncs on the calling thread, which must not hold the writer lock.
 pub(crate) struct Flusher {
@@ -191,7 +191,25 @@ impl Flusher {
         if is_roll_waiting {
             self.sync_own_files()?;
         }
+        // An append on another thread may have started the next segment in the meantime.
+        let _writer = self.finish_roll_and_lock()?;
         Ok(())
+    }
+
+    /// Acquires the writer lock at a time when no segment is pending. If one is, first syncs the earlier segments
+    /// outside the lock, and installs it. Fails if the partition is not writable.
+    pub(crate) fn finish_roll_and_lock(&self) -> Result<MutexGuard<'_, Writer>> {
+        let mut writer = self.writer.lock();
+        self.health.check_writable()?;
+        while writer.has_pending_segment() {
+            let mut sealed = writer.sealed_sync();
+            self.unlock_and_sync(writer, &mut sealed)?;
+            writer = self.writer.lock();
+            self.health.check_writable()?;
+            writer.complete_sync(&sealed);
+            writer.install_pending_segment()?;
+        }
+        Ok(writer)
     }
 
     /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
@@ -229,17 +247,9 @@ impl Flusher {
 
     /// Syncs everything written so far in the partition's own files, and returns what was synced.
     fn run_sync(&self) -> Result<PendingSync> {
-        let mut writer = self.writer.lock();
-        self.health.check_writable()?;
+        let mut writer = self.finish_roll_and_lock()?;
         let mut pending = writer.prepare_sync()?;
-        let in_progress = self.state.begin_segment_sync();
-        drop(writer);
-
-        self.sync_pending(&mut pending)?;
-        drop(in_progress);
-        // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
-        self.state.wait_for_segment_syncs();
-        self.health.check_open()?;
+        self.unlock_and_sync(writer, &mut pending)?;
         self.sync_count.fetch_add(1, Ordering::Relaxed);
         let has_other_files =
             !pending.sealed.is_empty() || !pending.snapshots.is_empty() || pending.directory_version.is_some();
@@ -249,14 +259,22 @@ impl Flusher {
         Ok(pending)
     }
 
+    /// Releases the writer lock and syncs the files in `pending`, which other threads may be syncing too.
+    fn unlock_and_sync(&self, writer: MutexGuard<'_, Writer>, pending: &mut PendingSync) -> Result<()> {
+        let in_progress = self.state.begin_segment_sync();
+        drop(writer);
+
+        self.sync_pending(pending)?;
+        drop(in_progress);
+        // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
+        self.state.wait_for_segment_syncs();
+        self.health.check_open()
+    }
+
     /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
     /// of segments synced.
     pub(crate) fn sync_sealed(&self) -> Result<usize> {
-        let mut pending = {
-            let writer = self.writer.lock();
-            self.health.check_writable()?;
-            writer.prepare_sealed_sync()?
-        };
+        let mut pending = self.finish_roll_and_lock()?.prepare_sealed_sync()?;
         self.sync_pending(&mut pending)?;
         let mut writer = self.writer.lock();
         let is_completed = writer.complete_sync(&pending);

@@ -22,7 +22,7 @@ pub(crate) struct JournalState {
     /// of a sync or commit in progress. Zero is always safe.
     tail_start: u64,
     /// The offsets that have been copied to the journal but are not synced in the segment. All of them are in the
-    /// active segment.
+    /// active segment or, while that is pending, in the previous one.
     journal_only: Option<Range<Offset>>,
 }
 

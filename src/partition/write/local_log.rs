@@ -176,14 +176,38 @@ impl LocalLog {
                 return Err(error);
             }
         };
+        self.activate(next);
+        Ok(())
+    }
+
+    /// Starts and publishes a pending segment. The previous one must have been sealed, and is listed as unsynced.
+    pub(crate) fn start_pending_segment(&mut self, base: Offset) -> Result<()> {
+        let dir = &self.dir;
+        let next = Segment::create_pending(&dir.storage, &dir.path, base, &self.segment_config, self.clock.wall())?;
+        self.defer_active_sync();
+        self.activate(next);
+        Ok(())
+    }
+
+    /// Gives the pending segment its final name. A failure poisons the partition.
+    pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
+        self.files.active.install_pending().map_err(|error| self.health.poison(error))?;
+        self.files.directory_dirty = true;
+        // Change the directory's version, because a sync that is in progress may not cover the rename.
+        self.delete_sequence += 1;
+        Ok(())
+    }
+
+    /// Makes a newly created segment the active one.
+    fn activate(&mut self, next: Segment) {
+        let base = next.base_offset();
         self.files.directory_dirty = true;
         mutants::inject!(SKIPPED_DIRECTORY_SYNC, self.files.directory_dirty = false);
         let reader = Arc::clone(next.reader());
         self.files.active = next;
         self.index_unloaded = false;
         self.published.update_view(|view| view.segments.push(reader));
-        trace::info(&dir.path, || format!("rolled new segment at offset {base}"));
-        Ok(())
+        trace::info(&self.dir.path, || format!("rolled new segment at offset {base}"));
     }
 
     /// Deletes the empty active segment so that one with a different base offset can replace it.

@@ -18,6 +18,16 @@
 //!
 //! A failed write leaves only changes that are harmless on retry, such as an empty segment or a new epoch at the log
 //! end. The fsync happens outside the lock (see `flusher.rs`). Follower appends share steps 3 to 5.
+//!
+//! # Rolls
+//!
+//! If the partition requires syncs, a crash must not leave a segment after one that has lost its tail. The thread that
+//! starts a roll therefore syncs the active segment, outside the lock, before the next `.log` file may exist.
+//!
+//! Appends on other threads do not wait for that sync. They write to a *pending* segment, `<base>.log.pending`, which
+//! is *installed* (renamed to `.log`) once the earlier segments are synced. None of its records counts as synced until
+//! the rename is durable. Recovery keeps a pending segment only if the log reaches its base offset. Only the active
+//! segment can be pending, and it is installed before any segment is truncated, replaced or deleted.
 
 use std::io::IoSlice;
 use std::ops::Range;
@@ -495,7 +505,56 @@ impl Writer {
         if self.roll_state == RollState::Idle && !self.log.needs_roll(base, bytes, headers, max_age) {
             return Ok(true);
         }
+        if self.can_start_pending_segment(base) {
+            self.start_pending_segment(base)?;
+            return Ok(true);
+        }
         self.try_roll(base)
+    }
+
+    /// Returns whether a roll is waiting for its sync, and a pending segment at `base` would continue the log.
+    fn can_start_pending_segment(&self, base: Offset) -> bool {
+        self.is_roll_waiting()
+            && !self.has_pending_segment()
+            && self.active_size() > 0
+            && base == self.published.log_end()
+    }
+
+    /// Rolls to a pending segment. The thread that started the roll installs it after its sync.
+    #[cold]
+    fn start_pending_segment(&mut self, base: Offset) -> Result<()> {
+        self.log.active_mut().seal()?;
+        self.producers.write_snapshot(self.metadata.flags());
+        self.log.start_pending_segment(base)?;
+        self.journal.set_tail_start(0);
+        self.roll_state = RollState::Idle;
+        Ok(())
+    }
+
+    pub(crate) fn has_pending_segment(&self) -> bool {
+        self.log.active().is_pending()
+    }
+
+    /// Installs the pending segment, if there is one and the earlier segments are synced.
+    pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
+        if self.has_pending_segment() && self.log.unsynced_sealed().is_empty() {
+            self.log.install_pending_segment()?;
+            self.record_segments();
+        }
+        Ok(())
+    }
+
+    /// Syncs under the writer lock to install the pending segment, if there is one. A failure poisons the partition.
+    fn finish_roll(&mut self) -> Result<()> {
+        if !self.has_pending_segment() {
+            return Ok(());
+        }
+        self.sync_segments()?;
+        self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
+        // The roll's own sync may have received the error that this one would have reported.
+        self.flush.wait_for_segment_syncs();
+        self.health.check_open()?;
+        self.install_pending_segment()
     }
 
     /// Rolls like [`Self::roll`] and returns `true`, unless the active segment must be synced first. In that case
@@ -503,16 +562,27 @@ impl Writer {
     pub(crate) fn try_roll(&mut self, base: Offset) -> Result<bool> {
         // Fail if the file was removed. Appends notice that only after a delay, and never once the segment is sealed.
         self.log.active().modified()?;
-        if self.active_size() == 0 || self.roll_state == RollState::Synced || !self.roll_requires_sync() {
-            self.roll(base)?;
-            return Ok(true);
+        self.try_roll_unchecked(base)
+    }
+
+    /// Like [`Self::try_roll`], but also seals a segment whose file was removed.
+    pub(crate) fn try_roll_unchecked(&mut self, base: Offset) -> Result<bool> {
+        let may_need_sync = self.active_size() > 0 || self.has_pending_segment();
+        if self.roll_state == RollState::Idle && may_need_sync {
+            // Recovery skips a sealed segment whose records are all synced, so it would not remove zeros that a power
+            // loss has brought back.
+            let was_trimmed = self.log.active_mut().trim_preallocation()?;
+            let must_sync_trim = was_trimmed && self.journal.tail_bytes(self.log.active()) == 0;
+            if must_sync_trim || self.roll_requires_sync() {
+                self.roll_state = RollState::NeedsSync;
+                self.roll_requests += 1;
+            }
         }
-        if self.roll_state == RollState::Idle {
-            self.log.active_mut().trim_preallocation()?;
-            self.roll_state = RollState::NeedsSync;
-            self.roll_requests += 1;
+        if self.is_roll_waiting() {
+            return Ok(false);
         }
-        Ok(false)
+        self.roll(base)?;
+        Ok(true)
     }
 
     /// Repeats [`Self::try_roll`] at the log end offset, unless another thread has rolled since the sync was requested.
@@ -533,12 +603,15 @@ impl Writer {
         // A replica must sync if its log can have offset gaps. Otherwise recovery would mistake the lost tail of a
         // sealed segment for a gap left by compaction, and the replica would rejoin the ISR without those records.
         let could_hide_loss = self.settings.is_replicated() && !self.published.view().contiguous;
-        self.settings.requires_sync() || could_hide_loss || self.has_journal_only_records()
+        self.settings.requires_sync()
+            || could_hide_loss
+            || self.has_journal_only_records()
+            || self.has_pending_segment()
     }
 
     /// Seals the active segment and starts a new one at `base`, which must be at or after the log end offset unless the
     /// log is empty. The new segment is durable after the next sync.
-    pub(crate) fn roll(&mut self, base: Offset) -> Result<()> {
+    fn roll(&mut self, base: Offset) -> Result<()> {
         let is_synced = self.roll_state == RollState::Synced;
         self.roll_state = RollState::Idle;
         let is_empty = self.active_size() == 0;
@@ -553,15 +626,9 @@ impl Writer {
                 // Recovery must not take the gap at the end of the segment for lost records.
                 self.retract_from(base)?;
             }
-            // Recovery skips a sealed segment whose records are all synced, so it would not remove zeros that a power
-            // loss has brought back.
-            let was_trimmed = self.log.active_mut().trim_preallocation()?;
-            let must_sync_trim = was_trimmed && self.journal.tail_bytes(self.log.active()) == 0;
             self.log.active_mut().seal()?;
             if is_synced {
                 self.mark_all_synced();
-            } else if must_sync_trim || self.roll_requires_sync() {
-                self.sync_before_roll()?;
             } else {
                 self.log.defer_active_sync();
             }
@@ -593,6 +660,10 @@ impl Writer {
     fn record_segments(&mut self) {
         self.update_quota();
         let Some(manifest) = &self.dir.manifest else { return };
+        if self.has_pending_segment() {
+            // The manifest must not expect a `.log` file that does not exist yet. The installation updates it.
+            return;
+        }
         // A replica reports missing first segments as lost, unless the checkpoint or the manifest shows that they were
         // deleted. After a deletion on a full disk only the manifest does, and a power loss could tear this update.
         if self.dir.corruption.handling() == CorruptionHandling::Repair
@@ -605,8 +676,9 @@ impl Writer {
         manifest.record_segments(view.segments.sizes(), view.log_start, self.flush.recovery_point(), None);
     }
 
-    /// Syncs all segments, so that they are durable before the next one receives a record.
-    fn sync_before_roll(&mut self) -> Result<()> {
+    /// Makes the whole log durable under the writer lock.
+    fn sync_all(&mut self) -> Result<()> {
+        self.finish_roll()?;
         let end = self.published.log_end();
         self.flush_flags()?;
         self.sync_segments()?;
@@ -666,8 +738,13 @@ impl Writer {
     /// Collects the files to sync, except the active segment.
     pub(crate) fn prepare_sealed_sync(&self) -> Result<PendingSync> {
         self.flush_flags()?;
+        Ok(self.sealed_sync())
+    }
+
+    /// Like [`Self::prepare_sealed_sync`], but does not write the flags, so the synced offset must not advance.
+    pub(crate) fn sealed_sync(&self) -> PendingSync {
         // A failed append may have left an empty segment that starts after the log end offset.
-        Ok(self.pending_sync(self.log.active().base_offset().min(self.published.log_end()), None))
+        self.pending_sync(self.log.active().base_offset().min(self.published.log_end()), None)
     }
 
     fn pending_sync(&self, end: Offset, active: Option<Arc<SegmentReader>>) -> PendingSync {
@@ -764,6 +841,7 @@ impl Writer {
 
     /// Prepares for the removal of records from the end of the log.
     fn begin_truncation(&mut self) -> Result<()> {
+        self.finish_roll()?;
         self.rewind_count += 1;
         self.roll_state = RollState::Idle;
         self.journal.set_tail_start(0);
@@ -1107,6 +1185,7 @@ impl Writer {
         new: &[Segment],
         has_gaps: bool,
     ) -> Result<()> {
+        self.finish_roll()?;
         self.leave_journal()?;
         if self.log.unsynced_directory_version().is_some() {
             // The segment after `old` must not be lost while the replacement survives.
@@ -1188,6 +1267,7 @@ impl Writer {
     /// Syncs the log, writes the checkpoints and records a clean shutdown.
     pub(crate) fn shut_down(&mut self) -> Result<()> {
         let end = self.published.log_end();
+        self.finish_roll()?;
         self.leave_journal()?;
         let was_trimmed = self.log.active_mut().trim_preallocation()?;
         self.log.active_mut().seal()?;
@@ -1228,7 +1308,7 @@ impl Writer {
 
     /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
     pub(crate) fn sync_and_reload(&mut self) -> Result<RecoveryReport> {
-        self.sync_before_roll()?;
+        self.sync_all()?;
         self.leave_journal()?;
         self.write_checkpoints(self.clock.monotonic())?;
         let end = self.published.log_end();

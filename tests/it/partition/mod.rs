@@ -1,5 +1,6 @@
 //! An unmanaged partition: appends, reads, retention and truncation.
 
+mod appends_during_roll;
 mod appends_during_sync;
 mod blocking_reads;
 mod concurrent_reads;
