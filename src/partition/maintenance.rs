@@ -111,6 +111,9 @@ impl Partition {
                 Err(error) => return Err(error),
             }
             report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
+            if !report.checkpointed {
+                skip_if_disk_full(self.free_preallocation())?;
+            }
             writer = inner.lock_writer()?;
             if report.checkpointed {
                 writer.retry_failed_snapshot();

@@ -529,6 +529,11 @@ impl Segment {
         Ok(true)
     }
 
+    /// Returns the number of zeros after the data.
+    pub(crate) fn preallocated_bytes(&self) -> u64 {
+        self.file_len - self.size()
+    }
+
     /// Lets the storage preallocate for an unsynced append of `bytes` bytes, and for those that follow it.
     #[inline]
     pub(crate) fn preallocate_unsynced(&mut self, bytes: u64) {

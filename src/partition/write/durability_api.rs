@@ -63,6 +63,49 @@ impl Partition {
         }
     }
 
+    /// Writes and syncs zeros after the records, so that the next `bytes` bytes of appends are faster to sync.
+    ///
+    /// A sync that only overwrites a file needs no update of the file system's metadata. By default, a partition keeps
+    /// up to 512 KiB of zeros, and only for small syncs. Writing the zeros takes about as long as it saves later, so
+    /// call this while the partition is idle, to prepare for a burst. Appends on other threads continue meanwhile.
+    ///
+    /// Existing zeros count towards `bytes`, and the file never grows beyond
+    /// [`segment_bytes`](crate::PartitionConfig::segment_bytes). Rolling, truncating, closing and recovering the
+    /// partition free the unused space. So does [`Partition::maintain`] if the disk is too full for a checkpoint. Does
+    /// nothing under `Durability::Os`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Io`] if the zeros cannot be written, for example on a full disk, and frees their space.
+    /// Otherwise fails like [`Partition::sync`].
+    pub fn preallocate(&self, bytes: u64) -> Result<()> {
+        /// Limits how long the zeros delay another thread's append or sync.
+        const STEP_BYTES: u64 = 1 << 20;
+        let segment_bytes = self.inner.lock_writer()?.config().effective_segment_bytes();
+        let bytes = bytes.min(segment_bytes.into());
+        for _ in 0..bytes.div_ceil(STEP_BYTES) {
+            let has_grown = self.inner.lock_writer()?.grow_preallocation(bytes, STEP_BYTES);
+            match has_grown {
+                Ok(true) => self.inner.flusher.sync_own_files().map_err(Error::during_flush)?,
+                Ok(false) => break,
+                Err(error) => {
+                    self.free_preallocation()?;
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Durably frees the space that [`Self::preallocate`] has taken.
+    pub(crate) fn free_preallocation(&self) -> Result<()> {
+        let was_trimmed = self.inner.lock_writer()?.trim_large_preallocation()?;
+        if was_trimmed {
+            self.inner.flusher.sync_own_files()?;
+        }
+        Ok(())
+    }
+
     /// Advances the high watermark to `offset` under
     /// [`HighWatermarkMode::Manual`](crate::config::HighWatermarkMode::Manual).
     ///

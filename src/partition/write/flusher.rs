@@ -214,7 +214,7 @@ impl Flusher {
 
     /// Syncs the partition's own files, bypassing the journal and the group commit, even if the synced offset is at the
     /// log end.
-    fn sync_own_files(&self) -> Result<()> {
+    pub(crate) fn sync_own_files(&self) -> Result<()> {
         if self.state.has_dirty_flags() {
             self.flush_flags_before_sync()?;
         }

@@ -247,6 +247,14 @@ impl LocalLog {
         Ok(())
     }
 
+    /// Removes the preallocation if it is larger than [`Self::preallocate`] makes it. Returns whether it was.
+    pub(crate) fn trim_large_preallocation(&mut self) -> Result<bool> {
+        if self.files.active.preallocated_bytes() <= MAX_PREALLOCATION_BYTES + BLOCK_BYTES {
+            return Ok(false);
+        }
+        self.files.active.trim_preallocation()
+    }
+
     /// Preallocates for an append of `bytes` bytes that requires no sync, if the partition is busy.
     #[inline]
     pub(crate) fn preallocate_unsynced(&mut self, bytes: u64) {

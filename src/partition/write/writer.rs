@@ -719,6 +719,24 @@ impl Writer {
         self.flush.recovery_point().min(self.journal.journal_only_start().unwrap_or(Offset::MAX))
     }
 
+    /// Adds at most `step` bytes to the preallocation, until it has `bytes` bytes. Returns whether it grew.
+    pub(crate) fn grow_preallocation(&mut self, bytes: u64, step: u64) -> Result<bool> {
+        if !self.settings.requires_sync() || self.roll_state != RollState::Idle {
+            return Ok(false);
+        }
+        let active = self.log.active_mut();
+        let wanted = bytes.min(active.preallocated_bytes() + step);
+        active.preallocate(wanted, wanted)
+    }
+
+    /// Undoes [`Self::grow_preallocation`]. Returns `true` if the active segment has shrunk, and must be synced.
+    pub(crate) fn trim_large_preallocation(&mut self) -> Result<bool> {
+        if !self.settings.requires_sync() {
+            return Ok(false);
+        }
+        self.log.trim_large_preallocation()
+    }
+
     /// Collects the files to sync, and extends the preallocation so that the same fsync covers it.
     pub(crate) fn prepare_sync(&mut self) -> Result<PendingSync> {
         if !self.settings.requires_sync() {

@@ -1,4 +1,6 @@
-//! The zeros that precede unsynced appends.
+//! The zeros that precede appends.
+
+use std::time::Duration;
 
 use taffrail::config::Durability;
 use taffrail::partition::TruncateMode;
@@ -194,4 +196,75 @@ fn synced_records_survive_a_power_loss_at_every_operation() {
             }
         }
     }
+}
+
+/// Opens a partition that requires syncs, has segments of 3 MiB, and checkpoints whenever it is maintained.
+fn open_synced(storage: &MemoryStorage) -> Partition {
+    let config = PartitionConfig::new().segment_bytes(3 << 20).checkpoint_interval(Duration::from_nanos(1));
+    Partition::builder("t-0").config(config).storage(storage.shared()).open().unwrap()
+}
+
+#[test]
+fn requested_preallocation_is_synced_and_bounded() {
+    let storage = MemoryStorage::new(1);
+    let partition = open_synced(&storage);
+    for _ in 0..2 {
+        partition.preallocate(1_500_000).unwrap();
+        assert_eq!(storage.durable_contents(SEGMENT).unwrap().len(), 1_500_000);
+    }
+    append(&partition, 3);
+    assert_eq!(file_len(&storage), 1_500_000);
+    partition.preallocate(u64::MAX).unwrap();
+    assert_eq!(file_len(&storage), 3 << 20);
+    partition.roll().unwrap();
+    assert_eq!(storage.durable_contents(SEGMENT).unwrap().len() as u64, partition.stats().bytes);
+}
+
+#[test]
+fn full_disk_frees_requested_preallocation() {
+    let storage = MemoryStorage::new(1);
+    let partition = open_synced(&storage);
+    append(&partition, 1);
+    storage.set_capacity(Some(2 << 20));
+    assert!(partition.preallocate(3 << 20).unwrap_err().is_disk_full());
+    assert!(file_len(&storage) < 32 << 10);
+
+    partition.preallocate(1 << 20).unwrap();
+    storage.set_capacity(Some(storage.used_bytes()));
+    assert!(!partition.maintain().unwrap().checkpointed);
+    assert!(file_len(&storage) < 32 << 10);
+    assert!(partition.maintain().unwrap().checkpointed);
+}
+
+#[test]
+fn preallocation_never_restores_truncated_records() {
+    for step in 0.. {
+        let storage = MemoryStorage::new(step);
+        let partition = open_synced(&storage);
+        for _ in 0..3 {
+            wal::append(&partition, 1, "old");
+        }
+        partition.truncate_to(Offset::ZERO, TruncateMode::Force).unwrap();
+        storage.crash_at(storage.operation_count() + step);
+        let result = partition.preallocate(10_000).and_then(|()| partition.append(&mut wal::batch(1, "new"))?.wait());
+
+        let recovered = open_synced(&storage.crash(step));
+        let records = wal::read_all(&recovered).unwrap();
+        assert!(records.iter().all(|(_, value)| value == "new"), "step {step}");
+        if result.is_ok() {
+            assert_eq!(records.len(), 1);
+            break;
+        }
+    }
+}
+
+#[test]
+fn requested_preallocation_leaves_a_hard_link_unchanged() {
+    let storage = MemoryStorage::new(1);
+    append(&open_synced(&storage), 1);
+    let contents = storage.contents(SEGMENT);
+    storage.shared().link(SEGMENT.as_ref(), "link".as_ref()).unwrap();
+    let partition = open_synced(&storage);
+    partition.preallocate(10_000).unwrap();
+    assert_eq!(storage.contents("link"), contents);
 }

@@ -16,6 +16,9 @@ impl Store for OkayWalStore {
     fn exclusion(row: &Row) -> Option<&'static str> {
         match row.operation {
             Operation::Append => Some("it always syncs"),
+            Operation::DurableAppend if row.is_first_fill && row.logs == 1 => {
+                Some("it always fills its files in advance")
+            }
             Operation::DurableAppend => (row.logs > 1).then_some(SINGLE_LOG),
             _ => Some("it keeps records only until the next checkpoint"),
         }
