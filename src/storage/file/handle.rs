@@ -29,6 +29,7 @@ use std::fmt;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -39,7 +40,7 @@ use bytes::Bytes;
 use super::super::StorageFile;
 use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
 use super::super::mmap::{AppendMap, FileMap, lease_into_bytes, process_map_count};
-use super::location::{FileId, removed_error};
+use super::location::{FileId, id_and_len_at, removed_error};
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
 use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, retry_with_eviction, write_slices};
@@ -79,6 +80,8 @@ pub(super) struct FileHandle {
     weak_self: Weak<FileHandle>,
     pool: Arc<DescriptorPool>,
     resolver: Arc<Resolver>,
+    /// The file's directory, if it is locked. It saves resolving the path for the check that follows each sync.
+    locked_parent: Weak<fs::File>,
     /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
     methods: AccessMethods,
@@ -207,6 +210,7 @@ impl FileHandle {
             weak_self: Weak::clone(weak_self),
             pool: Arc::clone(pool),
             resolver: Arc::clone(resolver),
+            locked_parent: resolver.locked_parent(path),
             capacity,
             methods: AccessMethods { maps_reads, ..methods },
             is_writable: AtomicBool::new(is_writable),
@@ -298,7 +302,13 @@ impl FileHandle {
     #[cold]
     fn check_path(&self, writer: &Writer, now: MonotonicTime) -> io::Result<()> {
         let location = self.location.lock();
-        let found = self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len());
+        let found = if let Some(parent) = self.locked_parent.upgrade()
+            && let Some(name) = location.path.file_name()
+        {
+            id_and_len_at(parent.as_fd(), Path::new(name))
+        } else {
+            self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len())
+        };
         let (id, len) = match found {
             Ok(id_and_len) => id_and_len,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(removed_error()),

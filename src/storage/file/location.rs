@@ -183,18 +183,7 @@ impl Location {
 
     /// Like [`Self::id`], but also returns the length in bytes.
     pub(super) fn id_and_len(&self) -> io::Result<(FileId, u64)> {
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::StatxFlags;
-
-            let fields = StatxFlags::INO | StatxFlags::SIZE;
-            if let Ok(found) = rustix::fs::statx(self.start(), &self.path, AtFlags::empty(), fields) {
-                let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
-                return Ok((FileId { device, inode: found.stx_ino }, found.stx_size));
-            }
-        }
-        let status = self.status()?;
-        Ok((status.id, status.len))
+        id_and_len_at(self.start(), &self.path)
     }
 
     /// Returns the names of a directory's entries, in no particular order.
@@ -223,6 +212,22 @@ impl Location {
         let mut entries = Dir::new(self.open_directory()?)?;
         Ok(entries.next().is_none())
     }
+}
+
+/// Like [`Location::id_and_len`], for a path that starts at the open directory `start`.
+pub(super) fn id_and_len_at(start: BorrowedFd<'_>, path: &Path) -> io::Result<(FileId, u64)> {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::StatxFlags;
+
+        let fields = StatxFlags::INO | StatxFlags::SIZE;
+        if let Ok(found) = rustix::fs::statx(start, path, AtFlags::empty(), fields) {
+            let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
+            return Ok((FileId { device, inode: found.stx_ino }, found.stx_size));
+        }
+    }
+    let status = Status::from_stat(&rustix::fs::statat(start, path, AtFlags::empty())?);
+    Ok((status.id, status.len))
 }
 
 /// The error for a file or directory that is open, but can no longer be found.

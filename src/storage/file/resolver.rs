@@ -10,7 +10,7 @@
 //! Paths reported back to the application keep their original form.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::{env, fs, io};
 
 use super::location::{FileId, Location};
@@ -69,6 +69,17 @@ impl Resolver {
             }
         }
         Ok(Location::new(&path))
+    }
+
+    /// Returns the descriptor of the parent of `path`, if that is a [`LockedDirectory::Root`]. It can be upgraded for as
+    /// long as the directory stays locked.
+    pub(super) fn locked_parent(&self, path: &Path) -> Weak<fs::File> {
+        let path = self.absolute(path);
+        let Some(parent) = path.parent() else { return Weak::new() };
+        match self.locked.read().get(parent) {
+            Some(LockedDirectory::Root(root)) => Arc::downgrade(root),
+            Some(LockedDirectory::Subdirectory(_)) | None => Weak::new(),
+        }
     }
 
     /// Applies to the paths in `directory`, which must be absolute, until [`Self::remove`].
