@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 
-use super::location::{Location, Status};
+use super::location::{FileId, Location, Status};
 
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
@@ -73,15 +73,19 @@ pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let mut denied = denied_by_source(source, &source_status, copy_status.group)?;
 
     // A directory that contains both protects the copy as it protects the source.
-    let are_siblings =
-        !source_status.is_directory && !copy_status.is_directory && source.parent().id()? == copy.parent().id()?;
-    if !are_siblings {
-        let copy_ancestors = ancestors(copy, &copy_status);
-        for ancestor in ancestors(source, &source_status) {
-            let is_shared = copy_ancestors.iter().any(|other| other.id == ancestor.id);
-            if !is_shared {
-                denied |= denied_classes(&ancestor, SEARCH, copy_status.group);
-            }
+    let mut copy_directory = None;
+    if !source_status.is_directory && !copy_status.is_directory {
+        copy_directory = Some(copy.parent().id()?);
+    }
+    let are_siblings = copy_directory.is_some() && copy_directory == Some(source.parent().id()?);
+    for ancestor in ancestors(source, &source_status, copy_directory) {
+        let denied_by_ancestor = denied_classes(&ancestor, SEARCH, copy_status.group);
+        if copy_status.mode & denied_by_ancestor == 0 {
+            continue;
+        }
+        let is_shared = ancestors(copy, &copy_status, None).iter().any(|other| other.id == ancestor.id);
+        if !is_shared {
+            denied |= denied_by_ancestor;
         }
     }
 
@@ -126,13 +130,14 @@ fn denied_classes(source: &Status, needed: u32, copy_group: u32) -> u32 {
     }
 }
 
-/// Returns the directories above `location`, as far up as this process may search.
-fn ancestors(location: &Location, status: &Status) -> Vec<Status> {
+/// Returns the directories above `location`, as far up as this process may search. Stops below `limit`.
+fn ancestors(location: &Location, status: &Status, limit: Option<FileId>) -> Vec<Status> {
     let mut ancestors: Vec<Status> = Vec::new();
     let mut next = if status.is_directory { location.join("..") } else { location.parent() };
     while let Ok(ancestor) = next.status() {
         // The root directory is its own parent.
-        if ancestors.last().is_some_and(|last| last.id == ancestor.id) {
+        let is_past_root = ancestors.last().is_some_and(|last| last.id == ancestor.id);
+        if is_past_root || limit == Some(ancestor.id) {
             break;
         }
         ancestors.push(ancestor);
