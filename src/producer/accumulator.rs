@@ -186,6 +186,17 @@ impl RecordAccumulator {
         self.linger_queue.refresh_deadline();
     }
 
+    /// In a standalone log, appends the batches that expire by `time`, except in partitions that another thread is
+    /// appending to. A flush and the timer thread then share the batches, instead of waiting for each other at each.
+    pub(super) fn append_uncontended(&self, time: MonotonicTime, on_failure: fn(&PartitionQueue, &Error)) {
+        for (batch_id, queue) in self.linger_queue.expired(time) {
+            let result = queue.try_flush_batch(batch_id);
+            if let Some(Err(error)) = result {
+                on_failure(&queue, &error);
+            }
+        }
+    }
+
     /// Appends all open batches without waiting for a sync.
     pub(super) fn flush_open_batches(&self) {
         for queue in self.linger_queue.open_queues() {
@@ -258,9 +269,12 @@ impl ScheduledTask for RecordAccumulator {
         if self.context.sends_in_background() {
             // Otherwise, another thread could send a request as soon as it has its first batch.
             self.context.node.scheduler().executor().call_then_poll_tasks(|| self.flush_expired(now));
-        } else {
-            self.flush_expired(now);
+            return;
         }
+        if !self.context.is_async() {
+            self.append_uncontended(now.monotonic, PartitionQueue::log_failure);
+        }
+        self.flush_expired(now);
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {

@@ -62,6 +62,7 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::clock::MonotonicTime;
 #[cfg(doc)]
 use crate::error::{DataError, RequestError};
 use crate::error::{Error, Result};
@@ -469,6 +470,7 @@ impl Producer {
 /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
 /// errors are recorded in the context, for `report_failures`.
 fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata) -> Result<()> {
+    accumulator.append_uncontended(MonotonicTime(u64::MAX), |_, _| ());
     accumulator.flush_open_batches();
     let queues = metadata.queues();
     for queue in &queues {

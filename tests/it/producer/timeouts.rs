@@ -9,8 +9,8 @@ use taffrail::producer::BufferFullPolicy;
 use taffrail::storage::MemoryStorage;
 use taffrail::{Error, Log, Offset, Producer, Record, TopicConfig};
 
-use crate::support::WATCHDOG;
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::{WATCHDOG, wait_until};
 
 const MOMENT: Duration = Duration::from_millis(10);
 
@@ -102,4 +102,31 @@ fn callback_can_wait_with_a_timeout() {
     producer.send_with_callback("t", Record::new("a"), callback).unwrap();
     producer.flush().unwrap();
     assert_eq!(results.recv().unwrap().unwrap().unwrap().offset, Offset(2));
+}
+
+#[test]
+fn flush_appends_to_other_partitions_while_another_thread_blocks_in_one() {
+    let (storage, log, producer) = open();
+    log.create_topic("other", TopicConfig::new().partitions(1)).unwrap();
+    let (blocker, released) = unbounded::<()>();
+    let (report_start, started) = unbounded();
+    storage.set_hook(HookPoint::BeforeWrite, move |path| {
+        if path.ends_with("t-0/00000000000000000000.log") {
+            // The test may have finished.
+            let _ = report_start.send(());
+            released.recv().unwrap_err();
+        }
+        Ok(())
+    });
+    std::thread::scope(|scope| {
+        scope.spawn(|| producer.send("t", Record::new("blocked")).unwrap().wait().unwrap());
+        started.recv_timeout(WATCHDOG).unwrap();
+        producer.send("t", Record::new("older")).unwrap();
+        producer.send("other", Record::new("newer")).unwrap();
+        scope.spawn(|| producer.flush().unwrap());
+        let other = log.partition(("other", 0)).unwrap();
+        wait_until("the other partition has its record", || other.log_end_offset() == Offset(1));
+        drop(blocker);
+    });
+    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(3));
 }
