@@ -115,9 +115,10 @@ impl ProducerContext {
     }
 
     /// Waits until the unsynced batches are within their limit. Returns [`Error::BufferExhausted`] after `timeout`.
+    /// Does nothing in a cluster, where a batch keeps its buffer until it is acknowledged.
     pub(super) fn wait_for_sync_backlog(self: &Arc<Self>, timeout: Duration) -> Result<()> {
         let limit = self.config.max_unsynced_bytes;
-        if !self.sync_backlog.exceeds(limit) {
+        if self.sends_in_background() || !self.sync_backlog.exceeds(limit) {
             return Ok(());
         }
         let context = Arc::clone(self);

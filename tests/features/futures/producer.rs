@@ -273,6 +273,28 @@ fn acknowledged_record_survives_power_loss_and_a_failed_sync_is_reported() {
 }
 
 #[test]
+fn producer_thread_syncs_its_backlog_before_it_appends_more() {
+    for (max_unsynced_bytes, expected_syncs) in [(0, 9), (usize::MAX, 0)] {
+        let storage = MemoryStorage::new(1);
+        let log = Log::builder("/log").storage(storage.shared()).open().unwrap();
+        log.create_topic("t", TopicConfig::new().partitions(1).flush_interval(HOUR)).unwrap();
+        let builder = log.producer().batch_size(1).max_unsynced_bytes(max_unsynced_bytes);
+        let producer = block_on(builder.open_async()).unwrap();
+        storage.record_history();
+        for _ in 0..10 {
+            let _delivery = block_on(producer.send("t", Record::new("a"))).unwrap();
+        }
+        let partition = log.partition(("t", 0)).unwrap();
+        wait_until("all records are appended", || partition.log_end_offset().0 == 10);
+        let mut syncs = storage.history();
+        syncs.retain(|operation| {
+            operation.kind == OperationKind::Sync && operation.path.ends_with("t-0/00000000000000000000.log")
+        });
+        assert_eq!(syncs.len(), expected_syncs);
+    }
+}
+
+#[test]
 fn opening_fails_without_background_threads() {
     let log = Log::builder("/log").storage(MemoryStorage::new(1).shared()).background_threads(false).open().unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
