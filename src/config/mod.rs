@@ -353,7 +353,8 @@ impl PartitionConfig {
     /// Sets the delay before a batch is synced if no caller waits for it. The sync makes the batch visible.
     /// Default: 5 ms. Kafka leaves flushing to the operating system.
     ///
-    /// Inside a `Log`, a consumer or reader that has read all visible records also counts as waiting.
+    /// Inside a `Log`, a consumer or reader that has read all visible records also counts as waiting. The flush
+    /// threads may start a sync up to 1 ms late, to handle many partitions together.
     pub const fn flush_interval(mut self, interval: Duration) -> Self {
         self.flush_interval = interval;
         self

@@ -5,26 +5,27 @@
 //! producer always waits for something, so it would otherwise keep the disk busy even at a low rate. Virtual disks
 //! limit their operations per period, and stall every sync for the rest of a period whose quota is used up.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-
-use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use crate::clock::{Clock, MonotonicTime};
 use crate::partition::journal::Journal;
 use crate::partition::{FlushListener, Partition, WeakPartition};
 use crate::util::collections::SortedMap;
-use crate::util::sync::{Mutex, Signal};
+use crate::util::sync::{Condvar, Mutex, Signal, wait_for};
 
 /// The pause after a round for readers is as long as the round, but at most this long.
 const MAX_ROUND_PAUSE: Duration = Duration::from_millis(1);
+/// After a thread has dealt with flush deadlines, it lets further ones collect for this long. Otherwise, each partition
+/// would wake it twice per flush interval, which costs more than an append.
+const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
 /// The queue of partitions with unsynced data.
 #[derive(Debug)]
 pub(crate) struct FlushQueue {
-    sender: Sender<FlushMessage>,
-    receiver: Receiver<FlushMessage>,
+    channel: Arc<FlushChannel>,
     /// Flushes that [`Self::tick`] received before their deadline.
     pending: Mutex<PendingFlushes>,
     /// The number of [`FlushMessage::Request`]s in the channel, plus one during a checkpoint.
@@ -42,10 +43,8 @@ struct Round {
 
 impl FlushQueue {
     pub(crate) fn new() -> Self {
-        let (sender, receiver) = unbounded();
         Self {
-            sender,
-            receiver,
+            channel: Arc::new(FlushChannel::new()),
             pending: Mutex::new(PendingFlushes::default()),
             request_count: Arc::default(),
             next_round: Arc::default(),
@@ -54,12 +53,11 @@ impl FlushQueue {
 
     /// Returns a function that queues a checkpoint of `journal`.
     pub(crate) fn checkpoint_requester(&self, journal: Weak<Journal>) -> Box<dyn Fn() + Send + Sync> {
-        let sender = self.sender.clone();
+        let channel = Arc::clone(&self.channel);
         let request_count = Arc::clone(&self.request_count);
         Box::new(move || {
             request_count.fetch_add(1, Ordering::AcqRel);
-            // The receiver lives as long as the node.
-            let _ = sender.send(FlushMessage::Checkpoint(Weak::clone(&journal)));
+            channel.send(FlushMessage::Checkpoint(Weak::clone(&journal)));
         })
     }
 
@@ -90,19 +88,28 @@ impl FlushQueue {
         }
     }
 
+    /// Syncs a round, and calls `sleep` with the pause before the next round can start.
+    fn run_round(&self, clock: &dyn Clock, sleep: impl FnOnce(Duration)) {
+        let started = clock.monotonic();
+        self.sync_round();
+        let elapsed = clock.monotonic().since(started);
+        sleep(elapsed.min(MAX_ROUND_PAUSE));
+        self.finish_round();
+    }
+
     /// Queues the next round if a reader is waiting for it.
     fn finish_round(&self) {
         let mut round = self.next_round.lock();
         round.is_requested = !round.flushers.is_empty();
         if round.is_requested {
-            self.send(FlushMessage::Round);
+            self.channel.send(FlushMessage::Round);
         }
     }
 
     /// Runs the flushes whose deadline has passed. Must not be used with flush threads: it would take their messages.
     pub(crate) fn tick(&self, now: MonotonicTime) {
         loop {
-            while let Ok(message) = self.receiver.try_recv() {
+            while let Some(message) = self.channel.try_receive() {
                 match message {
                     FlushMessage::Partition(flusher) => self.pending.lock().schedule(flusher, now),
                     FlushMessage::Request(flusher) => flusher.run_request(),
@@ -132,47 +139,48 @@ impl FlushQueue {
 
     /// Makes one thread return from [`Self::run`].
     pub(crate) fn stop_one_thread(&self) {
-        self.send(FlushMessage::Stop);
-    }
-
-    fn send(&self, message: FlushMessage) {
-        // The send cannot fail, because `self` owns the receiver.
-        let _ = self.sender.send(message);
+        self.channel.send(FlushMessage::Stop);
     }
 
     /// Runs a flush thread until it is stopped.
     pub(crate) fn run(&self, clock: &dyn Clock) {
         let mut pending = PendingFlushes::default();
+        let mut has_handled_deadlines = false;
         loop {
             let now = clock.monotonic();
             while let Some(flusher) = pending.pop_expired(now) {
+                has_handled_deadlines = true;
                 if let Some(deadline) = flusher.run(now) {
                     pending.schedule_at(flusher, deadline);
                 }
             }
-            let mut message = match pending.next_deadline() {
-                Some(deadline) => self.receiver.recv_timeout(deadline.since(clock.monotonic())).ok(),
-                None => self.receiver.recv().ok(),
-            };
+            if has_handled_deadlines {
+                self.channel.wait_for_urgent(COALESCE_DELAY);
+            } else {
+                let timeout = pending.next_deadline().map(|deadline| deadline.since(clock.monotonic()));
+                self.channel.wait(timeout);
+            }
+            has_handled_deadlines = false;
+
+            let mut message = self.channel.try_receive();
             // Take these all at once. With a sync after each, the messages behind them would wait for too long.
             while let Some(FlushMessage::Partition(flusher)) = message {
+                has_handled_deadlines = true;
                 pending.schedule(flusher, clock.monotonic());
-                message = self.receiver.try_recv().ok();
+                message = self.channel.try_receive();
             }
             match message {
                 Some(FlushMessage::Request(flusher)) => flusher.run_request(),
                 Some(FlushMessage::Round) => {
-                    let started = clock.monotonic();
-                    self.sync_round();
-                    let pause = clock.monotonic().since(started);
-                    Signal::new().wait(pause.min(MAX_ROUND_PAUSE));
-                    self.finish_round();
+                    self.run_round(clock, |pause| {
+                        Signal::new().wait(pause);
+                    });
                 }
                 Some(FlushMessage::Checkpoint(journal)) => {
                     // Leave the flushes to the other thread. If the checkpoint took turns with them, the journal could
                     // fill up first, and every partition would have to sync its own segment.
                     while let Some((_, flusher)) = pending.by_deadline.pop_first() {
-                        self.send(FlushMessage::Partition(flusher));
+                        self.channel.send(FlushMessage::Partition(flusher));
                     }
                     self.continue_checkpoint(&journal);
                 }
@@ -196,6 +204,75 @@ enum FlushMessage {
     Stop,
 }
 
+impl FlushMessage {
+    const fn is_urgent(&self) -> bool {
+        !matches!(self, Self::Partition(_))
+    }
+}
+
+/// Passes messages to the flush threads. Unlike a general channel, it does not wake a thread for each message.
+#[derive(Debug)]
+struct FlushChannel {
+    state: Mutex<ChannelState>,
+    has_messages: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct ChannelState {
+    messages: VecDeque<FlushMessage>,
+    /// The number of threads in [`FlushChannel::wait_for_urgent`]. They soon look for messages without being woken.
+    coalescing_threads: usize,
+}
+
+impl FlushChannel {
+    fn new() -> Self {
+        Self { state: Mutex::new(ChannelState::default()), has_messages: Condvar::new() }
+    }
+
+    fn send(&self, message: FlushMessage) {
+        let mut state = self.state.lock();
+        let must_wake = message.is_urgent() || state.coalescing_threads == 0;
+        state.messages.push_back(message);
+        drop(state);
+        if must_wake {
+            self.has_messages.notify_one();
+        }
+    }
+
+    fn try_receive(&self) -> Option<FlushMessage> {
+        let mut state = self.state.lock();
+        let message = state.messages.pop_front()?;
+        if message.is_urgent() && !state.messages.is_empty() {
+            // This thread is about to wait for the disk, and no other may have been woken for the remaining messages.
+            self.has_messages.notify_one();
+        }
+        Some(message)
+    }
+
+    /// If the channel is empty, waits for a message or the timeout.
+    fn wait(&self, timeout: Option<Duration>) {
+        let mut state = self.state.lock();
+        if !state.messages.is_empty() {
+            return;
+        }
+        match timeout {
+            Some(timeout) => wait_for(&self.has_messages, &mut state, timeout),
+            None => self.has_messages.wait(&mut state),
+        }
+    }
+
+    /// If the channel is empty, waits for an urgent message or the timeout. Other messages wake no thread meanwhile.
+    fn wait_for_urgent(&self, timeout: Duration) {
+        let mut state = self.state.lock();
+        if !state.messages.is_empty() {
+            return;
+        }
+        state.coalescing_threads += 1;
+        wait_for(&self.has_messages, &mut state, timeout);
+        state.coalescing_threads -= 1;
+    }
+}
+
 /// Queues a partition for the flush threads when it has unsynced data.
 ///
 /// A partition is queued at most once, from its first unsynced append until its flush deadline. If callers sync all
@@ -208,7 +285,8 @@ pub(crate) struct PartitionFlusher {
     is_requested: AtomicBool,
     is_in_next_round: AtomicBool,
     next_round: Arc<Mutex<Round>>,
-    queue: Sender<FlushMessage>,
+    /// Weak, because the messages in the channel own their flushers.
+    channel: Weak<FlushChannel>,
     request_count: Arc<AtomicUsize>,
 }
 
@@ -221,7 +299,7 @@ impl PartitionFlusher {
             is_requested: AtomicBool::new(false),
             is_in_next_round: AtomicBool::new(false),
             next_round: Arc::clone(&queue.next_round),
-            queue: queue.sender.clone(),
+            channel: Arc::downgrade(&queue.channel),
             request_count: Arc::clone(&queue.request_count),
         })
     }
@@ -232,6 +310,12 @@ impl PartitionFlusher {
 
     fn partition(&self) -> Option<Partition> {
         self.partition.get()?.upgrade()
+    }
+
+    fn send(&self, message: FlushMessage) {
+        if let Some(channel) = self.channel.upgrade() {
+            channel.send(message);
+        }
     }
 
     fn run_request(&self) {
@@ -272,8 +356,7 @@ impl FlushListener for PartitionFlusher {
     fn on_flush_needed(&self) {
         let was_queued = self.is_queued.swap(true, Ordering::AcqRel);
         if !was_queued && let Some(flusher) = self.weak_self.upgrade() {
-            // The receiver lives as long as the node.
-            let _ = self.queue.send(FlushMessage::Partition(flusher));
+            self.send(FlushMessage::Partition(flusher));
         }
     }
 
@@ -281,8 +364,7 @@ impl FlushListener for PartitionFlusher {
         let was_requested = self.is_requested.swap(true, Ordering::AcqRel);
         if !was_requested && let Some(flusher) = self.weak_self.upgrade() {
             self.request_count.fetch_add(1, Ordering::AcqRel);
-            // The receiver lives as long as the node.
-            let _ = self.queue.send(FlushMessage::Request(flusher));
+            self.send(FlushMessage::Request(flusher));
         }
     }
 
@@ -296,8 +378,7 @@ impl FlushListener for PartitionFlusher {
         if !round.is_requested {
             round.is_requested = true;
             drop(round);
-            // The receiver lives as long as the node.
-            let _ = self.queue.send(FlushMessage::Round);
+            self.send(FlushMessage::Round);
         }
     }
 }
@@ -334,5 +415,65 @@ impl PendingFlushes {
             return None;
         }
         Some(entry.remove())
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::clock::ManualClock;
+    use crate::types::Timestamp;
+
+    /// A clock that advances by `step` whenever it is read.
+    #[derive(Debug)]
+    struct SteppingClock {
+        time: ManualClock,
+        step: Duration,
+    }
+
+    impl Clock for SteppingClock {
+        fn wall(&self) -> Timestamp {
+            self.time.wall()
+        }
+
+        fn monotonic(&self) -> MonotonicTime {
+            self.time.advance(self.step);
+            self.time.monotonic()
+        }
+    }
+
+    #[test]
+    fn next_round_starts_after_a_pause_as_long_as_the_last_up_to_a_limit() {
+        let queue = FlushQueue::new();
+        let flusher = PartitionFlusher::new(&queue);
+        flusher.on_reader_waiting();
+        let short = MAX_ROUND_PAUSE / 4;
+        for (step, expected_pause) in [(short, short), (MAX_ROUND_PAUSE * 4, MAX_ROUND_PAUSE)] {
+            assert!(matches!(queue.channel.try_receive(), Some(FlushMessage::Round)));
+            queue.run_round(&SteppingClock { time: ManualClock::at(Timestamp(0)), step }, |pause| {
+                assert_eq!(pause, expected_pause);
+                flusher.on_reader_waiting();
+                assert!(queue.channel.try_receive().is_none(), "another thread could start a round during the pause");
+            });
+        }
+    }
+
+    #[test]
+    fn only_urgent_messages_wake_a_coalescing_thread() {
+        let queue = FlushQueue::new();
+        let channel = &queue.channel;
+        let deadline_message = FlushMessage::Partition(PartitionFlusher::new(&queue));
+        for (message, should_wake) in [(deadline_message, false), (FlushMessage::Round, true)] {
+            std::thread::scope(|scope| {
+                scope.spawn(|| channel.wait_for_urgent(Duration::from_secs(3600)));
+                while channel.state.lock().coalescing_threads == 0 {
+                    std::thread::yield_now();
+                }
+                channel.send(message);
+                let was_still_waiting = channel.has_messages.notify_one();
+                assert_eq!(was_still_waiting, !should_wake);
+            });
+            assert!(channel.try_receive().is_some());
+        }
     }
 }

@@ -110,6 +110,11 @@ mod primitives {
             guard.0 = Some(self.0.wait(inner).expect("loom mutexes are not poisoned"));
         }
 
+        #[cfg(feature = "log")]
+        pub(crate) fn notify_one(&self) {
+            self.0.notify_one();
+        }
+
         pub(crate) fn notify_all(&self) {
             self.0.notify_all();
         }
