@@ -7,6 +7,7 @@
 //! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
 //! that have data in the full file. The full file can then be overwritten. (This is unrelated to Kafka's checkpoint
 //! files.) The checkpoint advances in steps as the other file fills up, so that commits never queue behind all of it.
+//! If it falls behind, commits wait for it briefly, because a full journal would delay them for much longer.
 //!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
@@ -33,6 +34,7 @@ use std::fmt;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::config::JournalConfig;
 use crate::error::{Error, Result};
@@ -43,7 +45,7 @@ use crate::types::Offset;
 use crate::util::collections::SortedMap;
 use crate::util::mutants;
 use crate::util::random::Random;
-use crate::util::sync::{Condvar, Mutex};
+use crate::util::sync::{Condvar, Mutex, wait_for};
 
 use format::ENTRY_HEADER_BYTES;
 pub(crate) use format::{Entry, FILE_NAMES, JournalToken};
@@ -60,15 +62,20 @@ pub(crate) const MAX_TAIL_BYTES: u64 = 64 << 10;
 /// average. The journal then takes no more space than the preallocation that those partitions would otherwise have, and
 /// a checkpoint still needs few fsyncs.
 const FILE_BYTES_PER_PARTITION: u64 = 256 << 10;
-/// Limits the memory that a commit uses. Further partitions wait for the next commit.
+/// Limits the duration of a commit. Further partitions wait for the next commit.
 const MAX_COMMIT_BYTES: u64 = 4 << 20;
 /// The maximum size of one write call. Larger writes make Linux cache the file in larger units, and a later small
 /// commit would have to write out a whole unit.
 const WRITE_BYTES: usize = 64 << 10;
-/// A large commit starts the writeback whenever it has written this many bytes, so that the disk works meanwhile.
-const WRITEBACK_BYTES: u64 = 256 << 10;
+/// Whenever a commit has collected this many bytes, it writes them and starts their writeback, so that the disk works
+/// while it collects the rest.
+const WRITEBACK_BYTES: usize = 256 << 10;
 /// The number of segments that one step of a checkpoint writes to disk together.
-const CHECKPOINT_STEP_SEGMENTS: usize = 8;
+const CHECKPOINT_STEP_SEGMENTS: usize = 4;
+/// A checkpoint is behind if more than this many segments are due.
+const MAX_DUE_SEGMENTS: u64 = 16;
+/// The longest that a commit waits for a checkpoint that is behind.
+const MAX_CHECKPOINT_WAIT: Duration = Duration::from_millis(20);
 
 /// A partition, as the journal sees it.
 pub(crate) trait JournalClient: Send + Sync {
@@ -107,11 +114,13 @@ struct Dependent {
     client: Weak<dyn JournalClient>,
 }
 
-/// The tails that one commit has collected, before they are written.
+/// The tails that one commit has collected.
+#[derive(Default)]
 struct Commit {
+    /// The entries that are not written yet.
     bytes: Vec<u8>,
     participants: Vec<Participant>,
-    /// A segment of each partition that had no entry in the file yet.
+    /// A segment of each partition whose first entry for the file is in `bytes`.
     new_sources: Vec<PathBuf>,
 }
 
@@ -147,6 +156,7 @@ pub(crate) struct Journal {
     random: Mutex<Random>,
     state: Mutex<State>,
     commit_finished: Condvar,
+    checkpoint_caught_up: Condvar,
     /// Locked only by the thread that has set `is_committing`, so it never blocks, although it is held during I/O.
     writer: Mutex<FileWriter>,
 }
@@ -166,15 +176,30 @@ struct State {
     checkpoint_len: u64,
     /// How many of `unsynced` can wait until the current file is fuller.
     postponed: u64,
-    /// Whether a thread has been asked to run steps of the checkpoint, and has not finished them.
-    is_checkpointing: bool,
+    checkpointer: Checkpointer,
     /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
     error: Option<Error>,
+}
+
+/// What the thread that runs the steps of the checkpoint is doing.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Checkpointer {
+    #[default]
+    Idle,
+    /// It has been asked to run the steps that are due, but has not started.
+    Requested,
+    Running,
+    /// A commit has waited for the current step in vain. Later commits do not wait for that step.
+    Stalled,
 }
 
 impl State {
     fn is_step_due(&self) -> bool {
         self.unsynced.len() as u64 > self.postponed
+    }
+
+    fn is_checkpoint_behind(&self) -> bool {
+        self.unsynced.len() as u64 > self.postponed + MAX_DUE_SEGMENTS
     }
 }
 
@@ -220,6 +245,7 @@ impl Journal {
             random: Mutex::new(Random::seeded(seed)),
             state: Mutex::new(State::default()),
             commit_finished: Condvar::new(),
+            checkpoint_caught_up: Condvar::new(),
             writer: Mutex::new(FileWriter::default()),
         }
     }
@@ -286,6 +312,7 @@ impl Journal {
         state.is_committing = true;
         drop(state);
         let _guard = CommitGuard(self);
+        self.wait_for_checkpoint();
         let mut writer = self.writer.lock();
         if self.is_full(&writer) {
             let has_switched = self.switch_files(&mut writer);
@@ -294,8 +321,29 @@ impl Journal {
                 return;
             }
         }
-        self.commit_waiting(&mut writer, key);
+        let mut commit = Commit::default();
+        let result = self.commit_waiting(&mut writer, key, &mut commit);
+        if let Err(error) = &result {
+            self.record_failure(&mut writer, error);
+        }
+        // Do this first, because the disk is idle from now until the next commit.
         self.advance_checkpoint(&writer);
+        for Participant { client, end, generation } in commit.participants {
+            client.finish_commit(end, generation, result.is_ok());
+        }
+    }
+
+    /// Leaves the disk to the checkpoint for a moment if it is behind. Each of its syncs needs several disk operations
+    /// in sequence, so it cannot keep up if all of them queue behind large commits.
+    fn wait_for_checkpoint(&self) {
+        let mut state = self.state.lock();
+        if !state.is_checkpoint_behind() || state.checkpointer != Checkpointer::Running {
+            return;
+        }
+        wait_for(&self.checkpoint_caught_up, &mut state, MAX_CHECKPOINT_WAIT);
+        if state.is_checkpoint_behind() {
+            state.checkpointer = Checkpointer::Stalled;
+        }
     }
 
     /// Requests the steps of the checkpoint that are due. All are due once the current file is three quarters full.
@@ -304,8 +352,8 @@ impl Journal {
         let remaining_bytes = if self.is_full(writer) { 0 } else { end.saturating_sub(writer.position) };
         let mut state = self.state.lock();
         state.postponed = state.checkpoint_len * remaining_bytes / end.max(1);
-        if state.is_step_due() && !state.is_checkpointing {
-            state.is_checkpointing = true;
+        if state.is_step_due() && state.checkpointer == Checkpointer::Idle {
+            state.checkpointer = Checkpointer::Requested;
             drop(state);
             (self.request_checkpoint)();
         }
@@ -321,42 +369,40 @@ impl Journal {
         free_bytes >= self.max_tail_bytes() + ENTRY_HEADER_BYTES as u64
     }
 
-    fn commit_waiting(&self, writer: &mut FileWriter, key: u64) {
+    /// Adds the waiting partitions to `commit`, starting with the one at `key`, and makes their tails durable. Those
+    /// that do not fit keep waiting.
+    fn commit_waiting(&self, writer: &mut FileWriter, key: u64, commit: &mut Commit) -> Result<()> {
         // Create the files before any token (invariant 4).
-        if let Err(error) = self.current_file(writer) {
-            self.record_failure(writer, &error);
-            return;
+        let file = self.current_file(writer)?;
+        if writer.position == 0 {
+            commit.bytes = format::file_header();
         }
-        let commit = self.collect_tails(writer, key);
-        if commit.participants.is_empty() {
-            return;
-        }
-        let result = self.write(writer, &commit.bytes, &commit.new_sources);
-        match &result {
-            Ok(()) => writer.position += commit.bytes.len() as u64,
-            Err(error) => self.record_failure(writer, error),
-        }
-        for Participant { client, end, generation } in commit.participants {
-            client.finish_commit(end, generation, result.is_ok());
-        }
-    }
-
-    /// Collects the tails of the waiting partitions, starting with the one at `key`. Those that do not fit keep
-    /// waiting.
-    fn collect_tails(&self, writer: &mut FileWriter, key: u64) -> Commit {
+        let end = self.file_bytes().min(writer.position + MAX_COMMIT_BYTES);
         let mut waiting = std::mem::take(&mut self.state.lock().waiting);
-        let bytes = if writer.position == 0 { format::file_header() } else { Vec::new() };
-        let mut commit = Commit { bytes, participants: Vec::new(), new_sources: Vec::new() };
-        let limit = MAX_COMMIT_BYTES.min(self.file_bytes() - writer.position);
-        if let Some(first) = waiting.remove(&key) {
-            commit.add_tail(first, &mut writer.dependents);
-            while self.fits_entry(limit - commit.bytes.len() as u64) {
-                let Some((_, client)) = waiting.pop_first() else { break };
-                commit.add_tail(client, &mut writer.dependents);
+        let mut next = waiting.remove(&key);
+        let mut written = Ok(());
+        while let Some(client) = next {
+            commit.add_tail(client, &mut writer.dependents);
+            if commit.bytes.len() >= WRITEBACK_BYTES {
+                written = self.write(writer, &*file, commit);
+                file.start_writeback();
             }
+            if written.is_err() || !self.fits_entry(end - writer.position - commit.bytes.len() as u64) {
+                break;
+            }
+            next = waiting.pop_first().map(|(_, client)| client);
         }
         self.state.lock().waiting.extend(waiting);
-        commit
+        written?;
+        if commit.participants.is_empty() {
+            return Ok(());
+        }
+        self.write(writer, &*file, commit)?;
+        file.sync().map_err(|error| Error::io("sync", self.current_path(writer), error))
+    }
+
+    fn current_path(&self, writer: &FileWriter) -> PathBuf {
+        self.directory.join(FILE_NAMES[writer.current])
     }
 
     fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
@@ -402,23 +448,20 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes `bytes` at the current position and syncs them. `new_sources` has a segment of each partition that had no
-    /// entry in the file yet. The journal becomes no more readable than those.
-    fn write(&self, writer: &mut FileWriter, bytes: &[u8], new_sources: &[PathBuf]) -> Result<()> {
-        let path = self.directory.join(FILE_NAMES[writer.current]);
-        let file = self.current_file(writer)?;
-        for source in new_sources {
+    /// Moves the entries that `commit` has collected to `file`, which is the current file. The journal first becomes no
+    /// more readable than their segments.
+    fn write(&self, writer: &mut FileWriter, file: &dyn StorageFile, commit: &mut Commit) -> Result<()> {
+        for source in &commit.new_sources {
             self.restrict_access(source)?;
         }
-        let mut position = writer.position;
-        for chunk in bytes.chunks(WRITE_BYTES) {
-            file.write(position, &[IoSlice::new(chunk)]).map_err(|error| Error::io("write", &path, error))?;
-            position += chunk.len() as u64;
-            if (position - writer.position).is_multiple_of(WRITEBACK_BYTES) {
-                file.start_writeback();
-            }
+        commit.new_sources.clear();
+        for chunk in commit.bytes.chunks(WRITE_BYTES) {
+            let written = file.write(writer.position, &[IoSlice::new(chunk)]);
+            written.map_err(|error| Error::io("write", self.current_path(writer), error))?;
+            writer.position += chunk.len() as u64;
         }
-        file.sync().map_err(|error| Error::io("sync", &path, error))
+        commit.bytes.clear();
+        Ok(())
     }
 
     /// Continues in the other file and starts the checkpoint of the current one. Returns `false` without switching if
@@ -446,9 +489,10 @@ impl Journal {
     pub(crate) fn checkpoint_step(&self) -> bool {
         let mut state = self.state.lock();
         if !state.is_step_due() {
-            state.is_checkpointing = false;
+            state.checkpointer = Checkpointer::Idle;
             return false;
         }
+        state.checkpointer = Checkpointer::Running;
         let mut step = Vec::new();
         for dependent in state.unsynced.values().take(CHECKPOINT_STEP_SEGMENTS) {
             step.push(dependent.clone());
@@ -465,6 +509,9 @@ impl Journal {
             state.unsynced.remove(&dependent.token.id);
             if !is_released {
                 state.failed.insert(dependent.token.id, dependent.clone());
+            }
+            if !state.is_checkpoint_behind() {
+                self.checkpoint_caught_up.notify_all();
             }
         }
         true
@@ -528,5 +575,61 @@ impl Drop for CommitGuard<'_> {
             state.is_enabled = false;
         }
         self.0.commit_finished.notify_all();
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::storage::MemoryStorage;
+
+    /// A partition that starts a commit while the checkpoint syncs it.
+    struct StalledClient {
+        journal: Arc<Journal>,
+        /// For each sync, whether its commit waited for the checkpoint and gave up.
+        timeouts: Mutex<Vec<bool>>,
+    }
+
+    impl JournalClient for StalledClient {
+        fn directory(&self) -> &Path {
+            Path::new("/")
+        }
+
+        fn begin_commit(&self) -> Option<UnsyncedTail> {
+            None
+        }
+
+        fn finish_commit(&self, _end: Offset, _generation: u64, _is_durable: bool) {}
+
+        fn start_writeback(&self) {}
+
+        fn sync_segment(&self) -> bool {
+            let before = self.journal.state.lock().checkpointer;
+            self.journal.add_waiting(0, Weak::<Self>::new());
+            self.journal.commit(0, || false);
+            let after = self.journal.state.lock().checkpointer;
+            self.timeouts.lock().push(before == Checkpointer::Running && after == Checkpointer::Stalled);
+            true
+        }
+    }
+
+    #[test]
+    fn one_commit_per_step_waits_for_a_checkpoint_that_is_behind() {
+        let config = JournalConfig::new().min_partitions(1);
+        let journal =
+            Arc::new(Journal::new(MemoryStorage::new(1).shared(), Path::new("/"), config, 1, Box::new(|| ())));
+        journal.enable();
+        let client = Arc::new(StalledClient { journal: Arc::clone(&journal), timeouts: Mutex::default() });
+        let segments = MAX_DUE_SEGMENTS + 2 * CHECKPOINT_STEP_SEGMENTS as u64;
+        for id in 0..segments {
+            let token = JournalToken::new(client.directory(), id);
+            journal.state.lock().unsynced.insert(id, Dependent { token, client: Arc::downgrade(&client) as _ });
+        }
+        while journal.checkpoint_step() {}
+
+        let mut expected = vec![false; usize::try_from(segments).unwrap()];
+        expected[0] = true;
+        expected[CHECKPOINT_STEP_SEGMENTS] = true;
+        assert_eq!(*client.timeouts.lock(), expected);
     }
 }

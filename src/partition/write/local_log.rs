@@ -29,6 +29,8 @@ const MAX_PREALLOCATION_BYTES: u64 = 512 << 10;
 /// If the partition requires no syncs, it preallocates only after writing this much to a segment without a sync. This
 /// keeps the preallocation proportional to the data.
 const UNSYNCED_PREALLOCATION_START_BYTES: u64 = 128 << 10;
+/// Appends that the journal makes durable are preceded by zeros up to a multiple of this size.
+const JOURNALED_PREALLOCATION_BYTES: u64 = 64 << 10;
 /// The usual block size of a file system. Preallocating to the end of a block takes no additional space.
 const BLOCK_BYTES: u64 = 4 << 10;
 
@@ -261,6 +263,19 @@ impl LocalLog {
         if self.has_many_unsynced_bytes() {
             self.files.active.preallocate_unsynced(bytes);
         }
+    }
+
+    /// Preallocates for a small append of `bytes` bytes that the journal is likely to make durable. The page cache then
+    /// grows by one large folio instead of many small ones, which saves more than the zeros cost. A small segment gets
+    /// no zeros, which keeps them proportional to the data.
+    pub(crate) fn preallocate_journaled(&mut self, bytes: u64) {
+        let size = self.files.active.size();
+        if size < 2 * JOURNALED_PREALLOCATION_BYTES || bytes > JOURNALED_PREALLOCATION_BYTES / 4 {
+            return;
+        }
+        let end = (size + bytes).next_multiple_of(JOURNALED_PREALLOCATION_BYTES);
+        // Preallocation is only an optimization. The append reports any error that affects it too.
+        let _ = self.files.active.preallocate(bytes, end - size);
     }
 
     fn has_many_unsynced_bytes(&self) -> bool {

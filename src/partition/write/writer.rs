@@ -455,6 +455,8 @@ impl Writer {
         };
         if !self.settings.requires_sync() {
             self.log.preallocate_unsynced(bytes.len() as u64);
+        } else if self.has_journal_only_records() {
+            self.log.preallocate_journaled(bytes.len() as u64);
         }
         if let Err(error) = self.log.append(bytes, headers, aborted) {
             self.update_quota();

@@ -371,6 +371,60 @@ fn checkpoint_advances_in_steps_and_ends_before_its_file_is_reused() {
     }
 }
 
+#[test]
+fn commit_that_fails_after_writing_some_of_its_tails_loses_nothing() {
+    const COUNT: u32 = 12;
+    for failing_position in [300_000, u64::MAX] {
+        let storage = MemoryStorage::new(1);
+        let log = builder(&storage).journal(JournalConfig::new()).open().unwrap();
+        log.create_topic("t", TopicConfig::new().partitions(COUNT)).unwrap();
+        let partitions: Vec<_> = (0..COUNT).map(|index| log.raw_partition("t", index).unwrap()).collect();
+        for partition in &partitions {
+            append(partition, &"x".repeat(55_000)).unwrap();
+        }
+        storage.fail_when(move |operation| {
+            (is_journal(&operation.path) && operation.range.contains(&failing_position)).then_some(Fault::NoSpace)
+        });
+        storage.record_history();
+        Partition::sync_many(&partitions).unwrap();
+        assert_eq!(synced_paths(&storage) == [FIRST_FILE], failing_position == u64::MAX);
+        storage.clear_faults();
+
+        let log = builder(&lose_unsynced_records(&storage)).open().unwrap();
+        for index in 0..COUNT {
+            assert_eq!(log.raw_partition("t", index).unwrap().log_end_offset(), Offset(1));
+        }
+    }
+}
+
+#[test]
+fn busy_journaled_segment_grows_in_aligned_steps_and_recovers() {
+    let storage = MemoryStorage::new(1);
+    let (log, _) = start(builder(&storage).journal(JournalConfig::new()), 0);
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
+    let file_len = || storage.contents("data/t-0/00000000000000000000.log").unwrap().len();
+    let mut lengths = Vec::new();
+    for _ in 0..14 {
+        for partition in &partitions {
+            append(partition, &"x".repeat(15_000)).unwrap();
+        }
+        Partition::sync_many(&partitions).unwrap();
+        lengths.push(file_len());
+    }
+    let batch_bytes = lengths[0];
+    assert_eq!(lengths[8..], [9 * batch_bytes, 192 << 10, 192 << 10, 192 << 10, 192 << 10, 256 << 10]);
+
+    for seed in 0..env_count("TAFFRAIL_CRASH_SEEDS", 2) {
+        let recovered = builder(&storage.snapshot().crash(seed)).open().unwrap();
+        for index in 0..PARTITIONS {
+            assert!(recovered.partition(("t", index)).unwrap().recovery().is_intact(), "seed {seed}");
+            assert_eq!(records(&recovered.raw_partition("t", index).unwrap()).unwrap().len(), 14, "seed {seed}");
+        }
+    }
+    log.close().unwrap();
+    assert_eq!(file_len(), 14 * batch_bytes);
+}
+
 /// After a failed writeback, a read can return other bytes than were written. Only the segment's sync reports that.
 #[test]
 fn corrupt_tail_is_not_copied_to_the_journal() {
