@@ -392,7 +392,7 @@ fn commit_that_fails_after_writing_some_of_its_tails_loses_nothing() {
 
         let log = builder(&lose_unsynced_records(&storage)).open().unwrap();
         for index in 0..COUNT {
-            assert_eq!(log.raw_partition("t", index).unwrap().log_end_offset(), Offset(1));
+            assert_eq!(records(&log.raw_partition("t", index).unwrap()).unwrap().len(), 1);
         }
     }
 }
