@@ -6,7 +6,7 @@
 //! limit their operations per period, and stall every sync for the rest of a period whose quota is used up.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -28,8 +28,6 @@ pub(crate) struct FlushQueue {
     channel: Arc<FlushChannel>,
     /// Flushes that [`Self::tick`] received before their deadline.
     pending: Mutex<PendingFlushes>,
-    /// The number of [`FlushMessage::Request`]s in the channel, plus one during a checkpoint.
-    request_count: Arc<AtomicUsize>,
     next_round: Arc<Mutex<Round>>,
 }
 
@@ -46,7 +44,6 @@ impl FlushQueue {
         Self {
             channel: Arc::new(FlushChannel::new()),
             pending: Mutex::new(PendingFlushes::default()),
-            request_count: Arc::default(),
             next_round: Arc::default(),
         }
     }
@@ -54,19 +51,16 @@ impl FlushQueue {
     /// Returns a function that queues a checkpoint of `journal`.
     pub(crate) fn checkpoint_requester(&self, journal: Weak<Journal>) -> Box<dyn Fn() + Send + Sync> {
         let channel = Arc::clone(&self.channel);
-        let request_count = Arc::clone(&self.request_count);
         Box::new(move || {
-            request_count.fetch_add(1, Ordering::AcqRel);
             channel.send(FlushMessage::Checkpoint(Weak::clone(&journal)));
         })
     }
 
     /// Runs the steps of the journal's checkpoint that are due.
-    fn continue_checkpoint(&self, journal: &Weak<Journal>) {
+    fn continue_checkpoint(journal: &Weak<Journal>) {
         if let Some(journal) = journal.upgrade() {
             while journal.checkpoint_step() {}
         }
-        self.request_count.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that one commit of
@@ -117,7 +111,7 @@ impl FlushQueue {
                         self.sync_round();
                         self.finish_round();
                     }
-                    FlushMessage::Checkpoint(journal) => self.continue_checkpoint(&journal),
+                    FlushMessage::Checkpoint(journal) => Self::continue_checkpoint(&journal),
                     FlushMessage::Stop => break,
                 }
             }
@@ -128,10 +122,10 @@ impl FlushQueue {
         }
     }
 
-    /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed, or a past time if a flush has
-    /// been requested.
+    /// Returns the earliest deadline of the flushes that [`Self::tick`] has postponed, or a past time if it has
+    /// messages to receive.
     pub(crate) fn next_deadline(&self) -> Option<MonotonicTime> {
-        if self.request_count.load(Ordering::Acquire) > 0 || !self.next_round.lock().flushers.is_empty() {
+        if !self.channel.is_empty() {
             return Some(MonotonicTime(0));
         }
         self.pending.lock().next_deadline()
@@ -182,7 +176,7 @@ impl FlushQueue {
                     while let Some((_, flusher)) = pending.by_deadline.pop_first() {
                         self.channel.send(FlushMessage::Partition(flusher));
                     }
-                    self.continue_checkpoint(&journal);
+                    Self::continue_checkpoint(&journal);
                 }
                 Some(FlushMessage::Stop) => return,
                 Some(FlushMessage::Partition(_)) | None => {}
@@ -239,6 +233,10 @@ impl FlushChannel {
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.state.lock().messages.is_empty()
+    }
+
     fn try_receive(&self) -> Option<FlushMessage> {
         let mut state = self.state.lock();
         let message = state.messages.pop_front()?;
@@ -287,7 +285,6 @@ pub(crate) struct PartitionFlusher {
     next_round: Arc<Mutex<Round>>,
     /// Weak, because the messages in the channel own their flushers.
     channel: Weak<FlushChannel>,
-    request_count: Arc<AtomicUsize>,
 }
 
 impl PartitionFlusher {
@@ -300,7 +297,6 @@ impl PartitionFlusher {
             is_in_next_round: AtomicBool::new(false),
             next_round: Arc::clone(&queue.next_round),
             channel: Arc::downgrade(&queue.channel),
-            request_count: Arc::clone(&queue.request_count),
         })
     }
 
@@ -319,7 +315,6 @@ impl PartitionFlusher {
     }
 
     fn run_request(&self) {
-        self.request_count.fetch_sub(1, Ordering::AcqRel);
         // Clear the flag first, so that a request for records that this sync misses is queued again.
         self.is_requested.swap(false, Ordering::AcqRel);
         if let Some(partition) = self.partition() {
@@ -363,7 +358,6 @@ impl FlushListener for PartitionFlusher {
     fn on_flush_requested(&self) {
         let was_requested = self.is_requested.swap(true, Ordering::AcqRel);
         if !was_requested && let Some(flusher) = self.weak_self.upgrade() {
-            self.request_count.fetch_add(1, Ordering::AcqRel);
             self.send(FlushMessage::Request(flusher));
         }
     }
@@ -456,6 +450,15 @@ mod tests {
                 assert!(queue.channel.try_receive().is_none(), "another thread could start a round during the pause");
             });
         }
+    }
+
+    #[test]
+    fn newly_queued_partition_needs_a_tick() {
+        let queue = FlushQueue::new();
+        PartitionFlusher::new(&queue).on_flush_needed();
+        assert_eq!(queue.next_deadline(), Some(MonotonicTime(0)));
+        queue.tick(MonotonicTime(1));
+        assert_eq!(queue.next_deadline(), None);
     }
 
     #[test]
