@@ -7,14 +7,23 @@
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
+use std::io::IoSlice;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, HighWatermarkMode};
 use taffrail::partition::AppendInfo;
-use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind, Storage};
+use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record};
 
-use crate::support::wal;
+use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::wal::{DIRECTORY, append, config, offsets, open};
+use crate::support::{wait_until, wal};
 
 const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
 
@@ -139,6 +148,58 @@ fn recovery_rewrites_only_the_records_after_the_last_successful_sync() {
         assert_eq!(rewritten_bytes, unsynced_bytes);
         assert_eq!(offsets(&open(&storage.crash(seed), config.clone())).unwrap().len(), 8, "seed {seed}");
     }
+}
+
+#[test]
+fn offline_repair_rewrites_the_records_that_it_declares_synced() {
+    let config = os_config().segment_bytes(1 << 20);
+    for seed in 0..8 {
+        let storage = MemoryStorage::new(seed);
+        let partition = open(&storage, config.clone());
+        for _ in 0..4 {
+            append(&partition, 1, &"v".repeat(5_000));
+        }
+        storage.fail_from(storage.operation_count(), Fault::Io);
+        fail_sync_then_crash(partition);
+        storage.clear_faults();
+
+        // Give the repair a reason to run.
+        let storage = storage.kill();
+        let epochs = Path::new(DIRECTORY).join("leader-epoch-checkpoint");
+        storage.open(&epochs, 0).unwrap().write(0, &[IoSlice::new(b"invalid")]).unwrap();
+        let report = Verifier::new(DIRECTORY).storage(storage.shared()).repair(RepairMode::Write).unwrap();
+        assert_ne!(report.repaired, []);
+        assert_eq!(offsets(&open(&storage.crash(seed), config.clone())).unwrap(), [0, 1, 2, 3], "seed {seed}");
+    }
+}
+
+/// The operating system reports a failure to only one of the syncs that overlap.
+#[test]
+fn sync_fails_if_an_overlapping_sync_of_sealed_segments_fails() {
+    let memory = MemoryStorage::new(1);
+    let storage = HookedStorage::new(memory.shared());
+    let clock = Arc::new(ManualClock::default());
+    let builder = Partition::builder(DIRECTORY).config(os_config()).clock(clock.clone());
+    let partition = builder.storage(storage.shared()).open().unwrap();
+    append(&partition, 3, "v");
+    partition.roll().unwrap();
+
+    let other_handle = partition.clone();
+    let (sender, other_sync) = mpsc::channel();
+    storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| {
+        memory.record_history();
+        let handle = other_handle.clone();
+        sender.send(thread::spawn(move || handle.sync())).unwrap();
+        wait_until("the other sync has succeeded on the disk", || {
+            memory.history().iter().any(|operation| operation.kind == OperationKind::SyncDirectory)
+        });
+        fail_syncs(&memory);
+    });
+    clock.advance(Duration::from_secs(3600));
+    partition.maintain().unwrap_err();
+    storage.clear_hooks();
+    other_sync.try_recv().unwrap().join().unwrap().unwrap_err();
+    assert_eq!(partition.synced_offset(), Offset(0));
 }
 
 /// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.
