@@ -119,16 +119,17 @@ impl FlushState {
         }
     }
 
-    /// Marks a sync of the active segment as in progress until the guard is dropped. Call this under the writer lock.
+    /// Marks a sync of segments as in progress until the guard is dropped. Call this under the writer lock.
     pub(crate) fn begin_segment_sync(&self) -> impl Sized {
-        self.segment_syncs.read()
+        // Unlike `read`, this does not queue behind a thread that waits for other syncs, which would block appends.
+        self.segment_syncs.read_recursive()
     }
 
     pub(crate) fn is_syncing_segment(&self) -> bool {
         self.segment_syncs.try_write().is_none()
     }
 
-    /// Waits for the syncs of the active segment that are in progress. The operating system may report a failure to
+    /// Waits for the syncs of segments that are in progress. The operating system may report a failure to
     /// only one of several concurrent syncs, so a successful sync proves nothing until the others have finished.
     pub(crate) fn wait_for_segment_syncs(&self) {
         let exclusive = self.segment_syncs.write();

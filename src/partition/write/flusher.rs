@@ -274,8 +274,15 @@ impl Flusher {
     /// Syncs the unsynced sealed segments outside the writer lock and advances the recovery point. Returns the number
     /// of segments synced.
     pub(crate) fn sync_sealed(&self) -> Result<usize> {
-        let mut pending = self.finish_roll_and_lock()?.prepare_sealed_sync()?;
-        self.sync_pending(&mut pending)?;
+        let writer = self.finish_roll_and_lock()?;
+        let mut pending = writer.prepare_sealed_sync()?;
+        if pending.sealed.is_empty() && pending.directory_version.is_none() {
+            // No other sync depends on this one, so neither has to wait for the other.
+            drop(writer);
+            self.sync_pending(&mut pending)?;
+        } else {
+            self.unlock_and_sync(writer, &mut pending)?;
+        }
         let mut writer = self.writer.lock();
         let is_completed = writer.complete_sync(&pending);
         if is_completed && !pending.sealed.is_empty() {

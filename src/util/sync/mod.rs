@@ -88,6 +88,10 @@ mod primitives {
             self.0.read().expect("loom locks are not poisoned")
         }
 
+        pub(crate) fn read_recursive(&self) -> loom::sync::RwLockReadGuard<'_, T> {
+            self.read()
+        }
+
         pub(crate) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
             self.0.write().expect("loom locks are not poisoned")
         }
