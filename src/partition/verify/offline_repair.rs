@@ -12,11 +12,11 @@ use crate::config::{CorruptionPolicy, HighWatermarkMode, PartitionConfig};
 use crate::error::{CloseReason, Corruption, Error, Result};
 use crate::partition::corruption::findings::FINDINGS_FILE;
 use crate::partition::corruption::tracker::CorruptionHandling;
-use crate::partition::metadata::manifest::ManifestWriter;
+use crate::partition::metadata::manifest::{Manifest, ManifestWriter};
 use crate::partition::metadata::partition_dir::{PartitionDir, file_base_offset, read_findings};
 use crate::partition::open::{LogContext, PartitionBuilder};
 use crate::partition::recovery::report::CorruptRange;
-use crate::segment::SegmentFileName;
+use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::clean_shutdown_file;
 use crate::types::Offset;
@@ -128,6 +128,7 @@ fn remove_invalid_files(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
 /// Syncs the whole log and records that. Otherwise, recovery would treat a corrupt batch as the start of an unsynced
 /// tail, and truncate the valid batches after it.
 fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    rewrite_unsynced_segments(dir, verified)?;
     for path in &verified.segments {
         dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
     }
@@ -143,6 +144,24 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
         }
     }
     ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
+}
+
+/// Writes the segments that have unsynced records again. If a sync of them has failed, no later one covers them otherwise.
+fn rewrite_unsynced_segments(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
+    let synced_offset = Manifest::read(&*dir.storage, &dir.path)?.synced_offset;
+    let config = SegmentConfig::from(&PartitionConfig::new());
+    let mut segment_end = verified.summary.offsets.end;
+    for entry in dir.list()?.iter().rev() {
+        let Some(base) = SegmentFileName::parse_offset(&entry.name, ".log") else { continue };
+        if segment_end <= synced_offset {
+            break;
+        }
+        let mut segment = Segment::load(&dir.storage, &dir.path, base, entry.len, &config)?;
+        segment.rewrite(0)?;
+        segment.reader().sync()?;
+        segment_end = base;
+    }
+    Ok(())
 }
 
 fn base_offset(path: &Path) -> Option<Offset> {
