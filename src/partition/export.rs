@@ -80,9 +80,11 @@ impl Partition {
         if let Some(value) = &value {
             user_metadata::write(&target, value)?;
         }
-        // Everything below the export's recovery point must be synced.
+        // This advances the high watermark, which the export records.
         inner.flusher.flush()?;
         let (mut source, _pin) = self.capture_export_source();
+        // Everything below the export's recovery point must be synced, including what was appended in between.
+        inner.flusher.flush()?;
         source.flags.has_user_metadata = value.is_some();
         source.export_segments(&target, &inner.writer)?;
         source.check_unchanged(&inner.writer.lock())?;

@@ -15,7 +15,6 @@
 use std::fmt;
 use std::sync::OnceLock;
 
-use super::metadata::partition_dir::PartitionDir;
 use super::replica::history::ReplicaHistory;
 use super::segment_list::SegmentList;
 use crate::error::{Error, Result};
@@ -98,13 +97,7 @@ impl LogSegments {
     /// Returns a segment's largest timestamp, or its modification time if it has none. The time index can underestimate
     /// the timestamp. If its value is before `cutoff`, which would make the segment count as old, the batch headers are
     /// scanned for the exact value.
-    pub(super) fn largest_timestamp(
-        &self,
-        dir: &PartitionDir,
-        index: usize,
-        cutoff: Timestamp,
-        now: Timestamp,
-    ) -> Result<Timestamp> {
+    pub(super) fn largest_timestamp(&self, index: usize, cutoff: Timestamp, now: Timestamp) -> Result<Timestamp> {
         let Some(segment) = self.segments.get(index) else { return Ok(now) };
         if let Some(indexed) = segment.largest_timestamp()?
             && indexed >= cutoff
@@ -114,8 +107,7 @@ impl LogSegments {
         if let Some(largest) = segment.scan_largest_timestamp()? {
             return Ok(largest);
         }
-        let modified = dir.storage.modified(&segment.path());
-        modified.map_err(|error| Error::io("read the modification time of", segment.path(), error))
+        segment.modified()
     }
 
     /// Returns the total size of the segments, excluding indexes.

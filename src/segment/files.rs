@@ -225,6 +225,12 @@ impl SegmentFiles {
         self.path_in_state(kind, *self.state.lock())
     }
 
+    /// Calls `operation` with the path of the `.log` file, which is not renamed meanwhile.
+    pub(super) fn with_log_path<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
+        let state = self.state.lock();
+        operation(&self.path_in_state(FileKind::Log, *state))
+    }
+
     fn path_in_state(&self, kind: FileKind, state: FileState) -> PathBuf {
         self.directory.join(file_name_in_state(self.base_offset, kind, state))
     }

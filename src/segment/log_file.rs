@@ -175,7 +175,7 @@ impl LogFile {
     /// Copies a byte range of the `.log` to a new file and syncs it.
     pub(super) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
         let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
-        restrict_access(&**storage, destination, &self.path())?;
+        self.files.with_log_path(|path| restrict_access(&**storage, destination, path))?;
         let mut position = range.start;
         while position < range.end {
             let chunk = position..range.end.min(position + CHUNK_BYTES);

@@ -72,8 +72,9 @@ impl SegmentReader {
     ///
     /// Returns [`Error::Io`] if the file's metadata cannot be read.
     pub fn modified(&self) -> Result<Timestamp> {
-        let path = self.path();
-        self.log.files.storage().modified(&path).map_err(|e| Error::io("read the modification time of", path, e))
+        let files = &self.log.files;
+        let modified = files.with_log_path(|path| files.storage().modified(path));
+        modified.map_err(|e| Error::io("read the modification time of", self.path(), e))
     }
 
     /// Reads validated batches, starting with the first whose last offset is at or after `from`.

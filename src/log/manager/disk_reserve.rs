@@ -52,7 +52,8 @@ impl Priority {
         match path.extension().and_then(OsStr::to_str) {
             Some("index" | "timeindex") => Self::Low,
             Some("taffrail") if journal::FILE_NAMES.iter().any(|name| path.as_os_str() == *name) => Self::Low,
-            Some("log") => Self::of_partition(directory),
+            // A file keeps its priority when it is renamed from `.log.pending` to `.log`.
+            Some("log" | "pending") => Self::of_partition(directory),
             // A probe tests whether records can be written to its directory, so it has their priority.
             Some("tmp") if path.ends_with(PROBE_FILE_NAME) => Self::of_partition(directory),
             Some("tmp") if path.to_string_lossy().ends_with(".snapshot.tmp") => Self::Medium,
@@ -419,5 +420,18 @@ impl StorageFile for ReservingFile {
 
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_segment_has_the_priority_of_its_partition() {
+        for directory in ["orders-0", "__consumer_offsets-0", "__cluster_metadata-0"].map(Path::new) {
+            let pending = directory.join("00000000000000000007.log.pending");
+            assert!(Priority::of_file(&pending) == Priority::of_partition(directory), "{}", directory.display());
+        }
     }
 }

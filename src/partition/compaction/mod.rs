@@ -441,7 +441,7 @@ impl Cleaner {
 
     /// Selects the cleanable range, and records whether a future timestamp limits it.
     fn select(&self, planner: &Planner, state: &CleanerState, wall: WallBounds) -> Result<Option<CleanableRange>> {
-        let selected = planner.select(&self.dir, &state.timestamp_cache, wall.earliest)?;
+        let selected = planner.select(&state.timestamp_cache, wall.earliest)?;
         let next = selected.and_then(|selection| planner.next_delayed_segment(selection));
         self.stall_tracker.update(&self.dir.path, next, wall.latest);
         Ok(selected)

@@ -8,7 +8,6 @@ use std::cell::RefCell;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::super::metadata::partition_dir::PartitionDir;
 use super::super::producers::state::{LastRecord, ProducerState};
 use super::super::published::{LogOffsets, LogSegments, PublishedState};
 use super::super::retention::pins::PinRegistry;
@@ -98,7 +97,6 @@ impl TimestampCache {
 
 /// Looks up segment timestamps through a [`TimestampCache`].
 struct TimestampLookup<'a> {
-    dir: &'a PartitionDir,
     view: &'a LogSegments,
     cache: &'a RefCell<TimestampCache>,
     now: Timestamp,
@@ -115,7 +113,7 @@ impl SegmentTimestamps for TimestampLookup<'_> {
         if let Some(largest) = cached.largest {
             return Ok(largest);
         }
-        let largest = self.view.largest_timestamp(self.dir, index, self.cutoff, self.now)?;
+        let largest = self.view.largest_timestamp(index, self.cutoff, self.now)?;
         // A value at or after the cutoff may come from the time index alone and be inexact, so it is not cached.
         if largest < self.cutoff {
             cached.largest = Some(largest);
@@ -179,12 +177,7 @@ impl Planner {
     }
 
     /// Returns the cleanable range at `now`, or `None` if the cleanup policy does not compact.
-    pub(super) fn select(
-        &self,
-        dir: &PartitionDir,
-        cache: &RefCell<TimestampCache>,
-        now: Timestamp,
-    ) -> Result<Option<CleanableRange>> {
+    pub(super) fn select(&self, cache: &RefCell<TimestampCache>, now: Timestamp) -> Result<Option<CleanableRange>> {
         if !self.config.cleanup_policy.compacts() {
             return Ok(None);
         }
@@ -196,7 +189,7 @@ impl Planner {
         let min_lag_ms = i64::try_from(policy.min_lag.as_millis()).unwrap_or(i64::MAX);
         let cutoff = Timestamp(now.0.saturating_sub(min_lag_ms).saturating_add(1));
         cache.borrow_mut().prune();
-        let timestamps = TimestampLookup { dir, view: &self.view, cache, now, cutoff };
+        let timestamps = TimestampLookup { view: &self.view, cache, now, cutoff };
         select::select(&segments, self.state, policy, now, &timestamps).map(Some)
     }
 

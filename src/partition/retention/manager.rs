@@ -192,7 +192,7 @@ impl PartitionRetention {
                 break;
             }
             bytes += summary.bytes;
-            let largest = view.largest_timestamp(&self.dir, index, Timestamp(i64::MIN), now)?;
+            let largest = view.largest_timestamp(index, Timestamp(i64::MIN), now)?;
             newest = newest.max(largest.min(now));
             candidates.push((newest, summary));
         }
@@ -260,7 +260,7 @@ impl PartitionRetention {
         let summaries = summaries_of(&view, self.published.log_end());
         let age = config.retention.age.unwrap_or_default();
         let cutoff = rules::age_cutoff(now, age);
-        let largest = |index: usize| view.largest_timestamp(&self.dir, index, cutoff, now);
+        let largest = |index: usize| view.largest_timestamp(index, cutoff, now);
         let mut limits = self.deletion_limits();
         limits.group_hold = GroupHold::from_config(config, progress, limits.high_watermark);
         rules::plan(summaries, view.size_bytes(), policy, limits, now, largest)

@@ -71,8 +71,8 @@ impl Partition {
     ///
     /// Existing zeros count towards `bytes`, and the file never grows beyond
     /// [`segment_bytes`](crate::PartitionConfig::segment_bytes). Rolling, truncating, closing and recovering the
-    /// partition free the unused space. So does [`Partition::maintain`] if the disk is too full for a checkpoint. Does
-    /// nothing under `Durability::Os`.
+    /// partition free the unused space. So does [`Partition::maintain`] if the disk is too full for a checkpoint. Under
+    /// `Durability::Os`, this does nothing, and `maintain` keeps any earlier zeros.
     ///
     /// # Errors
     ///

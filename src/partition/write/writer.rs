@@ -516,7 +516,9 @@ impl Writer {
 
     /// Returns whether a roll is waiting for its sync, and a pending segment at `base` would continue the log.
     fn can_start_pending_segment(&self, base: Offset) -> bool {
-        self.is_roll_waiting()
+        // Without syncs, records could be committed in a pending segment, where backups would not find them.
+        self.settings.requires_sync()
+            && self.is_roll_waiting()
             && !self.has_pending_segment()
             && self.active_size() > 0
             && base == self.published.log_end()
