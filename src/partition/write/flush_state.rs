@@ -10,7 +10,7 @@ use crate::partition::published::PublishedState;
 use crate::partition::settings::AtomicSettings;
 use crate::segment::SegmentReader;
 use crate::types::Offset;
-use crate::util::sync::{GroupCommit, Mutex, RwLock};
+use crate::util::sync::{GroupCommit, Mutex, RecursiveRwLock};
 
 /// The sync progress of a partition, accessible without the writer lock.
 pub(crate) struct FlushState {
@@ -22,7 +22,7 @@ pub(crate) struct FlushState {
     journal: OnceLock<JournalHandle>,
     /// Held in shared mode by each sync of the active segment that runs outside the writer lock. A failed sync poisons
     /// the partition before it releases this lock. A thread that holds this lock must not acquire the writer lock.
-    segment_syncs: RwLock<()>,
+    segment_syncs: RecursiveRwLock<()>,
     /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
     reopen_count: AtomicU64,
@@ -89,7 +89,7 @@ impl FlushState {
             unsynced_since: AtomicU64::new(0),
             listener,
             journal: OnceLock::new(),
-            segment_syncs: RwLock::new(()),
+            segment_syncs: RecursiveRwLock::new(()),
             dirty_flags: AtomicBool::new(false),
             reopen_count: AtomicU64::new(0),
             recovered_ends: Mutex::new(Vec::new()),
@@ -121,8 +121,8 @@ impl FlushState {
 
     /// Marks a sync of segments as in progress until the guard is dropped. Call this under the writer lock.
     pub(crate) fn begin_segment_sync(&self) -> impl Sized {
-        // Unlike `read`, this does not queue behind a thread that waits for other syncs, which would block appends.
-        self.segment_syncs.read_recursive()
+        // A fair lock would queue this behind a thread that waits for other syncs, and so block the appends.
+        self.segment_syncs.read()
     }
 
     pub(crate) fn is_syncing_segment(&self) -> bool {

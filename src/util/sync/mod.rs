@@ -25,7 +25,7 @@ pub(crate) use process_local::ProcessLocal;
 
 #[cfg(not(loom))]
 mod primitives {
-    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RecursiveRwLock, RwLock};
     pub(crate) use std::sync::Arc;
     pub(crate) use std::sync::atomic;
 
@@ -79,6 +79,9 @@ mod primitives {
     #[derive(Debug, Default)]
     pub(crate) struct RwLock<T>(loom::sync::RwLock<T>);
 
+    /// Loom's lock never makes a reader queue behind a waiting writer.
+    pub(crate) type RecursiveRwLock<T> = RwLock<T>;
+
     impl<T> RwLock<T> {
         pub(crate) fn new(value: T) -> Self {
             Self(loom::sync::RwLock::new(value))
@@ -86,10 +89,6 @@ mod primitives {
 
         pub(crate) fn read(&self) -> loom::sync::RwLockReadGuard<'_, T> {
             self.0.read().expect("loom locks are not poisoned")
-        }
-
-        pub(crate) fn read_recursive(&self) -> loom::sync::RwLockReadGuard<'_, T> {
-            self.read()
         }
 
         pub(crate) fn write(&self) -> loom::sync::RwLockWriteGuard<'_, T> {
@@ -133,4 +132,4 @@ mod primitives {
 /// A mutex that can be used in a `static`. Loom does not see it, so use it only to protect process-wide data such as
 /// counters and caches, not to coordinate threads.
 pub(crate) use parking_lot::Mutex as StaticMutex;
-pub(crate) use primitives::{Arc, Condvar, Mutex, MutexGuard, RwLock, atomic, wait_for};
+pub(crate) use primitives::{Arc, Condvar, Mutex, MutexGuard, RecursiveRwLock, RwLock, atomic, wait_for};
