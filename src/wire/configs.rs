@@ -135,7 +135,7 @@ fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedCo
     Ok(entries.collect())
 }
 
-/// What happens to the settings that a request does not name.
+/// The treatment of the settings that a request does not name.
 #[derive(Clone, Copy)]
 enum OtherSettings {
     Keep,

@@ -299,7 +299,7 @@ impl Connection {
         self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Done(Outcome::Close(reason)) });
     }
 
-    /// Parses a request. Answers `ApiVersions` and SASL requests at once, and creates the handler's future for others.
+    /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
         // After version 0 of the SASL handshake, the credentials and their response have no headers.
         if self.sasl == SaslState::ExpectToken {

@@ -39,7 +39,7 @@ const MAX_IN_FLIGHT: usize = 5;
 /// The number of send rounds after which a poll yields, so that a long backlog does not starve other tasks.
 const MAX_ROUNDS_PER_POLL: usize = 16;
 
-/// What the send windows of one producer share.
+/// The state that the send windows of one producer share.
 pub(crate) struct SendContext {
     pub(crate) env: Arc<Environment>,
     pub(crate) executor: Arc<Executor>,

@@ -71,7 +71,7 @@ pub(crate) struct LogManagerOptions {
     pub(crate) reserve: Arc<DiskReserve>,
 }
 
-/// What remains to be done with a partition directory that is not open.
+/// The next step for a partition directory that is not open.
 enum DirectoryOutcome {
     /// It is a stray of the topic with this id, and must be deleted.
     Delete(TopicId),

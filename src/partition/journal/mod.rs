@@ -174,14 +174,14 @@ struct State {
     failed: Dependents,
     /// The length of `unsynced` when the checkpoint began.
     checkpoint_len: u64,
-    /// How many of `unsynced` can wait until the current file is fuller.
+    /// The number of segments in `unsynced` that can wait until the current file is fuller.
     postponed: u64,
     checkpointer: Checkpointer,
     /// The error of the latest failed commit, until [`Journal::take_error`] returns it.
     error: Option<Error>,
 }
 
-/// What the thread that runs the steps of the checkpoint is doing.
+/// The state of the thread that runs the steps of the checkpoint.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Checkpointer {
     #[default]

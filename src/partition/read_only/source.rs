@@ -135,7 +135,7 @@ pub(crate) struct PartitionSource {
     pub(crate) visibility: Visibility,
 }
 
-/// How far the writer has synced and committed a partition, according to the manifest and the checkpoints.
+/// The synced and committed offsets of a partition, according to the manifest and the checkpoints.
 struct WriterProgress {
     /// Whether the machine has kept running since the manifest was written.
     is_from_current_boot: bool,

@@ -70,7 +70,7 @@ impl StoredCheckpoints {
     }
 }
 
-/// What the directory listing reveals about a segment that should exist.
+/// The state of a segment that should exist, according to the directory listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentStatus {
     Present,

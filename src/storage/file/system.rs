@@ -50,7 +50,7 @@ fn max_open_files_for(soft_limit: Option<u64>) -> usize {
     (limit / 2).clamp(8, MAX_DEFAULT_OPEN_FILES)
 }
 
-/// What is known about a file system. By default, nothing is.
+/// The known properties of a file system. The default has none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FileSystem {
     pub(super) is_local: bool,

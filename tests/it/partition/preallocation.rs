@@ -108,7 +108,7 @@ fn sync_succeeds_if_there_is_no_space_to_remove_the_preallocation() {
     append(&partition, 1);
 }
 
-/// What must survive a failure of [`run_workload`].
+/// The data that must survive a failure of [`run_workload`].
 #[derive(Default)]
 struct Progress {
     oracle: Oracle,

@@ -106,7 +106,7 @@ impl Store for TopicStore {
         log.create_topic(TOPIC, TopicConfig::new().partitions(row.logs.try_into()?))?;
         let mut store = Self { producer: log.producer().open()?, partitions: row.logs, _log: log };
         if !row.is_first_fill {
-            // Reach the state of long use, in which the journal overwrites its files while a checkpoint is under way.
+            // Reach the state of long use, in which the journal overwrites its files while a checkpoint runs.
             let mut records = vec![vec![1; row.record_bytes]; row.batch_records];
             for _ in 0..JOURNAL_BYTES / (row.record_bytes * row.batch_records) {
                 store.append(&mut records)?;

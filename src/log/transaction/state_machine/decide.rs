@@ -257,7 +257,7 @@ fn is_end_retry(transaction: &TransactionEntry, producer: ProducerIdentity) -> b
     owns_last_ended_txn(&transaction.metadata, producer) && transaction.bump_reason != BumpReason::Takeover
 }
 
-/// Answers a request to end a transaction whose result is already decided. See [`is_end_retry`].
+/// Handles a request to end a transaction whose result is already decided. See [`is_end_retry`].
 fn handle_end_retry(
     id: &str,
     transaction: &TransactionEntry,
