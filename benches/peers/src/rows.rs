@@ -11,9 +11,10 @@ pub struct Row {
     pub threads: usize,
     /// The number of logs. Each append divides its records evenly among them.
     pub logs: usize,
-    /// Whether the libraries that reuse files start with new ones, instead of in their steady state, and
-    /// taffrail does without `Partition::preallocate`. Preparing the files is never timed.
+    /// Whether the libraries that reuse files start with new ones, instead of in their steady state.
     pub is_first_fill: bool,
+    /// Whether taffrail calls `Partition::preallocate` first, which is not timed.
+    pub preallocates: bool,
     /// The number of records in one run.
     pub records: usize,
     /// Whether the log is closed and opened again before it is read.
@@ -39,7 +40,7 @@ pub enum Operation {
 
 use Operation::{Append, DurableAppend, Get, Iterate, Reverse};
 
-pub const ROWS: [Row; 21] = [
+pub const ROWS: [Row; 24] = [
     Row::new("append 100 B batch 1", Append, 100, 1, 64_000),
     Row::new("append 1 KiB batch 1", Append, 1024, 1, 48_000),
     Row::new("append 100 B batch 100", Append, 100, 100, 160_000),
@@ -52,6 +53,9 @@ pub const ROWS: [Row; 21] = [
     Row { is_first_fill: true, ..Row::new("durable batch 1, new file", DurableAppend, 1024, 1, 800) },
     Row { is_first_fill: true, ..Row::new("durable batch 100, new file", DurableAppend, 1024, 100, 24_000) },
     Row { threads: 32, is_first_fill: true, ..Row::new("durable 32 threads, new file", DurableAppend, 1024, 1, 5_120) },
+    Row { preallocates: true, ..Row::new("durable batch 1, prefilled", DurableAppend, 1024, 1, 800) },
+    Row { preallocates: true, ..Row::new("durable batch 100, prefilled", DurableAppend, 1024, 100, 24_000) },
+    Row { threads: 32, preallocates: true, ..Row::new("durable 32 threads, prefilled", DurableAppend, 1024, 1, 5_120) },
     Row { logs: 200, ..Row::new("durable 200 logs", DurableAppend, 1024, 1000, 96_000) },
     Row { logs: 200, is_first_fill: true, ..Row::new("durable 200 new logs", DurableAppend, 1024, 1000, 96_000) },
     Row::new("iterate 100 B", Iterate, 100, 100, 160_000),
@@ -79,6 +83,7 @@ impl Row {
             threads: 1,
             logs: 1,
             is_first_fill: false,
+            preallocates: false,
             records,
             reopens: false,
             maps_writes: false,

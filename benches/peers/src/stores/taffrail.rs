@@ -42,9 +42,9 @@ impl<const USES_RANGE: bool> Store for PartitionStore<USES_RANGE> {
         let config = if row.is_durable() { config } else { config.durability(Durability::Os) };
         let storage = Arc::new(FileStorage::new().mapped_writes(row.maps_writes));
         let partition = Partition::builder(directory).config(config).storage(storage).open()?;
-        if row.is_durable() && !row.is_first_fill {
+        if row.preallocates {
             // This is not timed, like raft-engine's `prefill_for_recycle`. However, raft-engine fills each file only
-            // once, whereas taffrail would have to fill every segment. Its sustained rate is that of the first fill.
+            // once, whereas taffrail would have to fill every segment. This is therefore the rate of a burst.
             partition.preallocate(row.payload_bytes() as u64 * 11 / 10 + (1 << 20))?;
         }
         Ok(Self { partition, batch: BatchBuilder::new() })
