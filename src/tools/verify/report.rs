@@ -13,7 +13,7 @@ use crate::types::named_variants;
 pub struct VerifyReport {
     /// The partitions in name order, including those of internal topics but not the metadata log.
     pub partitions: Vec<PartitionSummary>,
-    /// The problems found. Empty if the directory is intact.
+    /// The problems found. Empty if the directory is intact and no records are only in the journal.
     pub problems: Vec<Problem>,
 }
 
