@@ -14,6 +14,8 @@ use crate::{BenchResult, EVENT_BYTES};
 
 pub(crate) const TOPIC: &str = "events";
 const WARM_UP: Duration = Duration::from_secs(1);
+/// An estimate of the most that three replicas write together.
+const MAX_BYTES_PER_SECOND: u64 = 1_700_000_000;
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,7 +73,10 @@ struct Received {
 impl Load {
     pub(crate) fn run(self, deployment: &mut Deployment) -> BenchResult<Outcome> {
         let (producer, mut consumers) = self.open_clients(deployment)?;
-        touch_free_memory(self.max_written_bytes())?;
+        // The host pauses the machine when it takes unused memory back, which would dominate a paced row's latency.
+        if self.rate == Rate::Unlimited {
+            touch_free_memory(MAX_BYTES_PER_SECOND * (WARM_UP + self.duration).as_secs())?;
+        }
         let total = OnceLock::new();
         let started = Instant::now();
         thread::scope(|scope| {
@@ -108,16 +113,6 @@ impl Load {
                 cores,
             })
         })
-    }
-
-    /// Estimates the most that three replicas write, with room for preallocation.
-    fn max_written_bytes(self) -> u64 {
-        let events_per_second = match self.rate {
-            Rate::PerSecond(rate) => u64::from(rate),
-            Rate::Unlimited => 500_000,
-        };
-        let seconds = (WARM_UP + self.duration).as_secs();
-        3 * events_per_second * seconds * EVENT_BYTES as u64 + (512 << 20)
     }
 
     /// Creates the topic, and passes one event through each partition to each group.
