@@ -133,6 +133,7 @@ impl LogBuilder {
     /// Removes the settings for clusters from the builder. Returns the defaults if none were changed.
     fn take_cluster_settings(&mut self) -> Box<ClusterSettings> {
         let Some(opener) = self.opener.take() else { return Box::default() };
+        // `LogBuilder` belongs to a lower layer, so it stores `ClusterSettings` as a trait object.
         let opener: Box<dyn Any> = opener;
         opener.downcast().unwrap_or_default()
     }

@@ -50,6 +50,7 @@ pub(crate) fn convert_to_cluster(options: NodeOptions, node_id: NodeId, cluster:
             enabled?;
             closed?;
         }
+        // An earlier call was interrupted after step 1, so continue with step 2.
         Err(Error::InvalidLogDir { reason: LogDirProblem::UnfinishedConversion, .. }) => {}
         Err(Error::InvalidLogDir { path, reason: LogDirProblem::InCluster }) => {
             return Err(Error::InvalidLogDir { path, reason: LogDirProblem::AlreadyFormatted });
@@ -141,6 +142,7 @@ fn check_same_ids(log_dir: &LogDir, image: &MetadataImage, node_id: NodeId, clus
         return Err(Error::Data(DataError::InconsistentClusterId { path: log_dir.directory.clone(), found, expected }));
     }
     for partition in image.topics().flat_map(|topic| &topic.partitions) {
+        // Step 1 recorded the converted node as the leader of every partition.
         let found = partition.last_known_leader;
         if found != node_id {
             return Err(log_dir.error(LogDirProblem::WrongNodeId { found, expected: node_id }));

@@ -20,7 +20,8 @@ use crate::log::startup::{BaseComponents, NodeOptions, Startup, check_no_unfinis
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::NodeId;
 
-/// Like [`Node::open`], for a node of a cluster. It opens its replicas in the background, once it has registered.
+/// Like [`Node::open`], for a node of a cluster. The node opens its replicas in the background, once it has registered
+/// with the controller.
 pub(crate) fn open_member(
     mut options: NodeOptions,
     member: MemberOptions,

@@ -72,8 +72,9 @@ pub use topic::TopicConfig;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Durability {
-    /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise.
-    /// The ISR size is checked for each acknowledgement. An unmanaged partition always syncs.
+    /// Behaves as [`Durability::Os`] while the ISR has two or more replicas, and as [`Durability::Sync`] otherwise. The
+    /// ISR size is checked for each acknowledgement. A partition that is opened on its own, outside a `Log`, always
+    /// syncs.
     #[default]
     Auto,
     /// Records are synced to disk before they are acknowledged, so they survive power loss.

@@ -75,8 +75,8 @@ impl Retention {
     ///
     /// Compaction, [`delete_records`](crate::Partition::delete_records),
     /// [`advance_log_start_offset`](crate::Partition::advance_log_start_offset) and
-    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. An unmanaged partition has
-    /// no groups and rejects this setting.
+    /// [`delete_segments_while`](crate::Partition::delete_segments_while) ignore the hold. A partition that is opened
+    /// on its own, outside a log, has no groups and rejects this setting.
     ///
     /// To remove the hold, pass no groups and a `max_bytes` of 0. With any other arguments, creating or reconfiguring
     /// the topic fails with [`Error::InvalidConfig`](crate::Error::InvalidConfig) if `groups` is empty, a name is

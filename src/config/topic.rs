@@ -237,7 +237,7 @@ impl TopicConfig {
                           remove one of the two";
             return Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
         }
-        // The effective configuration may omit the retention, which must be valid all the same.
+        // `partition_config` drops the retention limits of a topic that is only compacted, so validate them separately.
         self.partition.retention.validate().map_err(|reason| Error::InvalidConfig { setting: "retention", reason })?;
         self.partition_config().validate()
     }

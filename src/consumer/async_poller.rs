@@ -213,6 +213,7 @@ impl<C: BlockingClient> AsyncPoller<C> {
 
 impl<C> Drop for AsyncPoller<C> {
     fn drop(&mut self) {
+        // `is_inherited` is true in a forked child process, where the thread does not exist.
         if !self.thread.is_inherited() {
             // End any poll in progress, so that the thread drops the client.
             self.waker.wake();

@@ -19,7 +19,7 @@
 //! delayed until the resent requests complete.
 //!
 //! In a cluster, concurrent requests can be reordered, so only one is in flight. Asynchronous commits that are queued
-//! behind that request are merged into one. A poll must not block on a remote coordinator, so in a cluster its
+//! behind that request are merged into one. `Consumer::poll` must not block on a remote coordinator, so in a cluster
 //! automatic commits are asynchronous too.
 
 use std::collections::VecDeque;
@@ -482,7 +482,8 @@ impl InFlightCommit {
 /// A part of a commit that fits within the coordinator's size limit.
 struct CommitRequest {
     contents: OffsetsWithTopicIds,
-    /// The member id and epoch with which the request was last sent.
+    /// The member id and epoch with which the request was last sent. `mark_for_resend` clears this, so an unsent
+    /// request has a value only if the coordinator rejected that epoch as stale.
     member: Option<MemberIdentity>,
     /// `None` while the request is waiting to be sent or resent.
     response: Option<PendingReply<()>>,
@@ -559,8 +560,9 @@ impl CommitRequest {
         Some(result)
     }
 
-    /// Sends a queued or rejected request with the current member epoch. After a rejection, that requires a new epoch.
-    /// Returns `false` without sending if `blocking` is not set and the new epoch is not known yet.
+    /// Sends a queued or rejected request with the current member epoch. A request that was rejected for a stale epoch
+    /// first waits, at most until its deadline, for the member to learn a newer epoch. If `blocking` is not set,
+    /// returns `false` instead of waiting.
     fn try_send(&mut self, fetcher: &Fetcher, session: &GroupSession, blocking: bool) -> Result<bool> {
         if self.is_cancelled {
             return Err(cancellation_error(session));
@@ -590,8 +592,8 @@ fn cancellation_error(session: &GroupSession) -> Error {
     error
 }
 
-/// Describes how requests reach the coordinator. Only a standalone log `keeps_order`, and only a cluster
-/// `waits_for_peers`.
+/// Describes how requests reach the coordinator. `keeps_order` (requests arrive in the order sent) is set only in a
+/// standalone log. `waits_for_peers` (a reply can depend on other nodes) is set only in a cluster.
 fn route_properties(fetcher: &Fetcher) -> RouteProperties {
     fetcher.node().groups().route_properties()
 }

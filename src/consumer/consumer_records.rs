@@ -1,6 +1,7 @@
 //! The records returned by one poll.
 //!
-//! A non-empty [`ConsumerRecords`] always contains at least one visible record.
+//! A non-empty [`ConsumerRecords`] always contains at least one *visible* record: one that iteration returns, unlike a
+//! transaction marker or a record that the isolation level hides.
 
 use std::iter::FusedIterator;
 use std::sync::Arc;

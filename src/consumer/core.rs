@@ -34,6 +34,7 @@ impl ConsumerCore {
         if let Some(position) = self.fetcher.resolve_position(topic, partition)? {
             return Ok(position);
         }
+        // The position is still unknown, because an open transaction may replace the committed offset (KIP-447).
         let partition = TopicPartition { topic: topic.to_owned(), partition };
         Err(Error::Group(GroupError::UnstableOffsetCommit { group: self.session.group().to_owned(), partition }))
     }
@@ -43,6 +44,7 @@ impl ConsumerCore {
         // The lookup of committed offsets must see the commits that are still in flight.
         self.wait_for_pending_commits();
         self.fetcher.clear_positions(selector)?;
+        // Assume that the application has aborted any transaction whose input partitions were revoked.
         self.commits.txn_offsets.clear_revoked();
         self.initializer.schedule_now();
         Ok(())
@@ -82,6 +84,8 @@ impl ConsumerCore {
         self.commits.wait_for_pending(&mut self.fetcher, &self.session);
     }
 
+    /// Removes `partitions` from the assignment. First notes whether they have consumed but uncommitted records,
+    /// because a transaction must not commit the output of such records without their offsets.
     pub(super) fn unassign(&mut self, partitions: &PartitionSet) {
         self.commits.txn_offsets.track_revoked(self.fetcher.assignment_mut(), |state| state.is_in(partitions));
         if !partitions.is_empty() {

@@ -19,7 +19,8 @@
 //!   Errors leave it unchanged. Only a seek, the offset reset policy or a rewind by `async_poller` moves it elsewhere.
 //! - A group member returns records and advances positions only during its lease: the period in which the coordinator
 //!   cannot have reassigned its partitions to another member.
-//! - A fetch tries only the partitions that may have changed since they were last found empty (see `ready_set`).
+//! - A fetch tries only the partitions that may have changed since they were last found empty. These are the *ready*
+//!   partitions (see `ready_set`).
 //! - At most one partition has a remainder: records that were fetched but exceeded `max_poll_records`.
 
 use std::sync::Arc;
@@ -381,8 +382,8 @@ impl Fetcher {
             let state = self.assignment.state_mut(index);
             state.paused = paused;
             if paused {
-                // Pausing discards the buffered result, unless it is a remainder. Otherwise, an application that pauses
-                // between polls would have the same batch decompressed repeatedly.
+                // Pausing discards the buffered result, unless it is a remainder. If remainders were discarded too, an
+                // application that pauses between polls would have the same batch decompressed repeatedly.
                 if !state.prefetch.has_remainder() {
                     state.prefetch.buffered = None;
                 }
@@ -678,8 +679,8 @@ impl Fetcher {
             Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) => Ok(None),
             Err(error) if replica.can_lose_leadership() => {
                 // If the replica is no longer the leader, ignore the error, because new metadata will redirect the
-                // fetch. Otherwise, buffer it like a remote error, which withholds it if the leadership must be
-                // confirmed first.
+                // fetch. Otherwise, buffer the error like one from another node. If a stale leader could have caused
+                // the error, `take_buffered` withholds it until the leadership is confirmed.
                 if replica.check_leader(Some(route.state.leader_epoch)).is_ok() {
                     self.assignment.state_mut(index).prefetch.buffered = Some(Buffered::error(error));
                     self.assignment.bump_revision();

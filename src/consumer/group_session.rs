@@ -92,8 +92,8 @@ impl GroupSession {
         }
     }
 
-    /// Returns the member identity. If the consumer is not allowed to commit, returns an identity that the coordinator
-    /// will reject.
+    /// Returns the identity for a transactional offset commit, or `None` if partitions are assigned manually. Where
+    /// `member_identity` would fail, returns an identity with an empty member id, which the coordinator will reject.
     pub(super) fn identity_for_transaction(&self) -> Option<MemberIdentity> {
         if let Ok(identity) = self.member_identity() {
             return identity;

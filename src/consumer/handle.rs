@@ -300,6 +300,7 @@ impl Pollable for Consumer {
 
     fn poll_once(&mut self) -> Result<FetchOutcome> {
         self.prepare_fetch()?;
+        // The positions must not advance while a revocation waits for offset commits.
         if self.core.commits.is_revoking() {
             return Ok(FetchOutcome::Idle);
         }
@@ -314,6 +315,7 @@ impl Pollable for Consumer {
         if let Some(interval) = session.max_poll_interval() {
             wake_at = wake_at.min(now.after(interval / 2));
         }
+        // In a standalone log, the reply to a commit does not wake the poll, so the poll must check for it.
         if commits.has_pending() && !fetcher.node().groups().route_properties().signals_replies {
             wake_at = wake_at.min(now.after(ASYNC_COMMIT_CHECK_INTERVAL));
         }

@@ -140,7 +140,7 @@ impl AssignedPartition for TopicPartitionState {
             Some(Buffered::UnconfirmedError(Error::OffsetOutOfRange { requested, .. })) if requested <= offset => {}
             // The node is still the leader, which confirms the error.
             Some(Buffered::UnconfirmedError(error)) => self.prefetch.buffered = Some(Buffered::Ready(Err(error))),
-            // The lookup was for the start offset.
+            // No error was awaiting confirmation, so the lookup was for the offset at which to start fetching.
             _ => self.fetch_position = FetchPosition::At(offset.into()),
         }
     }

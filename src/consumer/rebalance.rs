@@ -225,6 +225,8 @@ impl Rebalancer {
                 return Err(error);
             }
         };
+        // An unresolved partition is assigned by the group, but is not in this node's metadata yet. A metadata change
+        // may make it usable even though the assignment is unchanged.
         if is_unchanged(&changes) && !core.session.should_retry_unresolved(&core.fetcher) {
             return revoke_result;
         }

@@ -3,17 +3,17 @@
 //! A `Fetcher` owns one [`SubscriptionState`], which has an *entry* ([`TopicPartitionState`]) for each partition. Other
 //! modules refer to an entry by its index. The *revision* is a counter that advances whenever those indexes, or
 //! anything else that they have cached, may be out of date. A partition's *route* names its leader and its local
-//! replica.
+//! replica. A *remainder* is the part of a fetch that a poll could not return because of `max_poll_records`.
 //!
 //! Invariants:
 //!
 //! - Entries are unique and sorted by topic and partition.
 //! - An entry keeps its position while its topic id is unchanged, even if its leader changes.
-//! - A deleted topic is reported at least once per partition. Only then does the entry switch to a recreated topic of
-//!   the same name, at its log start offset.
+//! - If a topic is deleted, a poll reports that as an error at least once per partition. Only then does the entry
+//!   switch to a recreated topic of the same name, at its log start offset.
 //! - A recreated topic may have fewer partitions. If the topic was assigned as a whole, the surplus entries are
 //!   removed. If they were assigned individually, every fetch from them fails with `UnknownPartition`.
-//! - Group members do not report deletions. Their entries are removed when the group revokes them.
+//! - A consumer in a group does not report deletions. Its entries are removed when the group revokes the partitions.
 //! - A partition assigned by a group has no position until its committed offset has been fetched.
 
 use std::sync::Arc;
@@ -103,12 +103,15 @@ pub(super) struct TopicPartitionState {
     pub(super) listener: Option<Listener>,
 }
 
-/// Raises a poll's signal with a token when a local replica changes.
+/// Wakes a waiting poll when a local replica changes. It passes a *token*, a number that tells the poll which partition
+/// has changed.
 #[derive(Debug)]
 pub(super) enum Listener {
-    /// Also reports appends, so that the consumer can request the sync that makes them visible.
+    /// Reports records as soon as they are appended, and again once they are committed. The first report lets the
+    /// consumer request the sync that makes them visible.
     Appends(ListenerGuard),
-    /// Reports records only once they are committed, which saves a wake-up if they wait only for other replicas.
+    /// Reports records only once they are committed. This saves a wake-up if the commit needs no sync, and depends only
+    /// on other replicas.
     Commits { token: usize, _guard: NotifyGuard },
 }
 
@@ -123,7 +126,7 @@ pub(super) struct Prefetch {
     pub(super) can_long_poll: bool,
     /// When this partition last received records, counted in the prefetcher's rounds of receiving responses.
     pub(super) last_served_round: u64,
-    /// Changes with each seek, so that the result of an identical lookup from before the seek is discarded.
+    /// Changes with each seek, so that the result of an identical offset lookup from before the seek is discarded.
     pub(super) lookup_id: u64,
     pub(super) has_lookup_failed: bool,
     /// While this is set, the partition is fetched from its leader, because a fetch from a follower has failed. The
@@ -286,7 +289,7 @@ impl TopicPartitionState {
         self.listener = Some(listener);
     }
 
-    /// Drops a listener that would slow down appends. Called when the partition is no longer idle.
+    /// Drops a listener that would slow down appends. Called when the poll no longer needs to wait for this partition.
     pub(super) fn stop_listening_to_appends(&mut self) {
         if matches!(self.listener, Some(Listener::Appends(_))) {
             self.listener = None;

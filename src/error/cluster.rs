@@ -62,7 +62,7 @@ pub enum ClusterError {
         /// The affected partition.
         partition: TopicPartition,
     },
-    /// A new leader does not know the latest committed offset yet (KIP-207).
+    /// A new leader does not know the partition's high watermark yet (KIP-207).
     #[error("the new leader of {partition} does not know its high watermark yet; retry")]
     #[doc(alias = "OFFSET_NOT_AVAILABLE")]
     #[non_exhaustive]
@@ -144,7 +144,7 @@ pub enum ClusterError {
     #[error("{reason}")]
     #[non_exhaustive]
     ReplicationViolation {
-        /// The rule that it violates.
+        /// The rule that the implementation broke.
         reason: &'static str,
     },
     /// A message between nodes is malformed or violates the protocol.

@@ -1,4 +1,4 @@
-//! Errors about calls that their target rejects.
+//! Errors for calls that are rejected because of their arguments, or the state of the partition, topic or consumer.
 
 use super::{Abbreviated, ErrorKind};
 use crate::types::{Offset, ProducerId, Sequence, Timestamp, TopicPartition};

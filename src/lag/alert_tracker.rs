@@ -5,7 +5,7 @@
 //!
 //! `NearRetentionLimit` is raised only when a group enters the margin in a partition that has no active alert.
 //! `UnreadRecordsDeleted` and `InvalidOffset` are raised whenever their condition begins, even if another alert is
-//! active. Recovery raises no alert.
+//! active. No alert is raised when a condition ends.
 //!
 //! Retention deletes whole segments, so the headroom changes in steps and a group that is catching up may cross the
 //! margin repeatedly. To avoid flapping, the alert clears only when the headroom exceeds the margin by 25%.

@@ -35,8 +35,8 @@ pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
     /// The end offset of the last retention loss that a leader reported, by topic, partition and group. A retention
-    /// loss is a range of unread records that was deleted because a retention hold (`Retention::hold_for_groups`)
-    /// exceeded its byte limit.
+    /// hold (`Retention::hold_for_groups`) keeps records until a group has read them. A retention loss is a range of
+    /// unread records that was deleted anyway, for example because the hold exceeded its byte limit.
     seen_losses: SortedMap<(TopicId, u32, String), Offset>,
     pub(super) cache: CheckCache,
     pub(super) gauges: LagGauges,

@@ -1,6 +1,7 @@
 //! Pure functions that compute lag and retention headroom. The time and rates are passed in.
 //!
-//! A group's *headroom* is the retention left before its next unread record can be deleted.
+//! A group's *headroom* is the time that may pass, or the number of bytes that may be appended, before retention can
+//! delete the group's next unread record.
 
 use std::time::Duration;
 
@@ -146,6 +147,7 @@ impl RetentionHeadroom {
         Some(hold_time.max(retention_time))
     }
 
+    /// Compares the headroom with the alert threshold `margin`. `Hysteresis` means just outside the margin.
     pub(super) fn zone(&self, margin: RetentionMargin) -> MarginZone {
         if self.is_within(margin) {
             MarginZone::Inside

@@ -124,7 +124,8 @@ pub struct LogBuilder {
     client_address: Option<(String, u16)>,
 }
 
-/// The settings of a [`LogBuilder`] that a higher layer defines, and which decide how the node is opened.
+/// Holds the cluster settings of a [`LogBuilder`], and opens the node with them. It is a trait so that this module does
+/// not depend on the `cluster` module.
 pub(crate) trait NodeOpener: Any + fmt::Debug + Send + Sync {
     /// Opens the node. `client_address` is the host and port at which Kafka clients reach it.
     fn open(self: Box<Self>, options: NodeOptions, client_address: Option<&(String, u16)>) -> Result<Arc<Node>>;
@@ -240,7 +241,8 @@ impl LogBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open as an unmanaged `Partition`.
+    /// - [`Error::Locked`] if the log is already open, or one of its partitions is open on its own as a `Partition`,
+    ///   outside the log.
     /// - [`Error::InvalidLogDir`] if the path is a partition directory, or has unrelated subdirectories but no log.
     /// - [`Error::InvalidLogDir`] if the directory belongs to a Kafka broker or has an unfinished import. See
     ///   [Import][crate::guide::runbook#import].

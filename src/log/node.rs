@@ -1,4 +1,5 @@
-//! The runtime of a log: open partitions, the controller, the coordinators and background tasks.
+//! The runtime of a log (the equivalent of one Kafka broker): open partitions, the controller, the coordinators and
+//! background tasks. A *standalone* log is one that does not belong to a cluster.
 //!
 //! # Components
 //!
@@ -35,22 +36,23 @@
 //!
 //! # Lock order
 //!
-//! 1. The node's close lock.
-//! 2. The lock that serializes a producer's sends to one partition. In a standalone log, its holder may allocate a
-//!    producer id or call the transaction coordinator. In a cluster, executor tasks make those calls instead, and the
-//!    lock is followed by the one on the partition's in-flight batches. The lock that serializes a group member's
-//!    requests is at the same level.
-//! 3. The available ids of the [`ProducerIdManager`].
-//! 4. The admin lock of the [`ControllerClient`], which serializes changes to the log directory. In a cluster, the lock
-//!    of the `ReplicaLoader`, which is held while metadata is applied.
+//! 1. The close lock, `Node::close_lock`.
+//! 2. The lock that serializes a producer's sends to one partition. In a standalone log, this is
+//!    `StandaloneSender::send_state`, and its holder may allocate a producer id or call the transaction coordinator. In
+//!    a cluster, it is the partition queue's `send_lock`, and executor tasks make those calls instead. Its holder may
+//!    then lock the partition's in-flight batches. The `send_lock` in `consumer/membership.rs`, which serializes a
+//!    group member's requests, is at the same level.
+//! 3. The `available` ids of the [`ProducerIdManager`].
+//! 4. The admin lock, `StandaloneController::admin_lock`, which serializes changes to the log directory. In a cluster,
+//!    the `loader` lock in `cluster/membership/publisher.rs` takes its place, and is held while metadata is applied.
 //! 5. The `QuorumController`, the log cleaner, the flush queue, the metrics, or one transaction context (a shard of the
-//!    transaction coordinator). The list of open transactions that have not been checked since startup is locked before
-//!    a transaction context.
-//! 6. One group context (a shard of the group coordinator).
-//! 7. In a cluster, the role of one replica.
-//! 8. A decompression slot of the `LeaderAppender` or the pass lock of the `SpaceReclaimer`, and then a partition's
-//!    locks.
-//! 9. The resize lock of the `DiskReserve`.
+//!    transaction coordinator). The list of open transactions that have not been checked since startup (`unchecked` in
+//!    `startup_check.rs`) is locked before a transaction context.
+//! 6. One group context (a shard of the group coordinator). Both kinds of context are in
+//!    `CoordinatorRuntime::contexts`.
+//! 7. In a cluster, the role of one replica (`ClusterReplica::state`).
+//! 8. A decompression slot of the `LeaderAppender` or `SpaceReclaimer::pass_lock`, and then a partition's locks.
+//! 9. `DiskReserve::resize_lock`.
 //!
 //! The remaining locks are held only briefly, and never while acquiring one of these. The only exception to the order
 //! is at startup, before other threads exist: the transaction coordinator locks the available producer ids while it
@@ -114,7 +116,7 @@ pub(crate) struct Node {
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
-    /// Held for the duration of [`Node::close`]. Also tells whether this process opened the node.
+    /// Held for the duration of [`Node::close`]. The `ProcessLocal` wrapper lets `drop` detect a forked child.
     close_lock: ProcessLocal<Mutex<()>>,
     /// The last thread that acquired `close_lock` without waiting.
     closing_thread: Mutex<Option<ThreadId>>,
@@ -125,8 +127,10 @@ impl Node {
     ///
     /// 1. Validate and lock the directory, and check `meta.properties`.
     /// 2. Delete the clean-shutdown file, load the checkpoints and the cluster metadata, and replay the journal.
-    /// 3. Finish pending deletions, recover the known partitions, and import unknown ones.
-    /// 4. Save the checkpoints, then delete the files left over from using a partition outside a log.
+    /// 3. Finish pending deletions, recover the partitions that the metadata lists, and import (add to the metadata)
+    ///    those that exist only on disk.
+    /// 4. Save the log's checkpoints. A partition that was once opened on its own, without a `Log`, has its own
+    ///    checkpoint and lock files, which are now deleted.
     /// 5. Load the coordinators and start the background threads.
     ///
     /// If startup fails after a clean shutdown, the clean-shutdown file is restored, unless a partition now needs
@@ -277,8 +281,8 @@ impl Node {
     /// After an error, the remaining partitions are still closed and the directory is unlocked, but the shutdown is not
     /// marked clean. The first error is returned.
     ///
-    /// A concurrent call blocks until the node is closed. It returns immediately instead if the first caller has to
-    /// wait for its thread.
+    /// A concurrent call blocks until the node is closed. If blocking would deadlock, the call returns `Ok` immediately
+    /// instead. For example, the first call joins the background threads, so they must not wait for it.
     pub(crate) fn close(&self) -> Result<()> {
         self.close_with(CloseReason::LogClosed)
     }
@@ -459,13 +463,15 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if self.close_lock.is_inherited() {
-            // Leak the components, so that a forked child runs none of their destructors. These hold all the others.
+            // Leak the components, so that a forked child runs none of their destructors. These four hold references to
+            // all the other components.
             mem::forget(Arc::clone(&self.maintenance));
             mem::forget(Arc::clone(&self.partitions));
             mem::forget(Arc::clone(&self.groups));
             mem::forget(Arc::clone(&self.transactions));
         } else if self.check_open().is_ok() || self.env.failure().is_some() {
-            // A destructor cannot return the error, and `close_with` logs it.
+            // `check_open` also fails after a fatal error, but such a node still has threads to stop and files to
+            // close. A destructor cannot return the error, and `close_with` logs it.
             let _ = self.close_with(CloseReason::LogDropped);
         }
     }

@@ -63,7 +63,8 @@ impl Replica {
         }
     }
 
-    /// Fails unless this replica follows in the `expected` epoch and its high watermark keeps up with the leader's.
+    /// Fails unless this replica is a healthy follower, in the `expected` epoch if one is given, whose high watermark
+    /// keeps up with the leader's. Always succeeds in a standalone log.
     pub(crate) fn check_readable_follower(&self, expected: Option<LeaderEpoch>) -> Result<()> {
         match self.role() {
             Some(role) => role.check_readable_follower(expected),
@@ -108,8 +109,9 @@ impl Replica {
         self.changed.until(|| self.poll_committed(ticket)).await
     }
 
-    /// Fires when the log start offset, the high watermark, the last stable offset, the role or the ISR
-    /// changes, and when the replica fails or is repaired. A standalone replica needs the `wire` feature for this.
+    /// Returns a notification that fires when the log start offset, the high watermark, the last stable offset, the
+    /// role or the ISR changes, and when the replica fails or is repaired. A standalone replica needs the `wire`
+    /// feature for this.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }

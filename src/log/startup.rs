@@ -1,11 +1,12 @@
 //! Locks and validates the log directory, and loads what the components need from it.
 //!
-//! [`open_standalone`] shows the steps. A node of a cluster takes the same ones, but loads its metadata differently:
+//! [`open_standalone`] performs the steps for a log without a cluster. A node of a cluster takes the same steps, but
+//! loads its metadata differently:
 //!
 //! 1. Lock the directory and check `meta.properties`.
 //! 2. [`Startup::begin`] removes the clean-shutdown file, so that a crash from now on leads to recovery.
 //! 3. Load the metadata log. If that fails, [`Startup::abort`] restores the clean-shutdown file.
-//! 4. [`Startup::finish`] creates the [`BaseComponents`], on which the `Node` builds all others.
+//! 4. [`Startup::finish`] creates the [`BaseComponents`], from which the `Node` builds its other components.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,7 +58,8 @@ impl NodeOptions {
         Ok(())
     }
 
-    /// Creates the disk reserve, and replaces the storage with one that uses it.
+    /// Creates the disk reserve (space that is set aside for when the disk is full), and replaces the storage with one
+    /// that uses it.
     pub(crate) fn install_disk_reserve(&mut self) -> Arc<DiskReserve> {
         let reserve = DiskReserve::new(Arc::clone(&self.storage), &self.directory, self.disk_reserve_bytes);
         self.storage = reserve.storage();

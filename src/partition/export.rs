@@ -80,10 +80,11 @@ impl Partition {
         if let Some(value) = &value {
             user_metadata::write(&target, value)?;
         }
-        // This advances the high watermark, which the export records.
+        // Flush before capturing the state, because a flush advances the high watermark, which the export records.
         inner.flusher.flush()?;
         let (mut source, _pin) = self.capture_export_source();
-        // Everything below the export's recovery point must be synced, including what was appended in between.
+        // Flush again to cover the records appended since the first flush. Everything below the export's recovery point
+        // must be synced.
         inner.flusher.flush()?;
         source.flags.has_user_metadata = value.is_some();
         source.export_segments(&target, &inner.writer)?;
@@ -160,13 +161,15 @@ impl ExportSource {
         if let Some(bytes) = &self.producer_snapshot {
             target.write_file(&snapshot_files::file_name(self.end), bytes)?;
         }
-        // These two files let recovery detect that a segment or a transaction index of the copy is lost.
+        // The manifest, which lists the segments, and the checksums of the transaction indexes let recovery detect that
+        // the copy has lost one of those files.
         let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.log_start, self.end);
         target.write_file(name, &manifest)?;
         if self.flags.has_transactions {
             TxnIndexChecksums::default().record_missing(target, &self.view.segments, self.end);
         }
         target.write_flags(self.flags)?;
+        // The copy inherits the source's record of unresolved corruption, called the findings.
         if let Some(bytes) = dir.corruption.findings().encode() {
             target.write_file(FINDINGS_FILE, &bytes)?;
             target.require_findings_file()?;

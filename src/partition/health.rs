@@ -21,7 +21,8 @@ pub(super) struct Health {
     close_reason: OnceLock<CloseReason>,
     poison_cause: Mutex<Option<Arc<Error>>>,
     failed_write: Mutex<Option<FailedWrite>>,
-    /// Whether the partition is poisoned because its log has failed. Nothing will reopen it, so readers stop waiting.
+    /// Whether the partition is poisoned because the `Log` that owns it has failed. Nothing will reopen the partition,
+    /// so readers stop waiting.
     has_log_failed: AtomicBool,
     dir: Arc<PartitionDir>,
     published: Arc<PublishedState>,
@@ -92,7 +93,8 @@ impl Health {
         self.check_open()
     }
 
-    /// Fails if the partition is closed or poisoned. Sufficient for a recheck after acquiring the writer lock.
+    /// Fails if the partition is closed or poisoned. This omits the check for a fork, so it suits a caller that has
+    /// called `check_writable` and then waited for the writer lock.
     #[inline]
     pub(super) fn check_open(&self) -> Result<()> {
         match self.status() {
@@ -121,7 +123,7 @@ impl Health {
         self.has_log_failed.load(Ordering::Acquire)
     }
 
-    /// Poisons the partition in memory only. Returns the error for the caller.
+    /// Poisons the partition without writing `sync-failed.taffrail`. Returns the error for the caller.
     fn reject_writes(&self, cause: Error) -> Error {
         let cause = match cause {
             Error::Poisoned { cause, .. } => cause,
@@ -138,7 +140,8 @@ impl Health {
         error
     }
 
-    /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and notifies the partition's observer.
+    /// If `error` is an I/O error, keeps it for [`Self::take_failed_write`] and calls the function that was passed to
+    /// `Partition::set_observer`.
     #[cold]
     pub(super) fn record_failed_write(&self, bytes: u64, error: &Error) {
         if matches!(error, Error::Io { .. }) {

@@ -1,5 +1,8 @@
 //! Crate-internal partition API for the node and clients: append tickets, producer queries, weak handles and change
 //! notifications.
+//!
+//! An append is *synced* once it is on disk. It is *durable* once it meets the partition's durability setting: after a
+//! sync if the setting requires one, and otherwise immediately.
 
 use std::sync::Weak;
 
@@ -17,7 +20,8 @@ use crate::util::sync::{Arc, ProcessLocal, Signal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppendTicket {
     end: Offset,
-    /// Changes on each truncation or reopen, after which `end` may refer to different records.
+    /// The value, at the time of the append, of a counter that changes on each truncation or reopen. After such a
+    /// change, `end` may refer to different records.
     generation: u64,
     /// `None` unless the partition was the leader in a cluster.
     pub(super) leadership: Option<LeadershipId>,
@@ -159,7 +163,7 @@ impl Partition {
         }
     }
 
-    /// Returns whether the partition is neither closed nor poisoned.
+    /// Returns whether the partition is neither closed nor poisoned (rejecting writes after a failure).
     pub(crate) fn is_writable(&self) -> bool {
         self.inner.health.status() == Status::Open
     }

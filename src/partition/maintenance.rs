@@ -65,7 +65,7 @@ impl Partition {
     /// 3. Expires producers that have been inactive for `producer_id_expiration`.
     /// 4. Unloads the active segment's indexes after `index_idle_timeout` without an append.
     /// 5. Deletes segments according to the retention settings, unless the partition is a follower in a cluster.
-    /// 6. Runs about 8 MiB of compaction I/O, if the partition is unmanaged and needs it.
+    /// 6. Runs about 8 MiB of compaction I/O, if the partition needs it and is not part of a `Log`.
     ///
     /// The first two tasks are postponed if the disk is too full for them, so that retention still runs.
     ///
@@ -112,6 +112,7 @@ impl Partition {
             }
             report.checkpointed = skip_if_disk_full(self.write_checkpoints(now.monotonic))?;
             if !report.checkpointed {
+                // The disk was too full for the checkpoint, so give back the preallocated space.
                 skip_if_disk_full(self.free_preallocation())?;
             }
             writer = inner.lock_writer()?;
@@ -119,6 +120,7 @@ impl Partition {
                 writer.retry_failed_snapshot();
             }
         }
+        // After a jump of the wall clock, the time is uncertain. Use its lower bound, so that nothing expires early.
         report.producers_expired = writer.expire_producers(ClockReading { wall: wall.earliest, ..now });
         report.index_unloaded = writer.unload_index_if_idle(now.monotonic);
         if inner.dir.corruption.rejects_clients() {
@@ -142,6 +144,7 @@ impl Partition {
     /// Checkpoints the recovery point and the high watermark, without blocking appends.
     fn write_checkpoints(&self, now: MonotonicTime) -> Result<()> {
         let inner = &*self.inner;
+        // This lock prevents a truncation between reading the offsets and checkpointing them.
         let _removal = inner.lock_removals()?;
         let recovery_point = inner.lock_writer()?.recovery_point();
         inner.dir.stage_progress(recovery_point, inner.published.high_watermark())?;

@@ -307,6 +307,8 @@ impl Partition {
 /// - The *flags* record whether the log has ever had offset gaps, transactions or producers (`partition_dir.rs`).
 /// - The *manifest* is a file that lists the expected segments and the synced offset (`manifest.rs`).
 /// - The *findings* are the corruption and data loss that have been neither repaired nor acknowledged (`findings.rs`).
+/// - The *journal* is a write-ahead log that the partitions of a `Log` share. Its entries are replayed into a partition
+///   only if the partition's directory has the matching *journal token* file.
 /// - A *swap* replaces segments with rewritten ones in a way that survives a crash (`segment_swap.rs`).
 ///
 /// # Lock order

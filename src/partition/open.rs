@@ -66,7 +66,8 @@ pub(crate) struct LogContext {
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
     /// Makes opening fail, rather than truncate, if corruption is followed by valid batches or affects synced data.
     pub(crate) fail_on_corruption: bool,
-    /// Makes the partition a replica in a cluster. It starts as a follower, and its high watermark is always manual.
+    /// Makes the partition a replica in a cluster. It starts as a follower, and always uses
+    /// `HighWatermarkMode::Manual`, because replication advances its high watermark.
     pub(crate) replicated: bool,
 }
 
@@ -180,6 +181,7 @@ impl PartitionBuilder {
         };
         let clean_shutdown = dir.take_clean_shutdown_file()?;
         if replicated {
+            // The log's clean shutdown covers only this first open. A later open of the replica must run recovery.
             dir.forget_clean_shutdown();
         }
         let segment_config = SegmentConfig::from(&self.config);
@@ -222,7 +224,7 @@ impl Partition {
         dir.stage_checkpoint(CheckpointKind::HighWatermark, self.high_watermark())
     }
 
-    /// Lets the log's journal make the partition's appends durable.
+    /// Lets the log's journal (a write-ahead log that all its partitions share) make the partition's appends durable.
     pub(crate) fn set_journal(&self, journal: &Arc<Journal>) {
         self.inner.flusher.state().set_journal(Arc::clone(journal), Arc::downgrade(&self.inner.flusher) as _);
     }
@@ -237,13 +239,15 @@ impl Partition {
         self.inner.writer.lock().set_quota(Some(quota));
     }
 
-    /// Returns whether the directory had its own lock file when the log opened it. That file and the directory's own
-    /// checkpoints are left behind when the partition is opened without a log.
+    /// Returns whether the directory had its own lock file when the log opened it. If so, the partition was once opened
+    /// *unmanaged*: on its own, without a log. An unmanaged partition keeps a lock file and checkpoints in its own
+    /// directory.
     pub(crate) fn has_unmanaged_files(&self) -> bool {
         self.inner.dir.has_unmanaged_files()
     }
 
-    /// Removes the files left by an unmanaged open. The log must have saved its checkpoints first.
+    /// Removes the lock file and checkpoints that the partition wrote while it was open without a log. The log must
+    /// have saved its checkpoints first.
     pub(crate) fn remove_unmanaged_files(&self) -> Result<()> {
         self.inner.dir.remove_unmanaged_files()
     }

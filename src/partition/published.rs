@@ -88,8 +88,9 @@ impl LogSegments {
         }
     }
 
-    /// Returns the bounds with which every step of a truncation searches the segment that contains `offset`. With weaker
-    /// bounds, a step could take an earlier batch with a corrupt base offset for the one at `offset`.
+    /// Returns the bounds for finding the batch at `offset` during a truncation. Batch headers are validated against
+    /// these bounds, and every step of the truncation must use them. With looser bounds, a step could mistake an
+    /// earlier batch with a corrupt base offset for the batch at `offset`.
     pub(super) fn truncation_bounds(&self, offset: Offset, log_end: Offset) -> ReadBounds<'_> {
         ReadBounds { log_end_offset: log_end, ..self.read_bounds(self.segment_index(offset), log_end) }
     }
@@ -266,7 +267,7 @@ impl<V> PublishedState<V> {
         self.log_end.fetch_min(end.0, Ordering::AcqRel);
     }
 
-    /// Caps the last stable offset when a truncation reopens a transaction.
+    /// Caps the last stable offset when a truncation removes a transaction's marker, which makes it open again.
     pub(super) fn lower_last_stable(&self, offset: Offset) {
         self.last_stable.fetch_min(offset.0, Ordering::AcqRel);
     }

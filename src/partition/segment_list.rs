@@ -1,4 +1,5 @@
-//! The list of a partition's segments, which the writer copies for every change that it publishes.
+//! The list of a partition's segments. For every change, the writer copies the list and publishes the copy to readers.
+//! All segments but the last are *sealed*: they receive no more appends.
 //!
 //! Sealed segments are kept in shared blocks, so a roll or a deletion copies one block and the pointers to the others.
 //! Sealed segments do not change, so their sizes, largest timestamps and whether they have aborted transactions are

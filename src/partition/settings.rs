@@ -93,8 +93,8 @@ impl AtomicSettings {
         self.flags.load(Ordering::Acquire) & flag != 0
     }
 
-    /// Returns whether records must be synced before they become visible. With a single replica, `Durability::Auto`
-    /// behaves as `Durability::Sync`.
+    /// Returns whether records must be synced before they become visible. If this is the only in-sync replica,
+    /// `Durability::Auto` behaves as `Durability::Sync`.
     #[inline]
     pub(super) fn requires_sync(&self) -> bool {
         let flags = self.flags.load(Ordering::Acquire);
@@ -203,6 +203,7 @@ impl AtomicSettings {
         let max_before_ms = self.max_timestamp_before_ms.load(Ordering::Acquire);
         let max_after_ms = self.max_timestamp_after_ms.load(Ordering::Acquire);
         let cached_limit = self.cached_wall_time.load(Ordering::Relaxed).saturating_add(max_after_ms);
+        // Skip reading the clock if there is no lower bound, and `max` was already acceptable at the cached time.
         if max_before_ms == i64::MAX && max.0 <= cached_limit {
             return Ok(());
         }

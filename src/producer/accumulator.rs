@@ -20,8 +20,8 @@ use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::partition::BatchLimits;
 use crate::util::sync::{self, Signal};
 
-/// In a cluster, the longest time that an open batch waits for the batches in flight. Kafka's producers always wait this
-/// long by default.
+/// In a cluster, the longest time that an open batch keeps collecting records because other batches are in flight.
+/// Kafka's producers always wait this long by default.
 const BUSY_LINGER: Duration = Duration::from_millis(5);
 
 pub(super) struct RecordAccumulator {
@@ -187,7 +187,8 @@ impl RecordAccumulator {
     }
 
     /// In a standalone log, appends the batches that expire by `time`, except in partitions that another thread is
-    /// appending to. A flush and the timer thread then share the batches, instead of waiting for each other at each.
+    /// appending to. A concurrent flush and the timer thread thus divide the partitions between them, instead of
+    /// waiting for each other's lock in every partition.
     pub(super) fn append_uncontended(&self, time: MonotonicTime, on_failure: fn(&PartitionQueue, &Error)) {
         for (batch_id, queue) in self.linger_queue.expired(time) {
             let result = queue.try_flush_batch(batch_id);
@@ -267,7 +268,8 @@ impl ScheduledTask for RecordAccumulator {
 
     fn run(&self, now: ClockReading) {
         if self.context.sends_in_background() {
-            // Otherwise, another thread could send a request as soon as it has its first batch.
+            // Queue all expired batches before the sender tasks run, so that the batches can share requests. Otherwise,
+            // another thread could send a request as soon as the first batch is queued.
             self.context.node.scheduler().executor().call_then_poll_tasks(|| self.flush_expired(now));
             return;
         }

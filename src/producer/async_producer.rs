@@ -73,7 +73,7 @@ impl AsyncProducer {
     /// Adds a record to its partition's open batch, like [`Producer::send`], and returns a future for its
     /// acknowledgement.
     ///
-    /// The future normally completes on its first poll. It waits in only two cases. If [buffer
+    /// The future of `send` itself normally completes on its first poll. It waits in only two cases. If [buffer
     /// memory](ProducerBuilder::buffer_memory) is exhausted, it waits as long as [`BufferFullPolicy`] allows. In a
     /// cluster, it waits for the latest metadata before it reports an unknown topic or partition. Records for the same
     /// partition are stored in the order in which these futures completed.

@@ -1,8 +1,8 @@
 //! A transactional producer for `async` code.
 //!
-//! Records go through an [`AsyncProducer`]. Besides that producer's thread, a second thread owns the
-//! [`TransactionalProducer`] and makes its blocking calls in order, so a transaction always ends before the next one
-//! begins, even if their futures are dropped.
+//! The producer has two threads. The first belongs to the [`AsyncProducer`] that sends the records. The second owns the
+//! [`TransactionalProducer`] and runs its blocking calls, such as `begin` and `commit`, in order. A transaction
+//! therefore always ends before the next one begins, even if the futures of those calls are dropped.
 
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
@@ -189,6 +189,7 @@ impl AsyncTransaction<'_> {
 
 impl Drop for AsyncTransaction<'_> {
     fn drop(&mut self) {
+        // A forked child process inherits this handle but not the thread, so it has nothing to abort.
         if !self.producer.thread.is_inherited() {
             self.producer.thread.submit(|producer| {
                 // Dropping the blocking `Transaction` aborts it.

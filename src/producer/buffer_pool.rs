@@ -6,7 +6,8 @@
 //!   room for an allocation.
 //! - Dropping a [`Buffer`] releases its capacity and wakes the threads waiting for memory.
 //! - Async sends get memory in their order of arrival, so that small records cannot starve a large one.
-//! - A pooled buffer holds no memory beyond its capacity. A [`CompressionBuffer`] is attached only during the append.
+//! - A pooled buffer holds no memory beyond its capacity. A [`CompressionBuffer`] is attached to a buffer only while
+//!   that buffer's batch is being appended.
 //!
 //! Compression buffers do not count towards the limit. There is one for each batch being compressed, and up to
 //! [`MAX_POOLED_COMPRESSION_BUFFERS`] are cached. Each takes the size of a batch plus the codec's state.
@@ -120,8 +121,8 @@ impl BufferPool {
         })
     }
 
-    /// Waits for earlier calls to finish and for `bytes` to be available, and reserves them. Calls `reclaim` whenever
-    /// this call is first in line but memory is short.
+    /// Waits for earlier calls to finish and for `bytes` to be available, and reserves them. Whenever this call is
+    /// first in line but memory is short, it calls `reclaim` to ask the producer to free some.
     #[cfg(feature = "async")]
     pub(super) async fn reserve(self: &Arc<Self>, bytes: usize, reclaim: impl Fn()) -> Reservation {
         let waiter = Waiter::join(self);

@@ -128,8 +128,8 @@ impl ProducerBuilder {
     /// [`Log::tick`](crate::Log::tick) appends it.
     ///
     /// In a cluster, a batch waits for up to 5 ms while the producer has unacknowledged batches, so that requests grow
-    /// with the load. It also stays open while an earlier one for its partition is waiting to be sent, or is
-    /// unacknowledged while more than half of the buffer memory is in use.
+    /// with the load. A batch also stays open while an earlier batch for its partition is waiting to be sent. If more
+    /// than half of the buffer memory is in use, it stays open until the earlier batch is acknowledged.
     #[doc(alias = "linger.ms")]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.config.linger = linger;
@@ -192,7 +192,8 @@ impl ProducerBuilder {
     /// [`BufferFullPolicy`] allows. Consumers see only synced records, so this bounds their delay if the producer is
     /// faster than the disk.
     ///
-    /// A higher limit speeds up bulk loads into many partitions, which then need fewer syncs and bypass the journal.
+    /// A higher limit speeds up bulk loads into many partitions, which then need fewer syncs and bypass the journal
+    /// (the write-ahead log that lets partitions share one sync).
     ///
     /// The limit applies only with [`Acks::All`], and to topics that require syncs. It never blocks
     /// [`Producer::try_send`] or a send with [`BufferFullPolicy::Fail`].

@@ -31,7 +31,8 @@ pub(super) struct ProducerContext {
     pub(super) batch_sender: Option<Arc<dyn BatchSender>>,
     /// Set by the first send with a callback, or when an async producer is opened.
     pub(super) thread: OnceLock<ProducerThread>,
-    /// In a standalone log, set by the first wait with a timeout that needs the disk.
+    /// In a standalone log, the thread that blocks on the disk for `run_with_timeout`, so that the caller can time out.
+    /// It is started on first use.
     sync_thread: OnceLock<SyncThread>,
     /// The task that flushes batches when their linger time expires.
     pub(super) linger_task: OnceLock<Weak<dyn ScheduledTask>>,
@@ -137,8 +138,8 @@ impl ProducerContext {
         }
     }
 
-    /// Returns `true` if a flushed batch is only queued, and a background task completes it. Otherwise, the thread that
-    /// flushes a batch also appends it.
+    /// Returns `true` in a cluster, where flushing a batch only queues it for a background task. In a standalone log,
+    /// the thread that flushes a batch also appends it.
     pub(super) const fn sends_in_background(&self) -> bool {
         self.batch_sender.is_some()
     }

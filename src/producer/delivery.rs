@@ -85,9 +85,9 @@ impl Delivery {
     /// `None` is not a failure. The producer keeps trying to deliver the record, so sending it again would duplicate
     /// it. Wait on this delivery again instead.
     ///
-    /// In a standalone log, a thread of the producer appends and syncs for all such calls, one at a time. If the log
-    /// has no [background threads](crate::LogBuilder::background_threads), or the thread cannot be started, the caller
-    /// does that work and the timeout has no effect.
+    /// In a standalone log, the append and the sync run on a helper thread of the producer, which serves one call at a
+    /// time. If the log has no [background threads](crate::LogBuilder::background_threads), or the thread cannot be
+    /// started, the caller does that work and the timeout has no effect.
     #[must_use = "the record may have failed, or may still be in flight"]
     pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<RecordMetadata>> {
         if let Some(result) = self.try_wait() {
@@ -105,7 +105,7 @@ impl Delivery {
                 return Some(Err(error));
             }
         }
-        // Only a cluster can still be working on the batch.
+        // In a standalone log, the batch has its result by now, so this call blocks only in a cluster.
         let result = self.batch.wait_timeout(timeout)?;
         Some(result.map(|appended| self.metadata(appended)))
     }

@@ -4,15 +4,16 @@
 //! result. Closing the producer flushes open batches and waits for those in flight. All batches have the same linger
 //! time, so the oldest expires first.
 //!
-//! In a cluster, a request costs much more than a batch. While batches are in flight, the deadline is therefore postponed
-//! to the *busy linger time*, so that the batches that are opened meanwhile share their requests.
+//! In a cluster, sending another request costs much more than adding a batch to a request. While batches are in flight,
+//! the deadline is therefore postponed: it is computed from `busy_linger` instead of `linger`. The batches that are
+//! opened meanwhile can then share requests.
 //!
 //! Invariants:
 //!
 //! - No batch is inserted after the queue is closed.
 //! - A batch stays in the queue until it has a result.
-//! - Unless it is postponed, [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may be
-//!   earlier until [`LingerQueue::refresh_deadline`] runs.
+//! - Unless it is postponed, [`LingerQueue::deadline`] is never later than the expiry of the oldest open batch. It may
+//!   be earlier until [`LingerQueue::refresh_deadline`] runs.
 
 use std::ops::Bound;
 use std::sync::Arc;

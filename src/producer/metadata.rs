@@ -207,7 +207,7 @@ impl TopicRoute {
         })
     }
 
-    /// Records that `bytes` were sent to the sticky partition. Returns `true` if a new one was chosen.
+    /// Records that `bytes` were sent to the sticky partition. Returns `true` if another partition became sticky.
     ///
     /// `is_batch_ready` means that the partition's batch is full or already appended.
     pub(super) fn update_sticky(

@@ -12,9 +12,9 @@
 //! of its records, flushes, or needs its memory. If no thread does, the log appends it when its [linger
 //! time](ProducerBuilder::linger) expires.
 //!
-//! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback), for
-//! [waits with a timeout](Delivery::wait_timeout) or [for the disk](ProducerBuilder::max_unsynced_bytes) in a
-//! standalone log and, with the `async` feature, for [futures][crate::guide::async_services].
+//! A producer starts a thread only for [delivery callbacks](Producer::send_with_callback) and, with the `async`
+//! feature, for [futures][crate::guide::async_services]. In a standalone log (one without a cluster), it also starts
+//! one to [wait with a timeout](Delivery::wait_timeout) or to [wait for the disk](ProducerBuilder::max_unsynced_bytes).
 //!
 //! In a cluster, a producer on any node sends each batch to the leader of its partition. It follows leader changes and
 //! retries until the [delivery timeout](ProducerBuilder::delivery_timeout), without duplicating or reordering records.
@@ -285,7 +285,7 @@ impl Producer {
         let scheduler = Arc::clone(self.context.node.scheduler());
         let delivery = self.send(topic, record)?;
         delivery.on_complete(move |delivery| {
-            // The callback must run even if the sync panics.
+            // `wait` may sync the partition on this thread. The callback must run even if that sync panics.
             let result = scheduler.fail_on_panic(|| delivery.wait());
             callback(result);
         });
@@ -294,8 +294,9 @@ impl Producer {
 
     /// Blocks until every record sent so far has failed or is acknowledged according to [`Acks`](crate::Acks).
     ///
-    /// It also waits until their [callbacks](Self::send_with_callback) have returned, unless that would deadlock: if
-    /// it is called from one of them, or from a callback that one of them is waiting for in another flush.
+    /// The flush also waits until the records' [callbacks](Self::send_with_callback) have returned, unless that would
+    /// deadlock. It skips this wait if it is called from one of this producer's callbacks, or from a callback of
+    /// another producer that one of this producer's callbacks is flushing.
     ///
     /// # Errors
     ///
@@ -343,14 +344,15 @@ impl Producer {
         } else if self.is_idle() {
             Ok(())
         } else {
-            // A clone of the producer would keep it open after the application has dropped it.
+            // The job can outlive this call, so give it only the parts that it needs. A clone of the producer would
+            // keep the producer open after the application has dropped it.
             let accumulator = Arc::clone(&self.accumulator);
             let metadata = Arc::clone(&self.metadata);
             self.context.run_with_timeout(timeout, Box::new(move || append_and_sync(&accumulator, &metadata)))?
         };
         if let Some(thread) = self.context.thread.get() {
             let has_timed_out = thread.jobs.wait_for_jobs_timeout(deadline.since(executor.now()));
-            // The next flush may not report a failed sync again.
+            // Return a sync error even if the callbacks have timed out, because the next flush might not report it.
             if has_timed_out && result.is_ok() {
                 return None;
             }
@@ -430,7 +432,7 @@ impl Producer {
                 // The partition has no open batch. The next push opens one with this buffer.
                 let mut batch_size = queue.batch_size(route.compression);
                 if reservation.is_some() {
-                    // A reservation covers only the initial batch size.
+                    // The caller reserved memory in advance, but only for the configured batch size.
                     batch_size = batch_size.min(context.config.batch_size);
                 }
                 let bytes = record.batch_size_bytes();
@@ -470,6 +472,8 @@ impl Producer {
 /// In a standalone log, appends all batches and waits until they are durable. Returns only sync errors. Append
 /// errors are recorded in the context, for `report_failures`.
 fn append_and_sync(accumulator: &RecordAccumulator, metadata: &ProducerMetadata) -> Result<()> {
+    // Start with the partitions that no other thread is appending to. This thread and the timer thread then share the
+    // work, instead of waiting for each other at every batch.
     accumulator.append_uncontended(MonotonicTime(u64::MAX), |_, _| ());
     accumulator.flush_open_batches();
     let queues = metadata.queues();

@@ -363,7 +363,8 @@ impl PartitionQueue {
         })
     }
 
-    /// Wakes threads waiting for memory, which may have skipped this queue while its send lock was held.
+    /// Wakes the threads that wait for buffer memory. They flush batches to free some, and may have skipped this queue
+    /// while its send lock was held.
     fn notify_unlocked(&self) {
         self.context.buffer_pool.notify();
     }
@@ -565,7 +566,7 @@ pub(super) struct BatchMetadata {
     pub(super) ticket: Option<AppendTicket>,
 }
 
-/// The result of a batch, shared by the deliveries of its records.
+/// The result of a batch, shared by the deliveries (the handles that `send` returns) of its records.
 pub(super) struct BatchCompletion {
     pub(super) queue: Arc<PartitionQueue>,
     id: BatchId,
@@ -578,7 +579,9 @@ pub(super) struct BatchCompletion {
 
 impl Drop for BatchCompletion {
     fn drop(&mut self) {
-        // A delivery can outlive its producer. `ProcessLocal` would cost two system calls for every batch.
+        // A delivery can outlive its producer, and so hold the last reference to the queue. In a forked child, leak the
+        // queue, so that the child does not drop the parent's state. Wrapping the queue in `ProcessLocal` would do the
+        // same, but would cost two system calls for every batch.
         if self.queue.context.node.env().check_not_forked().is_err() {
             std::mem::forget(Arc::clone(&self.queue));
         }

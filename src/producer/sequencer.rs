@@ -1,7 +1,7 @@
 //! Assigns sequence numbers to an idempotent producer's batches in one partition of a standalone log (KIP-98).
 //!
-//! A batch gets its sequence under the send lock, immediately before it is appended. Sequence order therefore matches
-//! append order, and the partition can detect duplicates and gaps.
+//! A batch gets its sequence under the lock that serializes the producer's sends to the partition, immediately before
+//! it is appended. Sequence order therefore matches append order, and the partition can detect duplicates and gaps.
 //!
 //! After a failed append, the next sequence depends on the error:
 //!
@@ -10,12 +10,13 @@
 //! - After [`RequestError::OutOfOrderSequence`] or another producer state mismatch, the batch was not written. It is
 //!   retried at sequence 0, with a producer id that the partition has never seen.
 //!
-//! A mismatch has two possible causes. A reopen or truncation may have removed earlier batches of this producer, whose
-//! deliveries then failed or were never checked. Or the partition may have been copied from a log in which another
-//! producer used the same id.
+//! A mismatch has two possible causes. Reopening or truncating the partition may have removed earlier batches of this
+//! producer. The application then got an error for those batches, unless it never checked their results. Or the
+//! partition may have been copied from a log in which another producer used the same id.
 //!
-//! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition needs
-//! intervention, through [`Log::reopen_partition`](crate::Log::reopen_partition).
+//! As a result, records are never duplicated, reordered, or lost without an error. Only a poisoned partition (one that
+//! rejects writes after a storage failure) needs intervention, through
+//! [`Log::reopen_partition`](crate::Log::reopen_partition).
 
 use crate::error::{Error, RequestError, Result, TransactionError};
 use crate::log::node::Node;

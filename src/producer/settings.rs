@@ -28,6 +28,7 @@ const SETTERS: &[Setter<ProducerConfig>] = &[
     ("compression.type", |config, text| set(&mut config.compression, parse_enum(Compression::NAMES, text).map(Some))),
 ];
 
+// Kafka properties that have no equivalent. Each key is paired with the only value that is accepted, if there is one.
 const UNSUPPORTED: &[Unsupported] = &[
     Unsupported {
         keys: &[("retries", Some("2147483647"))],
@@ -83,7 +84,8 @@ const UNSUPPORTED_IN_TRANSACTIONS: &[Unsupported] = &[
     },
 ];
 
-/// Completes `lookup` with the tables that all producers share.
+/// Searches the tables that all producers share for the key of `lookup`, unless an earlier table had that key. Stores
+/// the value in `config`, or fails if the key is unknown or the value is not accepted.
 fn finish(lookup: Lookup<'_>, config: &mut ProducerConfig) -> Result<()> {
     let lookup = lookup.setters(SETTERS.iter().copied(), config);
     lookup.unsupported(UNSUPPORTED).unsupported(COMPRESSION_LEVELS).unsupported(COMMON_CLIENT_PROPERTIES).finish()

@@ -1,7 +1,9 @@
-//! Appends a producer's batches to one partition of a standalone log.
+//! Appends a producer's batches to one partition of a standalone log (a log that is not part of a cluster).
 //!
 //! The outcome of an append is known when it returns, so a batch is never kept for a retry. Each append yields a
-//! *ticket* (`AppendTicket`), which is used later to check whether that append is durable.
+//! *ticket* (`AppendTicket`), which is used later to check whether that append is durable. An unsynced append can be
+//! lost if the partition is truncated, or is *reopened*, which runs recovery on its files again. Both events start a
+//! new *generation* of the partition, and a ticket records the generation of its append.
 
 use std::sync::Arc;
 
@@ -70,14 +72,16 @@ impl StandaloneSender {
     pub(super) fn append(&self, state: &mut SendState, builder: &mut BatchBuilder) -> Result<AppendInfo<'_>> {
         let ProducerContext { config, sync_backlog, txn_manager, .. } = &*self.context;
         if self.context.is_async() {
-            // An async send cannot block. While its thread waits here, it runs out of buffer memory instead.
+            // Limit the unsynced data. An async `send` must not block, so the producer's background thread waits here
+            // for the syncs instead. Unsent batches then use up the buffer memory, which slows down `send`.
             sync_backlog.sync_excess(config.max_unsynced_bytes);
         }
         self.check_topic(state)?;
         let bytes = builder.size_bytes();
         let appended = self.append_sequenced(state, builder).map_err(|error| self.translate_error(error))?;
         self.track_ticket(state, appended.ticket());
-        // An earlier sync would not make the records of a transaction visible any sooner.
+        // The backlog forces syncs so that consumers see records sooner. Transactional batches are left out, because
+        // they become visible only when the transaction commits.
         if config.acks == Acks::All && txn_manager.is_none() {
             sync_backlog.add(&self.leader, appended.ticket(), bytes);
         }
@@ -85,10 +89,12 @@ impl StandaloneSender {
     }
 
     /// Records `ticket` as the latest append. Once that append is durable, so are all earlier ones, except those from
-    /// before a reopen or truncation. Such appends are kept in `stale_tickets` until their outcome is known.
+    /// an earlier generation. Such appends are kept in `stale_tickets` until their outcome is known.
     fn track_ticket(&self, state: &mut SendState, ticket: AppendTicket) {
         let previous = state.last_ticket.replace(ticket);
         let Some(previous) = previous else { return };
+        // Forget `previous` if it has the same generation, because `ticket` then covers it. Also forget it if `acks`
+        // does not require durability.
         if !previous.has_different_generation(ticket) || self.context.config.acks != Acks::All {
             return;
         }
@@ -223,7 +229,9 @@ impl StandaloneSender {
         Some(durable.map_err(|error| self.translate_sync_error(error)))
     }
 
-    /// Returns the latest append if it still needs a sync. A flush then no longer waits for it.
+    /// Removes and returns the latest ticket if its append still needs a sync, so that a flush does not wait for it. A
+    /// transaction that consists of one batch uses this to postpone the sync until the coordinator has accepted the
+    /// commit. The transaction then calls `sync_unless_lost`.
     pub(super) fn take_unsynced_ticket(&self) -> Option<AppendTicket> {
         let mut state = self.send_state.lock();
         if self.try_wait_durable(state.last_ticket?).is_some() {
@@ -232,12 +240,16 @@ impl StandaloneSender {
         state.last_ticket.take()
     }
 
-    /// Syncs an append, and returns `false` if it has been lost. Unlike [`Self::wait_durable`], this finds out what a
-    /// reopen has done with the append, and fails only while the outcome is still open.
+    /// Syncs an append, and returns `false` if it has been lost. Unlike [`Self::wait_durable`], this checks whether
+    /// recovery kept the append when the partition was reopened. An error means that it is still unknown whether the
+    /// append will survive.
     pub(super) fn sync_unless_lost(&self, ticket: AppendTicket) -> Result<bool> {
         match self.leader.wait_durable(ticket) {
             Ok(()) => return Ok(true),
+            // A deleted topic can never be synced, so an error would leave the outcome unknown forever. The append
+            // counts as lost, unless an earlier reopen recovered it.
             Err(_) if self.is_topic_deleted() => {}
+            // The partition was truncated or reopened. Make the records that remain durable.
             Err(Error::LogChanged { .. }) => self.leader.sync()?,
             Err(error) => return Err(error),
         }
@@ -256,6 +268,8 @@ impl StandaloneSender {
         let mut result = Ok(());
         for ticket in tickets {
             let durable = self.wait_durable(ticket);
+            // Polling tells the two kinds of failure apart. It returns a permanent failure again, but returns `None` if
+            // a later sync could still succeed.
             let is_final = durable.is_ok() || self.try_wait_durable(ticket).is_some();
             if is_final {
                 self.finish_ticket(ticket, &durable);

@@ -195,7 +195,8 @@ pub struct TransactionalProducer {
     pub(super) txn_manager: Arc<TransactionManager>,
     timeout: Duration,
     state: SessionState,
-    /// The only batch of the transaction that is being committed, if its sync was left until after the decision.
+    /// The only batch of the transaction that is being committed, if its sync was left until after the coordinator's
+    /// decision to commit.
     sole_batch: Option<(Arc<PartitionQueue>, AppendTicket)>,
     /// One handle for each successful `send_offsets` call in the open transaction. A commit uses them to tell the
     /// consumers that their offsets are committed.
@@ -371,7 +372,8 @@ impl TransactionalProducer {
         }
     }
 
-    /// Completes a commit that the coordinator has accepted. A transaction that has lost its batch counts as aborted.
+    /// Syncs the sole batch, if there is one, after the coordinator has accepted the commit. If the batch was lost
+    /// before it could be synced, the transaction counts as aborted.
     fn sync_sole_batch(&self) -> Result<()> {
         let Some((queue, ticket)) = &self.sole_batch else { return Ok(()) };
         let Some(sender) = queue.standalone_sender() else { return Ok(()) };
@@ -421,7 +423,7 @@ impl TransactionalProducer {
         if offsets.is_empty() {
             return Ok(());
         }
-        // The group coordinator adds its partition to the transaction.
+        // The group coordinator itself adds the group's partition of `__consumer_offsets` to the transaction.
         let identity = self.txn_manager.prepare_implicit_add()?;
         let groups = self.node().groups();
         let transactional_id = &self.txn_manager.id;
@@ -681,6 +683,7 @@ impl Transaction<'_> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
+        // `is_inherited` is true in a forked child process, which must not abort its parent's transaction.
         if self.is_ended || self.producer.producer.metadata.is_inherited() {
             return;
         }

@@ -4,8 +4,9 @@
 //! transaction at the coordinator. After a failed send, the transaction can only be aborted. A commit or abort returns
 //! the manager to idle, with a new producer epoch.
 //!
-//! In a cluster, the partition's leader adds the partition when it receives the batch (KIP-890). The group
-//! coordinator always adds its own partition when it receives offsets.
+//! Only in a standalone log does the producer add the partition itself. In a cluster, the partition's leader adds it on
+//! receiving the batch (KIP-890). In both cases, the group coordinator adds its `__consumer_offsets` partition when it
+//! receives offsets.
 //!
 //! Invariants:
 //!

@@ -1,7 +1,7 @@
 //! The API key, the response type and the supported versions of every request. `flexible` gives the first version that
 //! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
-//! Nodes send each other the last version of a request. The earlier versions are for Kafka clients.
+//! Nodes send each other the highest listed version of a request. The earlier versions are for Kafka clients.
 
 #[cfg(feature = "internals")]
 use super::message::MessageType;

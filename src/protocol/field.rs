@@ -13,14 +13,15 @@ use super::encoder::{Encoder, LengthType};
 use super::sampler::Sampler;
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Timestamp, TopicId};
 
-/// The default value of a field. Unlike `Default`, this exists for all id types, and generates no code.
+/// The default value of a field. Unlike `Default`, this trait is implemented for all id types, and it provides a
+/// constant, so no function is compiled for each type.
 pub(crate) trait Initial {
     const INITIAL: Self;
 }
 
 /// A value in a message.
 ///
-/// Every method is compiled for every field type, so this trait does not require `Debug`.
+/// This trait does not require `Debug`, because the formatting code would then be compiled for every field type.
 pub(crate) trait Field {
     /// Returns `true` if a tagged field with this value can be omitted.
     fn is_initial(&self) -> bool {
@@ -65,7 +66,8 @@ pub(crate) enum Null {
 }
 
 impl Null {
-    /// Consumes a null or a prefix byte, if there is one. Returns `true` if a value follows.
+    /// Consumes the encoding of `None` and returns `false`, or returns `true` if a value follows. In the second case,
+    /// it also consumes the value's prefix byte, if the type has one.
     fn read_presence(self, decoder: &mut Decoder<'_>) -> Result<bool, DecodeError> {
         let is_null = decoder.skip_prefix(self.bytes(decoder.is_flexible()));
         if is_null {

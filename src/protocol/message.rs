@@ -23,8 +23,8 @@ pub(crate) trait Message: Field + Debug + Default + Clone + Send + Sync + 'stati
     }
 
     /// Decodes a message of [`Self::VERSION`]. `from` is the node that sent it. `body` can be split into chunks
-    /// anywhere. `error_details` is the sender's [`Encoded::error_details`]; if it is empty, errors keep only their
-    /// code.
+    /// anywhere. `error_details` is the sender's [`Encoded::error_details`], which holds the variant and fields of each
+    /// error in the body. If it is empty, errors keep only their Kafka error code.
     fn decode(from: NodeId, body: &[Bytes], error_details: &[u8]) -> Result<Self, DecodeError> {
         let mut message = Self::default();
         Self::FORMAT.decode(&mut message, Self::VERSION, from, body, error_details)?;
@@ -81,7 +81,8 @@ impl Format {
         version: i16,
         body: Bytes,
     ) -> Result<(), DecodeError> {
-        /// Records are shared instead of allocated, so even the largest valid requests need far less than this.
+        /// The limit on the memory that decoding may allocate. Record batches are slices of `body` and do not count, so
+        /// even the largest valid requests need far less than this.
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
         let chunks = [body];
         let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };

@@ -9,7 +9,7 @@ use super::field::Field;
 #[cfg(feature = "internals")]
 use super::sampler::Sampler;
 
-/// The first tag and the first API key of additions to Kafka's protocol.
+/// The number at which this crate's own tags and API keys start. They extend Kafka's protocol.
 #[cfg(feature = "internals")]
 pub(crate) const FIRST_EXTENSION: u16 = 10_000;
 

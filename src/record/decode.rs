@@ -328,7 +328,8 @@ impl<'a> RawRecord<'a> {
             *rest = tail;
             return Ok(raw);
         }
-        // Moving the result field by field lets the fast path keep its own in registers.
+        // Take the result apart and rebuild it instead of returning it whole. The compiler can then keep the result of
+        // the fast path above in registers.
         let (Self { key, value, headers, header_count, offset_delta, timestamp_delta }, tail) = Self::parse_slow(rest)?;
         *rest = tail;
         Ok(Self { key, value, headers, header_count, offset_delta, timestamp_delta })

@@ -113,7 +113,8 @@ impl BatchHeader {
         if parsed.is_valid() { Ok(parsed) } else { Err(parsed.invalid_field_error()) }
     }
 
-    /// Parses like [`Self::parse`]. Without an error to describe, the header can stay in registers.
+    /// Parses like [`Self::parse`], but returns `None` instead of an error. This is faster, because the compiler can
+    /// keep the header in registers.
     #[expect(clippy::inline_always, reason = "part of the per-batch hot path")]
     #[inline(always)]
     pub(crate) fn parse_if_valid(bytes: &[u8]) -> Option<Self> {

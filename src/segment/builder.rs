@@ -122,7 +122,8 @@ impl SegmentBuilder {
     }
 }
 
-/// Creates `directory`, or checks that it has no file of the segment. A new segment would adopt a leftover index.
+/// Creates `directory`, or checks that it has no file of the segment. Without this check, the new segment would mistake
+/// a leftover index file for its own.
 fn prepare_directory(storage: &dyn Storage, directory: &Path, base_offset: Offset) -> Result<()> {
     let entries = list_or_create(storage, directory)?;
     for kind in FileKind::ALL {

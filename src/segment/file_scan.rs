@@ -1,6 +1,6 @@
 //! Walks the batches of a `.log` file in order, without opening its segment. Recovery, verification, copies, index
-//! builds and searches all use this scan, so that they agree on which batches are valid. Only reads by offset have their
-//! own loops (`read_batches.rs` and `plain_records.rs`), which return the buffer that they read.
+//! builds and searches all use this scan, so that they agree on which batches are valid. Only reads by offset have
+//! their own loops (`read_batches.rs` and `plain_records.rs`), which return the buffer that they read.
 
 use std::io;
 use std::ops::Range;
@@ -123,10 +123,12 @@ impl<'a> FileScan<'a> {
         self.allows_overflow = true;
     }
 
-    /// Tells the scan of the last segment an offset at which the log once ended.
+    /// Sets an offset at which the log once ended, and which must therefore be the end of a batch. This applies only to
+    /// a scan of the last segment.
     ///
-    /// In a log with gaps, nothing else bounds the base offset of the last batch. If that batch follows a gap, and it
-    /// or the gap spans this offset, its base offset is corrupt.
+    /// The checksum does not cover a batch's base offset. If the log can have gaps between offsets, the last batch has
+    /// no successor to check its base offset against either. The scan reports that batch as corrupt if it follows a
+    /// gap, and `offset` lies inside the gap or the batch.
     pub(crate) const fn set_synced_offset(&mut self, offset: Offset) {
         self.synced_offset = offset;
     }
@@ -278,8 +280,9 @@ impl<'a> FileScan<'a> {
         Ok(header.ok())
     }
 
-    /// Like [`Self::peek_header`], but verifies the whole batch if the header after it does not fit. A scan that
-    /// continues after corruption needs this, because a corrupt length or offset would make it reject valid batches.
+    /// Like [`Self::peek_header`], but verifies the whole batch if the header after it is not a valid successor. A scan
+    /// that continues after corruption needs this, because a corrupt length or offset would make it reject valid
+    /// batches.
     pub(super) fn peek_header_with_lookahead(&mut self) -> io::Result<Option<BatchHeader>> {
         let position = self.position();
         let header = self.cursor.read_header_with_lookahead(position, &self.validator, self.expected)?;
@@ -293,7 +296,7 @@ impl<'a> FileScan<'a> {
         self.follows_corruption = false;
     }
 
-    /// Returns the position of the first valid batch after the next one, which is corrupt.
+    /// Returns the position of the first valid batch after the corrupt batch at the current position.
     pub(crate) fn find_next_valid_batch(&self) -> io::Result<Option<u64>> {
         self.search_valid_batch(&|_| None)
     }
@@ -388,13 +391,14 @@ impl<'a> FileScan<'a> {
         Ok(u32::try_from(digest.finalize()).unwrap_or_default())
     }
 
-    /// Returns the base offset in the header that follows the next batch, which has `header`.
+    /// Given the `header` of the batch at the current position, returns the base offset of the batch after it.
     fn successor_base_offset(&mut self, header: &BatchHeader) -> io::Result<Option<Offset>> {
         let successor = self.cursor.parse_header(self.remaining.start + header.size())?;
         Ok(successor.ok().map(|successor| successor.base_offset()))
     }
 
-    /// Returns whether the next batch follows a gap, and no batch would end at the synced offset if it were valid.
+    /// Returns whether the next batch follows a gap in the offsets, and `synced_offset` lies inside that gap or inside
+    /// the batch.
     fn skips_synced_offset(&self, header: &BatchHeader) -> bool {
         let previous_end = self.expected.offset;
         !self.follows_corruption

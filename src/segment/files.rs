@@ -294,8 +294,8 @@ impl SegmentFiles {
         }
         if let Some(file) = self.open_index(FileKind::TxnIndex)? {
             file.sync()?;
-            // Recovery does not look for aborts below both the recovery point and a producer snapshot, so it would not
-            // notice that the whole file is gone.
+            // Make a new file's directory entry durable too. Recovery does not rescan batches that are below both the
+            // recovery point and a producer snapshot, so it would not notice that a crash lost the file.
             if self.is_txn_index_new.load(Ordering::Acquire) {
                 self.sync_directory()?;
                 self.is_txn_index_new.store(false, Ordering::Release);
@@ -411,6 +411,7 @@ impl Drop for SegmentFiles {
         if !matches!(*self.state.lock(), FileState::Deleted(_) | FileState::Cleaned) {
             return;
         }
+        // A forked child must not remove files that its parent process may still use.
         if self.storage.is_forked() {
             return;
         }

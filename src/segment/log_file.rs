@@ -202,7 +202,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it.
+    /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it. After a
+    /// failed fsync, the operating system may otherwise treat the data as already written.
     pub(super) fn rewrite(&self, from: u64) -> Result<()> {
         let log = self.file();
         let end = self.size();

@@ -19,7 +19,7 @@ use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
 use crate::record::owned::OwnedRecord;
 use crate::types::{Compression, Offset};
 
-/// For larger batches, a fetch is as fast.
+/// The size limit of a plain batch. For larger batches, this shortcut is no faster than a fetch.
 const MAX_PLAIN_BATCH_BYTES: u64 = 16 << 10;
 /// The most records for which a read reserves memory in advance.
 const MAX_RESERVED_RECORDS: usize = 1536;
@@ -42,8 +42,8 @@ pub(crate) fn is_plain(header: &BatchHeader) -> bool {
         && !header.is_control()
 }
 
-/// Reads the records of the plain batches from `from` up to `bounds.up_to`, which must be greater. Reads at most
-/// `max_bytes` of the file. Returns `None` if the batch at `from` needs a fetch.
+/// Reads the records of the plain batches from `from` up to `bounds.up_to`, which must be greater than `from`. Reads at
+/// most `max_bytes` of the file. Returns `None` if the batch at `from` needs a fetch.
 pub(crate) fn read_plain_records(
     segment: &SegmentReader,
     from: Offset,

@@ -29,13 +29,15 @@ const MAX_DECOMPRESSED_BYTES_PER_READ: usize = 16 << 20;
 /// Extra bytes to read, to allow for skipping to the target batch and peeking at the next header.
 const READ_AHEAD_BYTES: u64 = 4096;
 const CACHE_LINE_BYTES: usize = 64;
-/// The default index interval, and the start of the batch after it.
+/// The most bytes to load into the CPU cache ahead of a search. This covers the default index interval and the start of
+/// the batch after it.
 const MAX_PREFETCH_BYTES: usize = 6 << 10;
-/// For larger batches, only the expected positions of their headers are prefetched.
+/// If batches are larger than this, the prefetch loads only the expected position of each skipped header.
 const MAX_PREFETCHED_BATCH_BYTES: usize = 512;
-/// The distance between two calls to `release_range`. It is the range of one page table on most systems.
+/// Reads release the memory of earlier bytes once per interval of this size (see `release_earlier_bytes`). One page
+/// table maps this many bytes on most systems.
 const RELEASE_INTERVAL_BYTES: u64 = 2 << 20;
-/// The number of bytes that each of these calls releases. It covers the previous read, unless that was unusually large.
+/// The number of bytes that are released at a time. It covers the previous read, unless that was unusually large.
 const RELEASE_BYTES: u64 = 32 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +49,7 @@ pub(super) struct ReadRequest<'a> {
     pub(super) up_to: Offset,
     /// No valid batch at or after `from` extends past this offset.
     pub(super) log_end_offset: Offset,
-    /// The published size of the segment in bytes.
+    /// The number of bytes of the segment that are visible to readers.
     pub(super) segment_size: u64,
 }
 
@@ -139,7 +141,7 @@ pub(super) fn read_batches(
     Ok(ReadOutput { fetched, rejected })
 }
 
-/// Releases the memory for the bytes before `read`, if it crosses a multiple of the release interval.
+/// Releases the memory for the bytes before the range `read`, if that range crosses a multiple of the release interval.
 ///
 /// Batches that are not decoded are sent to another process or checked once. If their pages stayed mapped, the resident
 /// size of the process would grow with all the data that it has served.
@@ -187,10 +189,11 @@ impl BatchCollector<'_> {
         Ok(())
     }
 
-    /// Checks the search for the requested offset, once it has reached the batch at `found` or the end of the segment.
+    /// Checks that the requested offset was not skipped by mistake. `found` is the base offset of the first batch that
+    /// was not skipped, or `None` at the end of the segment.
     ///
-    /// If no batch has that offset, the read continues after a gap. A corrupt header of the last skipped batch could
-    /// look like such a gap, so that batch is verified first.
+    /// If no batch has the requested offset, the read continues after the offset gap. A corrupt header in the last
+    /// skipped batch could look like such a gap, so that batch is verified first.
     #[inline]
     fn check_gap(&mut self, found: Option<Offset>) -> std::result::Result<(), StopReason> {
         let Some(position) = self.skipped_position.take() else { return Ok(()) };

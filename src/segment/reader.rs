@@ -280,7 +280,8 @@ impl SegmentReader {
         self.log.files.is_deleted()
     }
 
-    /// Returns `true` if the segment's file is still named `.log.pending`.
+    /// Returns `true` if the segment's file is still named `.log.pending`. A new segment can have that name until the
+    /// segments before it are synced.
     pub(crate) fn is_pending(&self) -> bool {
         self.log.files.is_pending()
     }
@@ -356,8 +357,9 @@ impl SegmentReader {
 
     /// Returns the end offset after cutting the segment to `size` bytes, which hold only offsets below `limit`.
     ///
-    /// If those bytes end in corrupt data, it may hold any offset below `limit`, so the segment ends there. The corrupt
-    /// data stays, to be reported and repaired. Without it, its offsets would look like a gap from compaction.
+    /// If those bytes end in corrupt data, the result is `limit`, because that data may hold any offset below it. The
+    /// corrupt data stays, to be reported and repaired. If it were removed, its offsets would look like a gap from
+    /// compaction.
     pub(crate) fn truncation_point_at(&self, size: u64, limit: Offset) -> Result<Offset> {
         let validator = BatchValidator::new(self.log.base_offset);
         let start = self.offset_index(&validator)?.last_before_position(size).map_or(0, |entry| entry.position);

@@ -4,7 +4,7 @@
 //! truncate. It checks the CRC, the header fields, and the order and range of offsets, then runs the caller's
 //! [`RecoveryChecks`]. It does not decompress records.
 //!
-//! The offset and time indexes are rebuilt and written here. One that cannot be written stays in memory. The
+//! The offset and time indexes are rebuilt and written here. An index that cannot be written stays in memory. The
 //! transaction index entries are returned for `Segment::recover` to write.
 //!
 //! ```text
@@ -88,7 +88,8 @@ pub(crate) struct RecoveryOptions {
     /// Below this offset there are no holes, so an invalid batch that is followed by a valid one must have been
     /// corrupted after it was written. Recovery continues after such a batch even in [`RecoveryMode::Active`].
     pub(crate) holes_possible_from: Offset,
-    /// An offset at which the log once ended, if this is the last segment. See [`FileScan::set_synced_offset`].
+    /// For the last segment, an earlier log end offset, which helps to detect a corrupt base offset in the last batch.
+    /// See [`FileScan::set_synced_offset`].
     pub(crate) synced_offset: Offset,
 }
 
@@ -263,8 +264,8 @@ impl RecoveryScan<'_> {
         Ok(())
     }
 
-    /// Returns whether a sealed segment has all of its offsets, and only zeros remain. A power loss has then undone the
-    /// truncation that sealed it.
+    /// Returns whether a sealed segment has all of its offsets, and only zeros remain. Sealing a segment truncates its
+    /// preallocated zeros, but a power loss can undo that truncation.
     fn is_at_leftover_preallocation(&mut self) -> io::Result<bool> {
         let is_complete = self.options.next_base_offset == Some(self.batches.next_offset());
         Ok(is_complete && self.cursor.is_zero_filled(self.batches.position())?)
@@ -328,6 +329,7 @@ impl RecoveryScan<'_> {
             return Ok(false);
         }
         let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
+        // Data follows the header, so the header was written in full. If it is invalid, it was corrupted later.
         let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
         let end = position + header.size();
         if end == self.end {

@@ -5,10 +5,11 @@
 //!
 //! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
 //!
-//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. There is one exception: if
-//!    valid batches start before that end and lead exactly to it, the corrupt batch's length field is too large. The
-//!    first of those batches is then used instead. And if the two batches overlap and either could be the corrupt one,
-//!    the second is skipped too. Consecutive batches with a corrupt payload count as one.
+//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. Consecutive batches with a
+//!    corrupt payload count as one. There are two exceptions. First, if valid batches start before that end and lead
+//!    exactly to it, the length field is too large, and the first of those batches is used instead. Second, if the
+//!    offsets of the corrupt batch and the next batch overlap, and either base offset could be the wrong one, both
+//!    batches are skipped.
 //! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
 //! 3. The anchor itself.
 //!
@@ -150,8 +151,8 @@ impl<'a> BatchCursor<'a> {
 
     /// Reads the header like [`Self::read_header`], for a scan that moves past the batch without reading its records.
     ///
-    /// If the next header does not fit, this one may have a corrupt length or offset, which would make the scan reject
-    /// valid batches. Only then is the whole batch verified.
+    /// If the next header is not a valid successor, this header may have a corrupt length or offset, which would make
+    /// the scan reject valid batches. Only then is the whole batch verified.
     pub(super) fn read_header_with_lookahead(
         &mut self,
         position: u64,
@@ -268,8 +269,8 @@ fn compare_with_successors(
     if third < expected_third || (validator.contiguous && third != expected_third) {
         return Ok(BaseOffsetCheck::Corrupt);
     }
-    // In a log with gaps, the third batch fits both explanations. Blame the batch for which a single flipped bit in
-    // its base offset explains the conflict.
+    // In a log with gaps, the third batch does not show which of the two is corrupt. Blame the batch for which a single
+    // flipped bit in its base offset explains the conflict.
     if validator.contiguous || !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
         Ok(BaseOffsetCheck::Valid)
     } else if fits_after_bit_flip(&second, header.next_offset()..third) {

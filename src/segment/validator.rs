@@ -13,7 +13,9 @@ use crate::types::{LeaderEpoch, Offset};
 pub(super) struct BatchValidator<'a> {
     pub(super) base_offset: Offset,
     pub(super) next_base_offset: Option<Offset>,
+    /// Whether each batch must start directly after the previous one, as in a log that was never compacted.
     pub(super) contiguous: bool,
+    /// The leader epochs and their start offsets in ascending order, if known.
     pub(super) leader_epochs: Option<&'a [(LeaderEpoch, Offset)]>,
 }
 
@@ -69,6 +71,7 @@ impl<'a> BatchValidator<'a> {
     ) -> Result<(), Corruption> {
         let base_offset = header.base_offset();
         let in_order = if expected.exact { base_offset == expected.offset } else { base_offset >= expected.offset };
+        // As in Kafka, an offset relative to the segment's base offset must fit in an `i32`.
         let in_range = header.last_offset().0.wrapping_sub(self.base_offset.0) <= i32::MAX.unsigned_abs().into();
         let overlaps_next_segment = self.next_base_offset.is_some_and(|next| header.last_offset() >= next);
         if !in_order || !in_range || overlaps_next_segment {

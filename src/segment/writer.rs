@@ -1,7 +1,7 @@
 //! The write side of a segment.
 //!
-//! An append writes the batches in one call, adds any index entries (see `indexer.rs`), and then publishes the new
-//! size. A failed write is durably rolled back to the published size before the error is returned.
+//! An append writes the batches in one call, adds any index entries (see `indexer.rs`), and then publishes the new size
+//! to readers. A failed write is durably rolled back to the published size before the error is returned.
 //!
 //! ```text
 //!  .log   | batches ............... | zeros ...... |
@@ -9,8 +9,9 @@
 //! ```
 //!
 //! The zeros are preallocated and synced in advance, so that an append does not change the file length and its sync
-//! need not wait for the file system's journal. Sealing the segment removes the zeros. Until then, the file length does
-//! not indicate the size of the data. The storage may also preallocate for unsynced appends, if that makes them cheaper.
+//! need not wait for the file system's journal. *Sealing* the segment, which is done when appends to it end, removes
+//! the zeros. Until then, the file length does not indicate the size of the data. The storage may also preallocate for
+//! unsynced appends, if that makes them cheaper.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -404,7 +405,8 @@ impl Segment {
         self
     }
 
-    /// Before the first append, detaches the `.log` from any hard links and restores the [`ActiveIndexes`].
+    /// Before the first append, gives the segment its own copy of the `.log` if the file has other hard links, whose
+    /// contents must not change. Also restores the [`ActiveIndexes`].
     #[inline]
     fn prepare_for_append(&mut self) -> Result<()> {
         if self.active_indexes.is_some() {
@@ -538,7 +540,8 @@ impl Segment {
     #[inline]
     pub(crate) fn preallocate_unsynced(&mut self, bytes: u64) {
         let start = self.size();
-        // Without active indexes, the file may still have other hard links.
+        // Without active indexes, `prepare_for_append` has not run yet. The file may then have other hard links, and
+        // must not be modified.
         if start + bytes <= self.file_len || self.active_indexes.is_none() {
             return;
         }
@@ -646,7 +649,8 @@ impl Segment {
 
     /// Reads the `.log` from byte position `from` to its end and writes it back unchanged, without syncing.
     ///
-    /// After a failed sync or a crash, this is the only way to ensure that the next sync covers these bytes.
+    /// After a failed sync or a crash, this is the only way to ensure that the next sync covers these bytes. They may
+    /// exist only in the page cache, where the operating system no longer marks them as dirty.
     ///
     /// # Errors
     ///

@@ -85,7 +85,7 @@ pub(crate) fn acquire_lock(storage: &dyn Storage, path: &Path, mode: LockMode) -
     })
 }
 
-/// Takes a shared lock on `directory` if it is a log's, which fails while that log is open.
+/// Takes a shared lock on `directory` if it is a log directory, and otherwise returns `None`. Fails if the log is open.
 pub(crate) fn lock_if_log(storage: &dyn Storage, directory: &Path) -> Result<Option<Box<dyn StorageLock>>> {
     let lock_file = directory.join(LOCK_FILE_NAME);
     let is_log =
@@ -106,7 +106,8 @@ pub(crate) fn lock_unmanaged_partition(
 ) -> Result<Box<dyn StorageLock>> {
     let contains = |name: &str| entries.iter().any(|entry| entry.name == name);
     let is_from_log = contains(partition_metadata::NAME) && !contains(LOCK_FILE_NAME);
-    // The operating system resolves `..` after following the link.
+    // Use `..` instead of `parent_of`. If `directory` is a symbolic link, the operating system follows it first, so
+    // `..` is the log that really contains the partition.
     let _log_lock = if is_from_log { lock_if_log(storage, &directory.join(".."))? } else { None };
     acquire_lock(storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)
 }
@@ -215,7 +216,8 @@ pub(crate) fn sync_ancestors(storage: &dyn Storage, directory: &Path) -> Result<
     Ok(())
 }
 
-/// Returns whether a file exists. Unlike a test for any error, this does not take a failing disk for a missing file.
+/// Returns whether a file exists. Errors other than `NotFound` are returned, so that a failing disk is not mistaken for
+/// a missing file.
 pub(crate) fn file_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {
     match storage.modified(path) {
         Ok(_) => Ok(true),

@@ -114,7 +114,8 @@ impl AppendMap {
             compiler_fence(Ordering::Release);
             index += piece.len();
         };
-        // Recovery takes a batch for complete if its last 16 bytes are not all zeros, so they must be one piece.
+        // Recovery treats a batch as completely written if its last 16 bytes are not all zeros, so those bytes must be
+        // copied as one piece.
         let (first_bytes, pieces) = bytes.as_rchunks::<16>();
         for byte in first_bytes {
             copy(&[*byte]);
@@ -235,7 +236,7 @@ impl AsRef<[u8]> for MmapLease<FileMap> {
 pub(super) fn start_writeback(file: &File) {
     use std::os::fd::AsRawFd;
 
-    // Without a flag that waits, the call leaves any writeback error for the next sync to report.
+    // No `SYNC_FILE_RANGE_WAIT_*` flag is set, so the next sync still reports any writeback error.
     // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }

@@ -207,8 +207,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Locks a subdirectory of a directory that the caller has locked exclusively, without blocking or creating a file.
     ///
-    /// This excludes those who reach the subdirectory by another path, such as a symbolic link. The default returns
-    /// `None`, which suits a storage in which a directory has only one path.
+    /// This lock keeps out any process that reaches the subdirectory by another path, such as a symbolic link. The
+    /// default returns `None`, which suits a storage in which a directory has only one path.
     ///
     /// # Errors
     ///
@@ -217,8 +217,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
         Ok(None)
     }
 
-    /// Withdraws access to the file or directory `copy` from the users who cannot read `source`. If `source` is a
-    /// directory, that includes those who cannot read one of its files.
+    /// Restricts the permissions of the file or directory `copy`, so that users who cannot read `source` have no access
+    /// to it. If `source` is a directory, a user must be able to read all of its files to keep access.
     ///
     /// The log calls this before it copies data. The default does nothing, which suits a storage without permissions.
     ///

@@ -303,6 +303,7 @@ impl<'a> Harness<'a> {
         let Some(entry) = self.synced_log.entry(index) else { return };
         let entry_id = entry.id();
         self.record_snapshot(entry_id);
+        // Sometimes also drop the records that the snapshot has made obsolete, as a real node does.
         if self.pending_writes.is_empty() && self.random.one_in(2) {
             self.disk = self.synced_log.records().map(|record| record.encode()).collect();
         }

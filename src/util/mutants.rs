@@ -82,7 +82,8 @@ pub(crate) const CLUSTER_STALE_ISR_CHANGE: &str = "cluster-stale-isr-change";
 pub(crate) const CLUSTER_INELIGIBLE_LEADER: &str = "cluster-ineligible-leader";
 /// The controller trusts a directory that was shut down cleanly, even if its node has registered again since.
 pub(crate) const CLUSTER_TRUSTS_STALE_EPOCH: &str = "cluster-trusts-stale-epoch";
-/// The controller elects the first untrusted replica that describes its log.
+/// When every replica may have lost data, the controller elects the first one that reports the state of its log,
+/// without waiting for other reports to compare.
 pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-report";
 /// A follower truncates committed records to match a leader that has lost them.
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";

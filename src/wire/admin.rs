@@ -1,4 +1,4 @@
-//! The steps that the requests for topics, their settings and groups share.
+//! Helpers shared by the handlers of admin requests for topics, topic settings and groups.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -32,7 +32,7 @@ pub(super) async fn concurrently<'a, T, F: Future + Send>(
     results
 }
 
-/// An amount that the entries of one request share.
+/// A limit that the entries of one request share, such as the number of partitions that they may create.
 pub(super) struct Budget(AtomicU32);
 
 impl Budget {

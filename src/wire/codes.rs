@@ -109,8 +109,8 @@ pub(super) fn for_partition(error: &Error) -> Error {
 
 /// Returns `true` if producers send a batch again after the code of `error`.
 pub(super) fn is_retriable_for_produce(error: &Error) -> bool {
-    // CORRUPT_MESSAGE, an unknown topic, a missing or wrong leader, REQUEST_TIMED_OUT, an unavailable broker, replica or
-    // coordinator, too few replicas, CONCURRENT_TRANSACTIONS, KAFKA_STORAGE_ERROR, a wrong leader epoch, and
+    // CORRUPT_MESSAGE, an unknown topic, a missing or wrong leader, REQUEST_TIMED_OUT, an unavailable broker, replica
+    // or coordinator, too few replicas, CONCURRENT_TRANSACTIONS, KAFKA_STORAGE_ERROR, a wrong leader epoch, and
     // UNKNOWN_TOPIC_ID.
     matches!(of(error), 2 | 3 | 5..=9 | 14..=16 | 19 | 20 | 51 | 56 | 74 | 75 | 100)
 }

@@ -108,7 +108,7 @@ fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedCo
     let config = context.config();
     let id = context.node().env().node_id().to_string();
     if name.is_empty() {
-        // This asks for the settings that were changed for the whole cluster at run time.
+        // An empty name asks for the cluster-wide broker settings that were changed at run time. There are none.
         return Ok(Vec::new());
     }
     if name != id {

@@ -32,7 +32,8 @@ use crate::util::sync::{NotifyGuard, ProcessLocal};
 const MAX_IN_FLIGHT: usize = 64;
 /// The API keys of the pipelined requests.
 const PIPELINED_KEYS: [i16; 2] = [ProduceRequest::API_KEY, OffsetCommitRequest::API_KEY];
-/// The time limit for authenticating, and for sending a request that uses the shared memory pool.
+/// The time limit for authenticating, and for sending a request so large that its buffer comes from the memory pool
+/// that all connections share.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state that all connections of a server share.
@@ -339,6 +340,7 @@ impl Connection {
                 State::Done(Outcome::respond(&response, version))
             }
             None => {
+                // `SaslAuthenticate` is the only remaining API without a handler.
                 let SaslAuthenticateRequest { auth_bytes } = apis::decode(version, frame)?;
                 let response = self.authenticate(&auth_bytes);
                 State::Done(Outcome::respond(&response, version))

@@ -129,8 +129,8 @@ impl RequestContext {
         bits
     }
 
-    /// Authorizes `operation` and returns the topic, or a bare error. A client that lacks permission does not learn
-    /// whether the topic exists.
+    /// Authorizes `operation` and returns the topic. An error carries only a Kafka error code, without a message. A
+    /// client that lacks permission does not learn whether the topic exists.
     pub(super) fn topic(&self, operation: Operation, name: &str) -> Result<Arc<Topic>> {
         self.authorize(operation, Resource::Topic(name))?;
         self.node().local_topics().get(name).map_err(|error| codes::for_partition(&error))

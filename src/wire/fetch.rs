@@ -38,7 +38,7 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
         if read.should_respond || context.executor().now() >= deadline {
             break read;
         }
-        // The records would keep deleted segments on disk during the wait.
+        // Drop the records, because holding them would keep deleted segments on disk during the wait.
         drop(read);
         session.wait(deadline).await;
     };
@@ -172,7 +172,8 @@ impl PartitionReader {
         let fetched = match partition.read_raw(offset, None, options) {
             Ok(fetched) => fetched,
             Err(error) => {
-                // A replica that has just resigned may have truncated its log.
+                // A replica that has just lost its leadership may have truncated its log. In that case, report the
+                // leader change instead of the read error.
                 replica.check_leader(query.current_leader_epoch)?;
                 return Err(error);
             }
@@ -186,7 +187,8 @@ impl PartitionReader {
         if size > 0 && fetched.next_offset < end {
             self.has_stopped_early = true;
         }
-        // The consumer is waiting for records that are not committed yet, so do not wait for the periodic flush.
+        // The consumer is waiting for records above the high watermark, which may need a sync to become visible.
+        // Request that sync now instead of waiting for the periodic flush.
         if size == 0 && fetched.high_watermark < partition.log_end_offset() {
             partition.expedite_flush();
         }

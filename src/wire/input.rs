@@ -16,8 +16,8 @@ use crate::util::sync::{Notify, NotifyGuard};
 /// The buffer size that is not charged to the pool.
 pub(super) const FREE_BYTES: usize = 64 << 10;
 const INITIAL_BYTES: usize = 8 << 10;
-/// The size to which a buffer may grow in one step, and which it may keep between requests. A request from a client
-/// with default settings fits, so its buffer never has to wait for a second step while it holds memory from the first.
+/// A buffer may grow to this size with a single reservation from the pool, and may keep this size between requests. A
+/// request from a client with default settings fits, so it never needs a second reservation.
 const STEP_BYTES: usize = 2 << 20;
 const PREFIX_BYTES: usize = 4;
 
@@ -103,7 +103,8 @@ impl InputBuffer {
         self.subscription.is_some() || (self.capacity() > FREE_BYTES && self.start < self.end)
     }
 
-    /// Makes [`Self::space`] non-empty. The next frame must be incomplete, and its size must be valid.
+    /// Makes [`Self::space`] non-empty, or returns `Pending` until the pool has enough memory. Call this only after
+    /// `peek_frame` has returned `Ok(None)`.
     pub(super) fn poll_space(&mut self, context: &Context<'_>) -> Poll<()> {
         let needed = self.next_frame_bytes();
         if !self.shared.is_empty() {

@@ -182,8 +182,8 @@ fn describe_partition(
     let leader_id = state.leader.filter(is_reachable);
     let error = if leader_id.is_some() { None } else { Some(codes::LEADER_NOT_AVAILABLE) };
     let leader_epoch = match &route.replica {
-        // A standalone log's partition keeps its own leader epoch. Clients ignore metadata that is older than their
-        // records.
+        // Without a cluster, the current leader epoch is in the partition and not in the metadata. Report that epoch,
+        // because clients ignore metadata whose epoch is older than that of the records they have read.
         Some(replica) if replica.is_standalone() => replica.partition().leader_epoch(),
         _ => state.leader_epoch,
     };
@@ -203,6 +203,7 @@ pub(super) async fn describe_cluster(
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     let response = DescribeClusterResponse::default();
+    // Only the default endpoint type, which asks for the brokers, is supported.
     if request.endpoint_type != response.endpoint_type {
         return DescribeClusterResponse { error: Some(codes::MISMATCHED_ENDPOINT_TYPE), ..response };
     }

@@ -95,8 +95,8 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
     Ok(Some(OffsetAndTimestamp { timestamp: Timestamp(-1), offset, leader_epoch }))
 }
 
-/// Finds the first visible record with the largest timestamp, by bisecting the range of timestamps. A search above
-/// the largest timestamp reads no records.
+/// Finds the first visible record with the largest timestamp, by bisecting the range of timestamps. The steps that try
+/// a timestamp above the largest one are cheap, because they read no records.
 fn find_max_timestamp(partition: &Partition, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
     let mut low = 0;
     let mut high = i64::MAX;

@@ -2,7 +2,7 @@
 //!
 //! A request has two phases. The first appends its batches, after which the connection can start the next request. The
 //! second waits until they are durable or replicated. In a standalone log, the first request that waits performs the
-//! fsync for all that were appended.
+//! fsync for all requests that have been appended so far.
 //!
 //! Each batch passes through these steps:
 //!
@@ -37,8 +37,8 @@ use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
 use crate::types::{Acks, TopicId};
 
-/// Earlier versions carry message sets, which record batches replaced in Kafka 0.11. They are advertised nevertheless,
-/// because librdkafka does not compress unless version 0 is.
+/// Earlier versions carry message sets, which record batches replaced in Kafka 0.11. The server still advertises those
+/// versions, because librdkafka compresses only if version 0 is advertised.
 const FIRST_VERSION_WITH_BATCHES: i16 = 3;
 /// The first version in which a batch adds its partition to the transaction (KIP-890).
 const FIRST_VERSION_WITH_IMPLICIT_ADD: i16 = 12;
@@ -226,8 +226,8 @@ fn find_topic(context: &RequestContext, data: &TopicProduceData) -> Result<Arc<T
     if is_internal(&topic.name) { Err(codes::INVALID_TOPIC_EXCEPTION) } else { Ok(topic) }
 }
 
-/// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them
-/// from the rest of their batch. The attempts belong to the partitions of `response` that have no error yet.
+/// Lists the records that lack the key that a compacted topic requires (KIP-467), so that the client can tell them from
+/// the rest of their batch. `attempts` has one entry for each partition of `response` that has no error yet.
 fn list_invalid_records(
     response: &mut ProduceResponse,
     attempts: &[Result<Attempt>],
@@ -264,7 +264,8 @@ fn partitions_without_error(response: &mut ProduceResponse) -> impl Iterator<Ite
     partitions.filter(|partition| partition.error.is_none())
 }
 
-/// Waits for the attempts, which belong to the partitions of `response` that have no error yet.
+/// Waits for the attempts and completes the response. `attempts` has one entry for each partition of `response` that
+/// has no error yet.
 async fn acknowledge(
     context: RequestContext,
     mut response: ProduceResponse,

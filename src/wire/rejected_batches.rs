@@ -95,7 +95,8 @@ const fn precedes(first: Sequence, second: Sequence) -> bool {
     distance != 0 && distance < i32::MAX / 2
 }
 
-/// A hash bounds the size of an entry. A collision could only delay a batch on the same connection.
+/// Returns the map key for the batch's partition and producer. The key is a hash, so that entries have a fixed size. A
+/// collision could only delay a batch on the same connection.
 fn key(partition: impl Hash, batch: &BatchHeader) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((partition, batch.producer_id(), batch.producer_epoch()))
 }

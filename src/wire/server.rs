@@ -184,8 +184,9 @@ impl ServerBuilder {
             return invalid("idle_timeout", "must not be zero");
         }
         config.topic_defaults.validate()?;
-        // Use separate slots. A node validates the batches of its peers on its executor, which must not block behind
-        // Kafka clients.
+        // The slots limit the number of batches that are decompressed at once. The server gets its own instead of
+        // sharing the node's. The node validates the batches of its peers on its executor, which must not block on a
+        // slot that a Kafka client holds.
         let decompression_slots = Arc::default();
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));

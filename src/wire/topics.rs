@@ -200,7 +200,8 @@ fn invalid_assignment(reason: &str) -> Error {
     Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() })
 }
 
-/// Moves the new, empty partitions from index `first` on to the replicas that the client chose.
+/// Reassigns the new, empty partitions to the replicas that the client chose. `first` is the index of the partition
+/// that gets the first assignment.
 async fn assign(context: &RequestContext, name: &str, first: u32, assignments: Vec<Vec<NodeId>>) -> Result<()> {
     if assignments.is_empty() || context.node().env().cluster().is_none() {
         return Ok(());
@@ -239,7 +240,7 @@ async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) ->
         }
         (None, Some(id)) => {
             let name = context.topic_by_id(Operation::Delete, id)?.name.to_string();
-            // This node's metadata may be stale, so the name may already belong to another topic.
+            // Delete by id, because this node's metadata may be stale and the name may already belong to another topic.
             let deleted = admin::execute(context, &name, Command::DeleteTopicById { id }).await;
             topic.name = Some(name);
             deleted

@@ -43,7 +43,7 @@ pub(super) async fn init_producer_id(
     response
 }
 
-/// Asks the coordinator for the next identity of a transactional producer.
+/// Asks the coordinator for the next identity (producer id and epoch) of a transactional producer.
 async fn init_transactional(
     context: &RequestContext,
     id: &str,

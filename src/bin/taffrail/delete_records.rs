@@ -16,7 +16,7 @@ use crate::selection::{POSITION_HELP, Position, Selector};
 
 /// Delete the oldest records of a topic or partition
 ///
-/// This includes records that consumer groups have not read. Only whole segments free space.
+/// This includes records that consumer groups have not read. Space is freed only when a whole segment is deleted.
 #[derive(Debug, clap::Args)]
 #[command(after_help = POSITION_HELP)]
 pub(crate) struct Arguments {

@@ -30,7 +30,8 @@ pub struct ReassignmentPlan {
     pub(super) targets: Targets,
     /// The limit in bytes per second.
     pub(super) throttle: Option<u64>,
-    /// The node that the plan moves all replicas off, if any. Starting the plan cordons it.
+    /// The node that the plan moves all replicas off, if any. Starting the plan cordons that node, so that it receives
+    /// no new replicas.
     pub(super) drained_node: Option<NodeId>,
 }
 
@@ -103,7 +104,8 @@ pub struct ReassignmentProgress {
     /// The number of offsets that the slowest target replica has yet to copy, or `None` if the leader is unavailable. A
     /// replica that has not fetched from the current leader is assumed to have copied nothing.
     pub remaining_offsets: Option<u64>,
-    /// The approximate size of those records up to the last stable offset, or `None` if the leader is unavailable.
+    /// The approximate size of the records that remain to be copied, up to the last stable offset, or `None` if the
+    /// leader is unavailable.
     pub remaining_bytes: Option<u64>,
 }
 

@@ -1,7 +1,8 @@
 //! A consumer's side of its fetch session with one node (KIP-227).
 //!
-//! The node remembers the query that was last sent for each partition, until it returns records or an error for it. A
-//! request therefore lists only the partitions that the consumer has consumed or moved since the previous one.
+//! A *query* holds a partition's fetch offset, epochs and size limit. The node remembers each partition's last query
+//! until the node returns records or an error for that partition. A request therefore lists only the partitions that
+//! the consumer has consumed or repositioned since the previous request.
 //!
 //! The prefetcher owns one [`SessionHandler`] per node, and tells it each partition's [`Demand`]: whether the partition
 //! needs records, needs an offset lookup, or still has a buffered result. In a *rescan*, the prefetcher sets the
@@ -54,7 +55,7 @@ pub(super) struct SessionHandler {
 }
 
 struct HandledPartition {
-    /// The index in the assignment, or `None` if the partition has not been added again since the assignment changed.
+    /// The index in the assignment, or `None` during a rescan until `set_demand` is called for the partition.
     index: Option<usize>,
     demand: Demand,
     /// The query that the node remembers.
@@ -112,7 +113,7 @@ impl SessionHandler {
         partition.index = Some(index);
         partition.demand = demand;
         match demand {
-            // The partition needs a result even if its query is unchanged.
+            // The partition needs an immediate result, so list it even if its query is unchanged.
             Demand::Fetch { can_long_poll: false, .. } => {
                 self.has_backlog = true;
                 self.unsent.insert(id);
@@ -136,7 +137,8 @@ impl SessionHandler {
         }
     }
 
-    /// Removes the partitions that were not added again, and abandons a request that no longer serves any partition.
+    /// Removes the partitions whose demand was not set during the rescan, and abandons a request that no longer serves
+    /// any partition.
     pub(super) fn finish_rescan(&mut self) {
         let previous_count = self.partitions.len();
         self.partitions.retain(|_, partition| partition.index.is_some());

@@ -37,7 +37,7 @@ impl CoordinatorRoute for ClusterRoute {
     }
 
     fn prepare_write(&self, _client: &GroupClient) -> Result<()> {
-        // The request's task creates the offsets topic.
+        // There is nothing to prepare: the task that `begin` spawns creates the offsets topic if necessary.
         Ok(())
     }
 
@@ -124,7 +124,8 @@ impl CoordinatorRoute for ClusterRoute {
 
 impl ClusterRoute {
     async fn send_with_retries(&self, topic: &Topic, request: &GroupRequest, deadline: MonotonicTime) -> Result<Reply> {
-        // A join waits until this node's background leave requests for the same group have finished.
+        // A join waits until this node's background leave requests for the same group have finished, so that the join
+        // cannot overtake them.
         if matches!(&request.command, Command::Heartbeat(heartbeat) if heartbeat.intent == HeartbeatIntent::Join) {
             self.leaves.leave_finished.until_true(|| !self.leaves.is_leaving(request.group())).await;
         }

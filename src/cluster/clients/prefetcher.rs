@@ -1,6 +1,6 @@
 //! Runs a consumer's fetches and offset lookups in the background, so that a poll never waits for a particular node.
 //!
-//! Each leader has at most one fetch and one lookup in flight. Only the polling thread starts them and takes their
+//! At most one fetch and one lookup are in flight to each leader. Only the polling thread starts them and takes their
 //! results.
 //!
 //! If `fetch_from_followers` selects a follower for a partition, the partition is fetched from that node, under the
@@ -34,8 +34,9 @@ pub(super) struct ClusterPrefetcher {
     executor: Arc<Executor>,
     /// Wakes an idle poll (one that is waiting for records) when a request completes.
     waker: Waker,
-    /// The time at which a poll next tries every partition, or `None` unless `fetch_from_followers` is set. A partition
-    /// may then be read from a follower on this node, which raises no signal if it stops replicating.
+    /// The time at which a poll next tries every partition, or `None` unless `fetch_from_followers` is set. With that
+    /// setting, a partition may be read from a follower on this node. Nothing wakes the poll if that follower stops
+    /// replicating, so the poll must check periodically.
     next_follower_check: Option<MonotonicTime>,
     isolation: IsolationLevel,
     max_wait: Duration,
@@ -200,7 +201,7 @@ impl Prefetcher for ClusterPrefetcher {
             self.next_follower_check = Some(self.executor.now().after(self.max_wait / 2));
             assignment.bump_revision();
         }
-        // The sessions must know the current demands to recognize outdated results.
+        // The fetch sessions must know the current demands to recognize outdated results.
         self.rescan_if_needed(assignment);
         let has_fetched = self.receive_fetches(assignment);
 

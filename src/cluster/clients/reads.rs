@@ -50,7 +50,7 @@ impl ReadClient {
     /// After a [routing error](is_routing_error), a *full* request, which lists all partitions, is retried. An
     /// *incremental* request, which continues a session, fails with [`ProtocolError::InvalidFetchSession`] instead.
     ///
-    /// `has_follower` means that the node serves at least one of the partitions as a follower. Every error is then
+    /// `has_follower` means that `node` serves at least one of the partitions as a follower. Every error is then
     /// returned unchanged, so that the caller can use the leader.
     ///
     /// The future does not follow leader changes, so the caller must drop it when the leaders change.

@@ -1,7 +1,7 @@
 //! Decides when to send, retry and fail the batches for one partition of a cluster.
 //!
-//! Batches complete in order. The oldest is the *head*, and a batch sent after it is *pipelined*. A batch is
-//! *in doubt* once an attempt may have written it.
+//! Batches complete in order. The oldest is the *head*. A later batch that is sent before the head has completed is
+//! *pipelined*. A batch is *in doubt* once an attempt to send it may have written it to the leader's log.
 //!
 //! These rules prevent duplicates and reordering:
 //!
@@ -49,14 +49,15 @@ pub(crate) struct SendContext {
     pub(crate) options: SenderOptions,
 }
 
-/// The closed batches of one partition that have no final result.
+/// The batches of one partition that accept no more records, and that have no final result yet.
 pub(super) struct SendWindow {
     context: Arc<SendContext>,
     topic_id: TopicId,
     partition: TopicPartition,
     batches: VecDeque<Batch>,
     completed_count: u64,
-    /// The current identity and its next sequence. `None` without idempotence, or while a new producer id is needed.
+    /// The current producer id and epoch, and their next sequence. `None` without idempotence, or while a new producer
+    /// id is needed.
     next_sequence: Option<NextSequence>,
     /// The pending allocation of a new producer id.
     new_producer_id: Option<BoxFuture<'static, Result<ProducerId>>>,
@@ -229,11 +230,13 @@ impl SendWindow {
         self.reset_retries();
         self.expired_attempt = None;
         let is_same_node = previous.map(|previous| previous.node) == leader.map(|leader| leader.node);
+        // If only the leader epoch has changed, the attempts in flight went to the right node, so keep them.
         if is_same_node {
             return;
         }
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             batch.progress = match batch.progress {
+                // Without a sequence, sending the batch again could duplicate it.
                 Progress::InFlight { .. } if batch.producer.is_none() => {
                     Progress::Rejected(Error::Cluster(ClusterError::LeadershipLost {
                         partition: self.partition.clone(),
@@ -363,8 +366,8 @@ impl SendWindow {
         head.records.complete(result);
     }
 
-    /// Bumps the producer epoch if `used` is still the current identity. A transactional producer gets its new epoch
-    /// from the abort instead.
+    /// Bumps the producer epoch if `used` is still the current producer id and epoch. Does nothing for a transactional
+    /// producer, which gets its new epoch when it aborts the transaction.
     fn bump_epoch_if_current(&mut self, used: Option<ProducerIdentity>) {
         let Some(NextSequence { producer: current, .. }) = self.next_sequence else { return };
         if used != Some(current) || self.context.options.transaction.is_some() {

@@ -20,13 +20,14 @@ use crate::util::sync::{Mutex, Notify};
 struct ClusterSender {
     context: Arc<SendContext>,
     state: Mutex<State>,
+    /// Fires when a batch completes, and when the newest batch starts or stops waiting to be sent.
     progressed: Notify,
 }
 
 struct State {
     window: SendWindow,
     task: Option<Task<()>>,
-    /// Does nothing until the task is first polled.
+    /// Wakes the background task. It is a no-op waker until that task is first polled.
     task_waker: Waker,
 }
 
@@ -61,6 +62,7 @@ impl PartitionSender for ClusterSender {
     }
 
     fn is_idle(&self) -> bool {
+        // The window has a deadline whenever it holds a batch.
         self.state.lock().window.deadline().is_none()
     }
 
@@ -85,6 +87,7 @@ impl ClusterSender {
 
     /// The background task.
     async fn run(sender: Weak<Self>, context: Arc<SendContext>) {
+        // Wake this task whenever the metadata changes, because the partition may have a new leader.
         let _subscription = context.topics.changed().subscribe(current_waker().await);
         let mut timer = LazyTimer::new(&context.executor);
         poll_fn(|cx| {

@@ -137,7 +137,8 @@ impl DiskMonitor {
         let mut backoff = RejoinBackoff::default();
         loop {
             let error_seen = self.activity.error_seen.until_true(|| self.activity.has_error());
-            // The quorum's host also calls `check_errors`.
+            // `QuorumHost` also calls `check_errors`, and may consume the error first. Wake up in that case too, if it
+            // has found the disk to be broken.
             let found_broken = self.changed.until_true(|| self.is_broken());
             race(error_seen, found_broken).await;
             let monitor = Arc::clone(&self);
@@ -189,7 +190,7 @@ struct StallDetector {
     executor: Arc<Executor>,
     activity: Arc<Activity>,
     interval: Duration,
-    /// An ordinary task that finishes as soon as it runs.
+    /// An empty task. If it has not finished by the next sample, the executor's ordinary tasks are blocked.
     task: Task<()>,
     samples_without_io: u32,
     samples_without_tasks: u32,

@@ -15,8 +15,10 @@ use crate::util::sync::Notify;
 
 /// Tracks the running and the failed operations of a [`MonitoredStorage`], on all threads.
 ///
-/// Reading the clock for every operation would be too slow. Instead, each operation is counted in one of two *groups*,
-/// and the groups swap roles whenever a sample finds that the older one has finished.
+/// The disk monitor calls `sample` periodically to detect an operation that hangs. Reading the clock for every
+/// operation would be too slow, so running operations are only counted, in two *groups*. New operations join the newer
+/// group, so the older group becomes empty unless an operation hangs. Whenever a sample finds the older group empty,
+/// the groups swap roles.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     running: [AtomicUsize; 2],

@@ -57,12 +57,13 @@ impl ClusterDirectory {
         }
         directory.state.record_start(log_dir, log_dir.has_clean_shutdown_file()?)?;
         directory.clean_node_epoch = log_dir.read_clean_node_epoch()?;
-        // No replica changes until the node has registered again, so the epoch stays valid until then.
+        // If the node stops before it has registered again, its replicas are unchanged. Until it registers, a new
+        // clean-shutdown file therefore gets the node epoch of the previous run.
         log_dir.set_node_epoch(directory.clean_node_epoch);
         Ok(directory)
     }
 
-    /// Returns what the controller needs to decide whether it trusts this directory.
+    /// Returns the facts from which the controller decides whether this node's replicas may have lost records.
     pub(super) const fn previous_run(&self) -> PreviousRun {
         PreviousRun {
             clean_node_epoch: self.clean_node_epoch,
@@ -111,7 +112,8 @@ impl ClusterDirectory {
         if is_only_voter {
             // The only voter has all committed metadata, so its image is already up to date.
             self.check_metadata(&log_dir.directory, &storage.feed.image())?;
-            // Only a node that created its cluster alone uses the id of its log directory in the quorum.
+            // A voter has a directory id in the quorum. That id equals the id of the log directory only for a
+            // *founder*: a node that created its cluster as the sole voter.
             let is_founder = voter.as_ref().is_some_and(|voter| voter.directory_id == self.state.directory_id);
             if is_founder {
                 self.check_founder_config(node_id, config)?;

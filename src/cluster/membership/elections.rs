@@ -1,5 +1,5 @@
-//! Collects the descriptions of logs that the controller compares in an election, and tells the controller which
-//! offsets were lost in unclean elections.
+//! Collects the state of each replica's log, which the controller compares to elect a partition's leader, and tells the
+//! controller which offsets were lost in unclean elections.
 //!
 //! Logs are compared if a partition has no leader, and no running replica is known to have all committed records. The
 //! active controller's node starts such elections by itself, and any node can request an unclean one.
@@ -122,7 +122,8 @@ impl Elections {
             }
 
             let topics_changed = self.topics.changed().until_true(|| self.topics.version() != version);
-            // An offline partition may be waiting for a node. Its return changes the image, but not the topics.
+            // An offline partition may be waiting for a node. When that node comes back, the metadata image changes but
+            // `self.topics` does not, so wait for both.
             let may_have_new_candidates = || !offline.is_empty() && self.publisher.image().version() != image.version();
             let nodes_changed = self.publisher.changed().until_true(may_have_new_candidates);
             let wait = if has_losses || !offline.is_empty() { CHECK_INTERVAL } else { Duration::MAX };
@@ -248,7 +249,8 @@ impl Elections {
         })
     }
 
-    /// Returns the lost offsets that the local replica knows of, if the partition's report does not include them yet.
+    /// Returns the lost offsets that the local replica knows of, if the controller's record of the loss does not
+    /// include them yet.
     fn unreported_loss(&self, topic: &TopicImage, index: u32) -> Option<ReportLossRequest> {
         let (epoch, known) = topic.unacknowledged_loss(index)?;
         let replica = {
@@ -278,6 +280,7 @@ impl Elections {
 
 /// Returns `true` if the partition is offline, and comparing its replicas' logs could give it a leader.
 fn needs_comparison(topic: &TopicImage, partition: &PartitionImage) -> bool {
+    // The untrusted replicas are Kafka's last known ELR: they were eligible to lead, but may have lost data since.
     let may_elect = topic.config.unclean_leader_election || !partition.untrusted_replicas.is_empty();
     partition.state.leader.is_none() && may_elect
 }

@@ -40,7 +40,7 @@ struct Reporter<'a> {
 
 impl Reporter<'_> {
     fn report_nodes(&self, previous: &MetadataImage, image: &MetadataImage) {
-        // The first image shows the current state rather than changes.
+        // Version 0 means that `image` is the first one that this node applies, so there are no changes to report.
         if previous.version() == 0 {
             return;
         }

@@ -99,7 +99,8 @@ impl MetadataFetcher {
         Ok(())
     }
 
-    /// Passes the description of the quorum in a response to the locator. Fails if the response must be ignored.
+    /// Passes the quorum state from a response to the locator, which tracks the active controller. Fails if the
+    /// response must be ignored.
     fn observe_quorum(&self, controller: NodeId, quorum: QuorumState, is_rolled_back: bool) -> Result<()> {
         let locator = self.connection.locator();
         // Ignore a voter that was formatted as a new cluster by mistake. The other voters may still have the right log.
@@ -110,7 +111,8 @@ impl MetadataFetcher {
         if is_rolled_back {
             let has_restarted_search = locator.search_other_voters(&quorum);
             if has_restarted_search {
-                // The controller is an old copy from when it was the only voter.
+                // The responding node runs on an old copy of its directory, from when it was the only voter. The
+                // locator now looks for the real controller among the other voters.
                 return Err(Error::Protocol(ProtocolError::NotController { node: controller }));
             }
         } else {

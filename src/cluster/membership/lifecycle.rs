@@ -95,12 +95,12 @@ impl Lifecycle {
             match self.send_registration(&request).await {
                 Ok(Some(node_epoch)) => return Ok(node_epoch),
                 Ok(None) => return Err(invalid_response("the node epoch is missing")),
-                // If the directory is new or an old copy, the id may still be held by its previous run. Retry for two
-                // session timeouts, so that the old session can expire.
+                // If the directory is new or an old copy, the controller may still have a session for the previous
+                // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Cluster(ClusterError::DuplicateNodeId { .. })) => {
                     let since = *duplicate_since.get_or_insert(executor.now());
-                    // Measure up to the request, because a pause of this process can delay the response until after the
-                    // old session has expired.
+                    // Use the time of the request rather than of the response, because a pause of this process can
+                    // delay the response until after the old session has expired.
                     if sent_at.since(since) > self.registration.session_timeout.saturating_mul(2) {
                         return Err(error);
                     }

@@ -140,6 +140,7 @@ impl ClusterMember {
         let MemberOptions { node_id: id, config, rack, client_only, client_address, .. } = options;
         let executor = scheduler.executor();
         let state = directory.state.clone();
+        // No topic is involved: `new_topic_id` only serves as a source of 16 random bytes.
         let incarnation_id = env.new_topic_id().0;
         let registration = Registration {
             id,
@@ -403,7 +404,7 @@ impl ClusterMember {
         self.elections.elect(partition, deadline).await
     }
 
-    /// Clears the report of the records that a partition may have lost, if `epoch` is the leader epoch of the
+    /// Clears a partition's report of possible data loss. Does nothing unless `epoch` is the leader epoch of the
     /// partition's latest loss.
     pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
         self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))

@@ -89,7 +89,8 @@ impl NodeState {
     }
 
     /// Records a start. Sets `may_have_lost_data` after an unclean shutdown, unless the boot id shows that the
-    /// operating system kept running. The flag only adds suspicion: the controller trusts no unclean shutdown.
+    /// operating system kept running. The controller distrusts the node's replicas after any unclean shutdown. With
+    /// this flag, it also marks them as showing signs of a loss, except in topics that are always synced.
     pub(super) fn record_start(&mut self, log_dir: &LogDir, was_clean: bool) -> Result<()> {
         let boot_id = log_dir.storage.boot_id().map(|id| id.0);
         let boot_id = boot_id.filter(|id| id.len() <= MAX_BOOT_ID_BYTES).unwrap_or_default();

@@ -84,12 +84,13 @@ impl MetadataPublisher {
         self.ready_version.load(Ordering::Acquire)
     }
 
-    /// Returns the version in `node.taffrail`, or 0 until an image has been applied.
+    /// Returns the metadata version that this node has saved in its `node.taffrail` file, or 0 until an image has been
+    /// applied.
     pub(super) fn stored_version(&self) -> u64 {
         self.stored_version.load(Ordering::Acquire)
     }
 
-    /// Fires after an image has been applied.
+    /// Returns the notification that fires after an image has been applied.
     pub(super) const fn changed(&self) -> &Notify {
         &self.changed
     }

@@ -288,7 +288,7 @@ impl QuorumHost {
 
     /// If the disk has failed, hands the controller's role to another voter. This must precede the next write to the
     /// metadata log, whose failure would stop the quorum and leave the other voters waiting for an election timeout.
-    /// It happens once per failure, so that voters whose disks have all failed do not pass the role around.
+    /// A node resigns only once per failure, so that voters whose disks have all failed do not pass the role around.
     fn resign_if_disk_failed(&self, inputs: &mut Vec<Input>) {
         let is_leader = self.is_replaceable_leader();
         if is_leader {
@@ -323,7 +323,8 @@ impl QuorumHost {
         self.round_finished.notify();
     }
 
-    /// Copies the controller's status to `self.state` and to the locator, where other tasks can read it.
+    /// Copies the controller's status to where other tasks can read it: to `self.state`, and to the locator, which
+    /// tracks the active controller for this node.
     fn publish_state(&self, controller: &mut QuorumController) {
         let status = controller.check_status();
         let log_id = controller.image().log_id();

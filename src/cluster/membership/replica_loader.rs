@@ -1,18 +1,18 @@
 //! Opens, reconfigures and deletes this node's replicas to match the cluster metadata.
 //!
 //! The `MetadataPublisher` calls [`ReplicaLoader`] with each new *image*, which is the cluster's metadata at one
-//! version. Clients find a partition's leader and its local replica in the partition's *route*. A *stray* is the
-//! directory of a replica that this node should no longer have. `node.taffrail` is the file that stores the
-//! [`NodeState`].
+//! version. An image's *position* identifies that version in the metadata log. Clients find a partition's leader and
+//! its local replica in the partition's *route*. A *stray* is the directory of a replica that this node should no
+//! longer have. `node.taffrail` is the file that stores the [`NodeState`].
 //!
 //! A replica that cannot be opened or has lost data is *withheld*: its route has no replica and it takes no role. The
 //! replica is *released* for use once it is open and the controller has removed it from both the ISR and the eligible
-//! leader replicas.
+//! leader replicas. A healthy replica is also withheld when it is opened, but the same call to `apply` releases it.
 //!
-//! A replica that is reassigned away and back must start empty, even if this node saw neither change. The earlier copy
-//! may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned replica is therefore
-//! set up in three steps: delete any earlier copy, store the new metadata position in `node.taffrail`, and open the
-//! replica.
+//! A replica that is moved off this node and later moved back must start empty, even if this node saw neither change.
+//! The earlier copy may be partly deleted, or lack tombstones that the leader has compacted away. A newly assigned
+//! replica is therefore set up in three steps: delete any earlier copy, store the new metadata position in
+//! `node.taffrail`, and open the replica.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) struct ReplicaLoader {
 
 /// A replica that may not lead or follow yet. See the module documentation.
 struct Withheld {
-    /// `None` if the replica is offline.
+    /// `None` if the replica is offline, which means that it could not be opened or has lost its files.
     opened: Option<Partition>,
     /// Whether the controller has yet to record the replica's current condition.
     needs_report: bool,

@@ -36,12 +36,15 @@ impl TopicAdmin<'_> {
     /// Executes a command, and waits until this node has applied the metadata that the reply reflects.
     pub(super) async fn execute(&self, command: Command) -> Result<Reply> {
         let reply = self.send(command).await;
+        // Wait after a rejection too: after `TopicExists`, for example, this node should know the topic. Skip the wait
+        // only if the controller or the network has failed.
         if !reply.as_ref().is_err_and(is_unavailable) {
             self.sync().await?;
         }
         reply
     }
 
+    /// Waits until this node has applied the controller's current metadata.
     async fn sync(&self) -> Result<()> {
         self.publisher.sync(self.deadline, self.deadline).await
     }
@@ -123,7 +126,8 @@ impl TopicAdmin<'_> {
                 Err(Error::TopicExists { .. }) => self.sync().await?,
                 result => return result,
             }
-            // Run the command on a copy of the image to compare `config` with that of the existing topic.
+            // Run the command on a copy of this node's metadata image, only to compare `config` with that of the
+            // existing topic.
             let mut image = MetadataImage::clone(&self.publisher.image());
             if image.topic(&name).is_some() {
                 return image.decide(self.now, Command::EnsureTopic { name, id, config }).reply;

@@ -104,8 +104,9 @@ pub(super) async fn handle(
     Ok(ChangeVotersResponse { is_complete: is_complete(&quorum), quorum })
 }
 
-/// Fails unless a majority of the voters other than `removed` responds now, from the directories that the quorum lists.
-/// The quorum's own check is not enough, because it counts a failed voter as reachable for one more election timeout.
+/// Fails unless a majority of the voters other than `removed` responds now, each with the directory id that the quorum
+/// lists for it. The quorum's own check is not enough, because it counts a failed voter as reachable for one more
+/// election timeout.
 async fn check_remaining_voters(
     connection: &ControllerConnection,
     quorum: &QuorumState,
@@ -116,6 +117,7 @@ async fn check_remaining_voters(
     if remaining.is_empty() || remaining.len() == quorum.voters.len() {
         return Ok(());
     }
+    // This request serves as a probe here, because the response contains the voter's directory id.
     let request = JoinQuorumRequest::default();
     let timeout = connection.config().election_timeout;
     let mut calls: Vec<BoxFuture<'_, _>> = Vec::new();

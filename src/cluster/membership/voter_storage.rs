@@ -1,4 +1,5 @@
-//! Opens, creates and discards the metadata log of a voter or learner.
+//! Opens, creates and discards the metadata log of a voter or learner. (A learner copies the log, but does not vote
+//! yet.)
 //!
 //! `voter.taffrail`, in the directory of the metadata log, holds the directory id that identifies the node in the
 //! quorum. It is separate from the id of the log directory, so that a node can replace its metadata log and keep its
@@ -9,7 +10,8 @@
 //!   4  count of initial voters, or 0 if the node joined an existing quorum; for each: 4 node id
 //! ```
 //!
-//! A node that created a cluster on its own, its only *founder*, has no such file. It uses the id of the log directory.
+//! If a node created the cluster on its own, it is the cluster's only *founder*, and has no such file. It uses the id
+//! of the log directory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -128,7 +130,7 @@ pub(crate) struct VoterStorage {
 
 impl VoterStorage {
     /// Opens the existing metadata log. Returns `None` if the log is empty. The exception is a newly formatted voter
-    /// that has not joined its cluster yet, whose log is expected to be empty.
+    /// that has not joined its cluster yet, whose log is expected to be empty and is opened anyway.
     pub(super) fn open(
         &mut self,
         log_dir: &LogDir,
@@ -138,7 +140,7 @@ impl VoterStorage {
         let identity = VoterIdentity::read(log_dir)?;
         let log = MetadataLog::open(log_dir, &self.checkpoints, &self.clock)?;
         // An empty log may have lost its segments and the votes in them. With the same identity, this node could then
-        // vote twice in one epoch.
+        // vote twice in one epoch, so the log is not used.
         if log.is_empty() && (has_joined_cluster || identity.is_none()) {
             return Ok(None);
         }
@@ -263,7 +265,7 @@ fn is_only_voter(log: &RaftLog, local: ReplicaKey, is_only_founder: bool) -> boo
     is_only_voter_at_start && changes.all(|set| set.voters == [local])
 }
 
-/// Returns `true` if `log` knows the node of `key`, but never with that directory id.
+/// Returns `true` if the voter sets in `log` list the node id of `key`, but never with the directory id of `key`.
 fn has_other_identity(log: &RaftLog, key: ReplicaKey) -> bool {
     let mut voter_sets = Vec::new();
     if let Some(initial) = log.voter_set_before(log.start_index()) {

@@ -8,8 +8,8 @@
 //!
 //! - It has *failed* if it may have lost records, for example after a failed fsync. It then has no role until the
 //!   controller knows this and [`ClusterReplica::recover`] has reopened it.
-//! - It is *unwritable* if a write has failed, for example on a full disk. It then leaves the ISR if the other members
-//!   are enough, until a *probe* (a test write) succeeds.
+//! - It is *unwritable* if a write has failed, for example on a full disk. If the ISR has `min.insync.replicas` other
+//!   members, the replica then leaves it until a *probe* (a test write) succeeds.
 //! - It is *corrupt* if stored batches are unreadable. It keeps replicating while a *repair* copies those batches from
 //!   other replicas.
 //!
@@ -102,7 +102,7 @@ struct State {
     log: ReplicatedLog,
     role: Role,
     assignment: Option<Assignment>,
-    /// The offsets at the latest notification.
+    /// The offsets at the time when `poll` last woke the waiting tasks.
     notified: WatchedOffsets,
     /// Whether the replica has given up its leadership since it became corrupt. It does so only once. Otherwise, if all
     /// replicas were corrupt, they would pass the leadership around forever.
@@ -373,6 +373,8 @@ impl ClusterReplica {
             }
             return Err(error);
         }
+        // A compacted log that lost its end cannot just fetch that part again, because the other replicas may have
+        // removed tombstones from it.
         let should_discard = should_discard || self.partition.has_lost_compacted_tail();
         let corrupt_offset = self.partition.recovery().first_corrupt_offset();
         // Start a discard or truncation only if there is a leader to fetch from. Without one, this replica may have the
@@ -405,6 +407,7 @@ impl ClusterReplica {
         if state.log.writes.start_probe(now) {
             self.controller.write_probes.push(self.id);
         }
+        // A replica "stands aside" if it is unwritable and the ISR is large enough without it.
         if !state.log.writes.stands_aside() {
             state.reported_unwritable_in = None;
             return;
@@ -532,7 +535,7 @@ impl ClusterReplica {
     }
 
     /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
-    /// throttled. The throttle ends once that replica must have a record before the high watermark can pass it.
+    /// throttled. The throttle ends once the high watermark waits for that replica, so that it does not delay commits.
     pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref()?;
@@ -585,7 +588,8 @@ impl ClusterReplica {
                 .max_bytes(max_bytes.min(fetch.max_bytes as usize));
             response.records = self.partition.read_raw(offset, None, options)?.records;
         }
-        // Read the horizon after the records, so that it covers every tombstone that is missing from them.
+        // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
+        // that it covers every tombstone that is missing from them.
         response.tombstone_horizon = self.partition.tombstone_horizon();
         if response.changes_position() {
             // Check the leader epoch again. If it has ended, the log may have been truncated and refilled before the
@@ -609,7 +613,7 @@ impl ClusterReplica {
         self.with_follower(|follower, log| follower.on_response(log, fetch, response, self.executor.now()));
     }
 
-    /// Returns the committed records that this follower refuses to truncate, unless they were returned before.
+    /// Returns the committed records that this follower refuses to truncate, unless an earlier call returned them.
     pub(crate) fn take_divergence(&self) -> Option<Divergence> {
         self.with_follower(|follower, _| follower.take_divergence())?
     }

@@ -1,8 +1,9 @@
 //! A replica's state as a follower: reports its position, and applies the leader's responses to its log.
 //!
-//! A follower defends its data. A leader that lacks committed records has lost them, so the follower does not truncate
-//! below its high watermark. It stops instead, and reports the divergence. Only an unclean election or an operator's
-//! acknowledgement lets it continue, and it then keeps the segments that it truncates.
+//! A follower does not truncate below its high watermark. A leader that asks for this has lost committed records, and
+//! the follower may have their last copy. The follower stops replicating instead, and reports the divergence. It
+//! continues only after an unclean election or an operator's acknowledgement of the loss, and then saves the affected
+//! segments as `.kept` files before it truncates.
 //!
 //! `ClusterReplica` owns this state. The *fetcher*, the task that fetches from the leader's node, calls
 //! [`Follower::next_fetch`] and [`Follower::on_response`] through it.
@@ -10,8 +11,8 @@
 //! # Terms
 //!
 //! - A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. The
-//!   latest such epoch is its *rank* when an election compares logs. If its records do not show that epoch, it stores a
-//!   [`CatchUpPoint`].
+//!   latest such epoch is its *rank* when an election compares logs. If that epoch cannot be derived from the leader
+//!   epochs of its records, the replica stores it in a [`CatchUpPoint`].
 //! - A replica *stands aside* if its writes fail and the ISR is large enough without it. It keeps fetching, but asks to
 //!   stay out of the ISR.
 //! - The *tombstone horizon* is the offset below which compaction may have removed tombstones and transaction markers.
@@ -233,7 +234,8 @@ impl Follower {
         if !response.records.is_empty() {
             let _appended = partition.append_from_leader(&response.records, self.epoch)?;
         }
-        // The leader repeats the point in its response to each fetch, until the follower has reached it.
+        // `required` is the point that this follower must reach to have caught up. The leader repeats it in each
+        // response until the follower has reached it.
         let Some(point) = response.required else { return Ok(()) };
         let offsets = partition.log_state();
         if offsets.durable < point.offset || log.writes.stands_aside() {
@@ -246,7 +248,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if it must keep them.
+    /// Removes the records at and after `offset`, which the leader lacks. Returns `false` if the follower must keep
+    /// them, because they are committed.
     fn truncate(&mut self, log: &ReplicatedLog, offset: Offset) -> Result<bool> {
         let may_remove = self.prepare_removal(log, offset)?;
         if !may_remove {
@@ -432,7 +435,8 @@ impl Follower {
 }
 
 /// Stores the epoch in which the replica has caught up, before the records from `offset` on are removed. A leader never
-/// makes a follower remove records that it needs, so the shorter log deserves the same rank in an election.
+/// makes a follower remove records that are needed to be caught up, so the shorter log keeps the same rank in an
+/// election.
 fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
     let offsets = partition.log_state();
     let Some(epoch) = partition.caught_up_epoch(&offsets, offsets.log_end) else { return Ok(()) };
@@ -441,9 +445,9 @@ fn keep_rank(partition: &Partition, offset: Offset) -> Result<()> {
 
 /// Adopts the leader's tombstone horizon. Returns `true` if the log had to be discarded, so that it is copied again.
 ///
-/// Every replica had synced its log up to the horizon. A log that ends earlier has therefore lost data, for example
-/// because it was restored from an old copy. It cannot be kept, because it may have records whose tombstones or
-/// transaction markers the leader no longer has.
+/// The leader raises the horizon only to an offset up to which every replica has synced its log. A log that ends
+/// earlier has therefore lost data, for example because it was restored from an old copy. It cannot be kept, because it
+/// may have records whose tombstones or transaction markers the leader no longer has.
 fn adopt_tombstone_horizon(partition: &Partition, horizon: Offset) -> Result<bool> {
     if horizon <= partition.tombstone_horizon() {
         return Ok(false);

@@ -7,8 +7,9 @@
 //! # Catching up
 //!
 //! A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. If the
-//! controller has to compare logs to elect a leader, it ranks them by this epoch. The epoch of a log's last record
-//! usually shows it. Otherwise, the replica stores a [`CatchUpPoint`] on disk.
+//! controller has to compare logs to elect a leader, it ranks them by the latest epoch in which each has caught up.
+//! That is usually the epoch of the log's last record. A replica that has caught up in a later epoch stores a
+//! [`CatchUpPoint`] on disk, which holds that epoch and the offset that the log must reach.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +55,9 @@ pub(super) struct LeaderReplica {
 }
 
 impl LeaderReplica {
-    /// Starts `epoch` in the partition. Blocks on the disk. `is_only_replica` means that no other log exists with which
-    /// this one could be compared.
+    /// Starts `epoch` in the partition. Blocks on the disk. `accepted_loss_epoch` is the epoch of the latest unclean
+    /// election or acknowledged data loss. If `is_only_replica` is set, no election will compare this log with another,
+    /// so it needs no catch-up point.
     pub(super) fn begin_epoch(
         partition: &Partition,
         epoch: LeaderEpoch,
@@ -71,8 +73,9 @@ impl LeaderReplica {
         if is_only_replica || !changes_what_is_committed {
             return Ok(Self::new(start, caught_up_epoch));
         }
-        // This epoch changes which of the existing records are committed, even if it never gets a record of its own.
-        // Store a catch-up point, so that an election prefers this log to an outdated copy of another replica.
+        // This leader will either commit records of earlier epochs or continue after a data loss. Both change which
+        // records count as committed, even if it never appends a record. Store a catch-up point, so that an election
+        // prefers this log to an outdated copy of another replica.
         if log.durable < start {
             partition.sync_log_to(start)?;
         }
@@ -166,6 +169,8 @@ impl LeaderReplica {
         Ok(())
     }
 
+    /// Fails until the high watermark has reached the start of this epoch. Before that, it may be lower than one that
+    /// the previous leader reported to clients (KIP-207).
     pub(super) fn check_offsets_available(&self, partition: &Partition) -> Result<()> {
         if partition.high_watermark() < self.epoch_start_offset {
             return Err(Error::Cluster(ClusterError::OffsetNotAvailable { partition: partition.name().clone() }));
@@ -233,6 +238,7 @@ impl LeaderReplica {
         self.update_fully_replicated_offset(&log.partition, offsets.high_watermark);
         self.wake_outdated_sessions(log.id, &offsets);
         if let Some(rejected) = rejected {
+            // The outcome changes the protocol's state, so ask to be polled again at once.
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
         }
@@ -337,7 +343,8 @@ impl LeaderReplica {
         }
     }
 
-    /// Returns the follower's fetch and a response without records, if there is anything new to send.
+    /// Returns the follower's fetch and a response to it, if there is anything new to send. The caller fills in
+    /// `records` and `tombstone_horizon`.
     pub(super) fn prepare_response(
         &mut self,
         partition: &Partition,

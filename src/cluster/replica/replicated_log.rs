@@ -1,4 +1,4 @@
-//! The state that a replica has as both leader and follower, and the per-partition contents of follower fetches.
+//! The state that a replica keeps whether it leads or follows, and the per-partition contents of follower fetches.
 
 use std::ops::Range;
 
@@ -17,7 +17,8 @@ pub(super) struct ReplicatedLog {
     pub(super) partition: Partition,
     pub(super) replication: Box<dyn Replication>,
     pub(super) last_truncation: Option<Truncation>,
-    /// See [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
+    /// The leader epoch of the latest unclean election or acknowledged data loss. See
+    /// [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(super) writes: WriteHealth,
 }
@@ -62,12 +63,14 @@ pub(crate) struct Divergence {
 pub(crate) struct PartitionFetch {
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) position: FetchPosition,
+    /// The follower has synced the records below this offset to disk. `position.durable_offset` can be higher, because
+    /// records count as durable once they are written if the topic requires no syncs.
     pub(crate) synced_offset: Offset,
     /// The latest leader epoch in which the follower has *caught up*: the durable part of its log has every record that
     /// was committed before that epoch.
     pub(crate) caught_up_epoch: Option<LeaderEpoch>,
     pub(crate) max_bytes: u32,
-    /// Whether the leader must neither wait for this follower nor add it to the ISR, because its writes fail.
+    /// Set if the follower's writes are failing. The leader must then neither wait for it nor add it to the ISR.
     pub(crate) stays_out_of_isr: bool,
 }
 
@@ -77,9 +80,10 @@ pub(crate) struct PartitionResponse {
     pub(crate) summary: FetchResponse,
     /// Every assigned replica has synced the records below this offset.
     pub(crate) fully_replicated_offset: Offset,
-    /// The follower counts towards a commit only once it has caught up in this epoch.
+    /// A leader epoch, and the offset that a log must reach to have every record committed before that epoch. The
+    /// follower counts towards a commit only once it has caught up in that epoch (see `caught_up_epoch`).
     pub(crate) required: Option<CatchUpPoint>,
-    /// Tombstones and transaction markers below this offset may be missing from the records.
+    /// Compaction may have removed the tombstones and transaction markers below this offset.
     pub(crate) tombstone_horizon: Offset,
     pub(crate) records: Bytes,
 }

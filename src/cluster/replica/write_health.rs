@@ -1,8 +1,9 @@
 //! Tracks whether a replica can store records.
 //!
-//! After a failed write, the replica *stands aside* if the ISR has its minimum size without it. It asks the controller
-//! to remove it from the ISR, which also moves the leadership. It keeps fetching, because a follower frees space by
-//! adopting the leader's log start offset, but tells the leader not to count those fetches.
+//! After a failed write, the replica *stands aside*, provided that the other replicas meet the minimum ISR size. It
+//! asks the controller to remove it from the ISR, and to elect another leader if it is the leader. The replica keeps
+//! fetching, because a follower frees space by adopting the leader's log start offset. Its fetches tell the leader not
+//! to add it back to the ISR.
 //!
 //! The failure ends when a *probe*, a test write of the size that failed, succeeds. Catching up is not proof enough: if
 //! all replicas are full, there is nothing to copy, and the former leader would rejoin and be elected again.

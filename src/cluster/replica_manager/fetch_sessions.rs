@@ -3,9 +3,10 @@
 //!
 //! A fetch is served in three steps:
 //!
-//! 1. Each position in the request is passed to its replica.
-//! 2. The fetch waits until a replica has something to send, and adds its id to the queue in the [`SessionLink`]. A
-//!    follower that has a new position to report ends the wait with a separate *interrupt* request.
+//! 1. The follower's fetch position for each partition in the request is passed to the local replica.
+//! 2. The fetch waits until a replica has something to send. That replica adds its partition id to the `changed` queue
+//!    of the [`SessionLink`], which is the part of the session that the replicas share. A follower that has a new
+//!    position to report ends the wait with a separate *interrupt* request.
 //! 3. The queued partitions are read. A partition that a reassignment throttles may be postponed.
 
 use std::sync::Arc;
@@ -76,6 +77,7 @@ impl FetchSessions {
         let mut responses = self.update_partitions(&session.link, &request, fetches);
         // The follower built this request after it received the previous response, and removed any partition that it
         // had stopped following. It therefore still followed the remaining partitions when that response was sent.
+        // Record that time, which the replicas use to confirm that they were still the leaders then.
         if let Some(time) = previous_response {
             session.link.confirm(time);
         }
@@ -242,7 +244,8 @@ impl FetchSessions {
     }
 }
 
-/// Orders one follower's fetches. The replicas store the state of the individual partitions.
+/// One follower's fetch session, which admits its fetches one at a time and in session epoch order. The replicas store
+/// the state of the individual partitions.
 struct Session {
     id: i32,
     link: Arc<SessionLink>,

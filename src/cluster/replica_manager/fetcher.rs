@@ -34,6 +34,7 @@ pub(super) struct ReplicaFetcher {
 struct Session {
     id: i32,
     epoch: i32,
+    /// This node's epoch (Kafka: broker epoch) when the session started.
     node_epoch: Option<u64>,
     /// The latest fetch that was sent for each partition.
     partitions: PartitionMap<PartitionFetch>,
@@ -53,7 +54,8 @@ impl ReplicaFetcher {
         }
     }
 
-    /// Fetches until a request fails, no partitions are left, or this node registers again.
+    /// Fetches until a request fails, no partitions are left, or this node registers with the controller again and so
+    /// gets a new node epoch.
     async fn run_session(&self, session: &mut Session) -> Result<()> {
         loop {
             let request = self.next_request(session).await;
@@ -123,8 +125,9 @@ impl ReplicaFetcher {
         let interrupt = InterruptFetchRequest { session_id: fetch.session_id, session_epoch: fetch.session_epoch };
         let interrupt_on_change = async {
             self.changed.ready().await;
-            // If this fails, the fetch still returns after its maximum wait.
+            // If the interrupt request fails, the fetch still returns after its maximum wait.
             let _ = self.router.call(self.leader, &interrupt, deadline).await;
+            // This future never completes, so the race below always returns the result of the fetch.
             std::future::pending().await
         };
         let request = ReplicaFetchRequest { fetch };

@@ -1,4 +1,8 @@
-//! Converts the partitions of follower fetches to and from Kafka's Fetch messages.
+//! Converts the per-partition parts of a follower's fetch and the leader's response to and from Kafka's Fetch messages.
+//!
+//! The messages have tagged fields that Kafka lacks. For example, a follower reports two more offsets. Its *synced*
+//! offset is how far its log is synced to disk. Its *durable* offset is how far its log meets the topic's `Durability`,
+//! which may not require a sync. See `PartitionFetch` and `PartitionResponse` for the other fields.
 
 use crate::cluster::replica::{PartitionFetch, PartitionResponse};
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse};

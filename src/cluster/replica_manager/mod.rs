@@ -1,4 +1,4 @@
-//! Gives the local replicas their roles and connects them to the other nodes.
+//! Gives the local replicas their roles (leader or follower) and connects them to the other nodes.
 //!
 //! ```text
 //!  follower node                             leader node                          controller
@@ -154,7 +154,8 @@ impl ReplicaManager {
     /// Makes each replica a leader or a follower, as `image` specifies. Blocks until each new leader has synced its
     /// leader epoch to disk.
     ///
-    /// `node_epoch` is `None` if the image lacks this node's current registration. All replicas then resign.
+    /// `node_epoch` (Kafka's broker epoch) is `None` if the image lacks this node's current registration. All replicas
+    /// then resign: they stop leading and following.
     pub(crate) fn apply_image(&self, image: &MetadataImage, node_epoch: Option<u64>) {
         self.registry.set_node_epoch(node_epoch);
         let mut node_epochs = SortedMap::new();

@@ -7,9 +7,9 @@
 //! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
 //! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
 //!
-//! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment, asks the
-//! other replicas for a [`Patch`] whenever it reaches an unreadable range, and finally installs the copy. If no patch
-//! is available, the segment is *stalled* until a later round.
+//! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment to a new file.
+//! At each unreadable range, it asks the other replicas for a [`Patch`], which holds their batches for that range. The
+//! copy finally replaces the segment. If no patch is available, the segment is *stalled* until a later round.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -80,6 +80,7 @@ impl Repairer {
     async fn repair_replica(&mut self, replica: &Arc<ClusterReplica>, mut previous: Stalled) -> Stalled {
         let partition = replica.partition();
         let mut stalled = Stalled::new();
+        // The replica has failed or does not know the other replicas yet, so the repair has to wait.
         if replica.repair_sources().is_none() {
             return previous;
         }
@@ -164,12 +165,16 @@ impl Repairer {
         Ok(None)
     }
 
-    /// Asks each other replica in turn. The range counts as lost only if all of them respond that they do not have it.
+    /// Asks each other replica (a *source*) in turn for the `wanted` range of the segment at `base`. The range counts
+    /// as lost only if all of them respond that they do not have it.
     ///
-    /// A compacted log is treated differently. If a source is intact and has all committed records, this starts to copy
-    /// the whole log again and returns `NotFound`. A range from any other source is a last resort. It is used only
-    /// after every replica that has all committed records has responded, and not while an intact source awaits an
-    /// election.
+    /// For a compacted log, the result depends on the source that has the range:
+    ///
+    /// - If the source is *intact* (needs no repair itself) and has all committed records, the local replica starts to
+    ///   fetch the whole log again, and the result is `NotFound`.
+    /// - Otherwise, if the source is intact and the partition has no leader, the result is `NotFound` for now.
+    /// - A patch from any other source is a last resort. It is used only if every replica that has all committed
+    ///   records has responded.
     async fn search(&mut self, replica: &ClusterReplica, base: Offset, wanted: &WantedRange) -> Search {
         let Some(sources) = replica.repair_sources() else { return Search::NotFound };
         let (topic_id, partition) = replica.id();
@@ -204,7 +209,7 @@ impl Repairer {
                             replica.copy_log_again();
                             return Search::NotFound;
                         }
-                        // The election may show that this source has all committed records.
+                        // Wait for a leader election, which may show that this source has all committed records.
                         Some(_) if is_intact && !replica.has_leader() => return Search::NotFound,
                         Some(patch) => {
                             last_resort.get_or_insert(patch);
@@ -217,6 +222,7 @@ impl Repairer {
                 Err(Error::OffsetOutOfRange { log_start_offset, .. }) if log_start_offset > start_offset => {
                     lost_end = lost_end.min(log_start_offset);
                 }
+                // The source has none of the range.
                 Err(Error::OffsetOutOfRange { .. }) => {}
                 Err(error) => {
                     is_lost = false;

@@ -59,7 +59,8 @@ impl Reporter {
         reporter.executor.spawn(Arc::clone(&reporter).probe_unwritable_replicas()).detach();
     }
 
-    /// Retries each report until the controller has received it.
+    /// Reports each *divergence*: a leader that lacks committed records that the local replica has. Retries each report
+    /// until the controller has received it.
     async fn report_divergences(self: Arc<Self>) {
         loop {
             self.queues.divergences.ready().await;

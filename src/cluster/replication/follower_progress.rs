@@ -21,8 +21,9 @@ pub(super) struct FollowerProgress {
 
 /// The deadline by which a follower must replicate the records that it lacks.
 ///
-/// Storing the time of each append would be too costly, so the missing records form two groups: those before `target`,
-/// and those from `target` onwards. The deadline of each group is no later than its oldest record requires.
+/// A follower must replicate each record within the maximum lag time after its append. Storing the time of each append
+/// would be too costly, so the missing records form two groups: those before `target`, and those from `target` onwards.
+/// Each group has one deadline, which is no later than that of its oldest record.
 #[derive(Clone, Copy, Debug)]
 struct Lag {
     /// The offset that the follower must reach by `deadline` to stay in sync.

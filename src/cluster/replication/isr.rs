@@ -91,6 +91,7 @@ impl Replication for IsrReplication {
         if let Role::Leader(leader) = &mut self.role
             && let Some(follower) = leader.followers.iter_mut().find(|follower| follower.id == fetch.follower)
         {
+            // A fetch is served only if the follower's log is a prefix of the leader's.
             let is_prefix = decision == FetchDecision::Serve;
             follower.progress.record_fetch(fetch, is_prefix, log.log_end_offset, now);
         }
@@ -141,7 +142,7 @@ fn first_fetch_at_high_watermark(role: &mut Role, log: &LogView<'_>) -> FetchPos
 struct IsrLeader {
     id: NodeId,
     max_lag: Duration,
-    /// `None` if this node is not active.
+    /// This node's epoch (Kafka's broker epoch), or `None` if the node is fenced or shut down.
     node_epoch: Option<u64>,
     /// The log end offset when this leader was elected. Any record below it might have been committed by an earlier
     /// leader.
@@ -189,6 +190,7 @@ impl IsrLeader {
             if let Some(follower) = self.followers.iter_mut().find(|follower| follower.id == id) {
                 follower.membership = membership;
             } else {
+                // An ISR member gets `max_lag` to catch up with this leader. Any other replica starts out of sync.
                 let deadline = if is_in_isr { now.after(self.max_lag) } else { now };
                 let progress = FollowerProgress::new(log.log_end_offset, deadline);
                 self.followers.push(Follower { id, node_epoch: None, membership, progress });
@@ -305,9 +307,11 @@ struct Follower {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Membership {
     Outside,
-    /// Not in the ISR yet. The pending proposal adds it, and no earlier proposal can.
+    /// Not in the ISR yet. The pending proposal would add the follower, and no earlier proposal that adds it can still
+    /// succeed.
     Proposed,
-    /// Added by a proposal whose outcome is unknown.
+    /// A proposal to add the follower has an unknown outcome, so the controller may have accepted it or may still do
+    /// so.
     InDoubt,
     Member,
 }

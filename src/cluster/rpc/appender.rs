@@ -49,7 +49,8 @@ pub(crate) struct AppendOptions {
 pub(crate) type Attempt = BoxFuture<'static, Result<Acknowledgement>>;
 
 impl LeaderAppender {
-    /// Creates an appender. Its batches can wait for those of all appenders with the same `decompression_slots`.
+    /// Creates an appender. `decompression_slots` limits how many batches are decompressed at once, across all
+    /// appenders that share it.
     pub(crate) const fn new(
         executor: Arc<Executor>,
         transactions: Arc<TransactionClient>,
@@ -225,7 +226,8 @@ impl UnverifiedBatch {
         replica.check_leader(options.leader_epoch)?;
         check_replicas(replica, options.acks)?;
         if version != TransactionVersion::V1 && *sequence != Sequence(0) {
-            // Each transaction has a new epoch, whose first batch has sequence 0, so the earlier batches were lost.
+            // With KIP-890, each transaction has a new producer epoch and starts at sequence 0. This is the first batch
+            // that the partition sees of the transaction, so any other sequence means that earlier ones were lost.
             return Err(Error::Request(RequestError::OutOfOrderSequence {
                 producer_id: producer.id,
                 expected: Sequence(0),

@@ -6,8 +6,8 @@
 //! partition may have changed since it was last read.
 //!
 //! Unlike a Kafka client, the consumer receives records or an error only once for each position that it sends. The
-//! partition is then *suspended* until a request lists it again. It can therefore stay in the session while the
-//! consumer has its result buffered.
+//! partition is then *suspended*: it is not read until a request lists it again. The consumer therefore need not remove
+//! a partition from the session while it still has that partition's records buffered.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -94,7 +94,8 @@ impl FetchService {
                 partition.expects_result = false;
                 remaining = remaining.saturating_sub(fetched.records.len());
             }
-            // There is no notification when a follower stops replicating, and an error may end without one.
+            // Two changes do not mark the slot as ready: a follower can stop replicating, and the cause of an error can
+            // go away. Check such a slot again later.
             if query.spec.from_follower || result.is_err() {
                 session.recheck_later(slot);
             }

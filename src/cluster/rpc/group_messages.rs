@@ -91,6 +91,7 @@ pub(crate) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
 
 pub(crate) fn encode_heartbeat_reply(reply: Reply) -> ConsumerGroupHeartbeatResponse {
     let defaults = ConsumerGroupHeartbeatResponse::default();
+    // The only other reply to a heartbeat is `Reply::Left`, which is sent as a negative member epoch.
     let Reply::Heartbeat(response) = reply else {
         return ConsumerGroupHeartbeatResponse { member_epoch: LEAVE_EPOCH, ..defaults };
     };
@@ -337,6 +338,7 @@ fn decode_partitions(topics: &[TopicPartitions]) -> PartitionSet {
     topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (topic.topic_id, *index))).collect()
 }
 
+/// Encodes an *incarnation*, which identifies a coordinator instance by the time at which it was loaded.
 const fn encode_incarnation(Incarnation(loaded_at): Incarnation) -> CoordinatorIncarnation {
     CoordinatorIncarnation { wall: loaded_at.wall, monotonic: loaded_at.monotonic.0 }
 }

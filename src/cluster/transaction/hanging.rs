@@ -80,7 +80,7 @@ impl HangingTransactions {
     }
 
     /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
-    /// A partition is affected if this node leads it, and it or the state topic has had an unclean election.
+    /// A partition is affected if this node leads it, and it or `__transaction_state` has had an unclean election.
     fn find_suspects(
         &self,
         image: &MetadataImage,

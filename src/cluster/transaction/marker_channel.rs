@@ -53,8 +53,9 @@ impl MarkerChannel {
     /// Waits briefly until this node's metadata has all the partitions that `request` adds to a transaction. Fails if
     /// one is still missing.
     ///
-    /// A partition that is not in the metadata counts as deleted, and gets no marker. Once this node knows a partition,
-    /// so does any later coordinator, because that coordinator's election comes later in the metadata log.
+    /// The wait is needed because `send` treats a partition that is not in the metadata as deleted, and gives it no
+    /// marker. Once this node knows a partition, so does any later coordinator, because that coordinator's election
+    /// comes later in the metadata log.
     pub(crate) async fn wait_for_partitions(&self, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<()> {
         let check_partitions = || request.check_partitions(&self.topics.snapshot());
         let all_known = self.topics.changed().until(|| check_partitions().ok());

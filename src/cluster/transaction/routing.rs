@@ -224,7 +224,8 @@ impl TransactionMode for ClusterTransactions {
         let task_is_committed = Arc::clone(&is_committed);
         let task = self.executor.spawn(async move {
             if let Err(error) = channel.send(marker, partitions).await {
-                // The markers stay pending, so they are not sent again.
+                // `send` fails only if a newer coordinator has fenced this one. Leave the markers pending, so that this
+                // coordinator neither completes the transaction nor sends them again.
                 trace::warn(env.directory(), || format!("leaving transaction {id} to a newer coordinator: {error}"));
                 return;
             }
@@ -252,6 +253,7 @@ impl TransactionMode for ClusterTransactions {
 
 /// The task that sends the markers of one transaction.
 struct MarkerTask {
+    /// Whether every marker is below its partition's high watermark. This applies to abort markers too.
     is_committed: Arc<AtomicBool>,
     _task: Task<()>,
 }

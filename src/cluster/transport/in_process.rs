@@ -109,6 +109,7 @@ impl Transport for InProcessTransport {
 
 impl Drop for InProcessTransport {
     fn drop(&mut self) {
+        // Only the process that created the transport closes it, and not a forked child.
         if !self.network.is_inherited() {
             self.close();
         }

@@ -198,7 +198,7 @@ const COUNTS: &[Setter<TopicConfig>] = &[
     }),
 ];
 
-/// Kafka's remaining topic properties. Each is accepted at its default value.
+/// Kafka's remaining topic properties. This crate does not implement them, and accepts each only at its default value.
 const UNSUPPORTED: &[Unsupported] = &[
     Unsupported {
         keys: &[("segment.jitter.ms", Some("0"))],
@@ -281,7 +281,8 @@ impl TopicConfig {
         settings
     }
 
-    /// Returns text that differs between two configurations if any of their counts or settings do.
+    /// Returns text that differs between two configurations if their partition counts, replication factors or settings
+    /// differ.
     pub(crate) fn fingerprint(&self) -> String {
         let mut lines = vec![format!("{} {}", self.partitions, self.replication_factor.unwrap_or(0))];
         for (name, value) in self.settings() {
@@ -392,7 +393,7 @@ fn parse_cleanup_policy(text: &str) -> ParseResult<CleanupPolicy> {
     parse_enum(CleanupPolicy::NAMES, &policies.join(","))
 }
 
-/// Parses a duration for which Kafka's largest value has no special meaning.
+/// Parses a duration for which `i64::MAX` milliseconds is an ordinary value, and does not mean unlimited.
 fn parse_millis(text: &str) -> ParseResult<Duration> {
     parse_number(text, "milliseconds").map(Duration::from_millis)
 }

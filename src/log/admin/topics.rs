@@ -92,7 +92,7 @@ pub(crate) fn describe_topic(node: &Node, name: &str) -> Result<TopicDescription
             }
         }
     }
-    // An unavailable topic has no open partitions, so all of them report the same error.
+    // A topic is unavailable if this node failed to open it. Report that error for each of its partitions.
     if let Err(error) = node.local_topics().check_available(name) {
         for index in 0..metadata.config.partitions {
             partitions.push(PartitionStats::default());

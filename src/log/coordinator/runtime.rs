@@ -15,8 +15,9 @@
 //! In a cluster, each context has a [`ShardTask`]. It keeps the shard loaded while this node leads the partition with
 //! enough in-sync replicas, and completes the writes as the high watermark advances.
 //!
-//! Each context reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest one, the timer
-//! thread services all contexts of that kind and schedules them again.
+//! A context's *deadline* is the next time at which it must check a write, retry a load or fire a timer. Each context
+//! reports its deadline with [`CoordinatorRuntime::schedule_context`]. At the earliest deadline, the timer thread
+//! services all contexts of that kind and schedules them again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, OnceLock};
@@ -225,7 +226,7 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
             Ok(None) => false,
             Err(_) => true,
         };
-        // The caller's own deadline limits the wait.
+        // No deadline is passed here, because the caller applies its own.
         self.controller.wait_for_confirmation(executor, MonotonicTime(u64::MAX), &is_decided).await;
         // Fail if the shard was unloaded during the wait.
         self.last_confirmation(context, load_count)?;

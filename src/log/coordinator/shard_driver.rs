@@ -7,12 +7,17 @@
 //!                └──────── replies ◄── committed ◄── Input::WriteDone ◄──┘
 //! ```
 //!
-//! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`], and the caller
-//! reports the result as another input. After a load, the shard's state counts as committed only once the replayed
-//! records are committed. A failed write unloads the shard and fails all pending requests.
+//! The *runner* (`StateMachineRunner`) passes commands to the shard, collects the resulting events into batches, and
+//! holds each reply until its events are committed.
 //!
-//! In a standalone log, a command loads the shard if necessary, reopening the partition first if it is poisoned. In a
-//! cluster, the runtime loads it for one leader epoch, and appends fail in any other epoch.
+//! [`ShardDriver::step`] does not wait for appends to be committed. It returns a [`PendingWrite`]. The caller awaits
+//! that write without holding its lock on the driver, and reports the result as another input. A shard is *loaded* by
+//! replaying its partition, and its state counts as committed only once the replayed records are committed. A failed
+//! write unloads the shard and fails all pending requests.
+//!
+//! In a standalone log (one without a cluster), a command loads the shard if necessary. If a disk failure has poisoned
+//! the partition, the partition is reopened first. In a cluster, the `CoordinatorRuntime` loads the shard for one
+//! leader epoch, and appends fail in any other epoch.
 //!
 //! A transaction marker ([`Input::Marker`]) is a separate batch. It waits until all earlier batches are committed, and
 //! later commands queue up after it.
@@ -188,7 +193,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Some(self.active.as_ref()?.runner.state_machine())
     }
 
-    /// Returns the shard if it is loaded. The caller may change only transient state.
+    /// Returns the shard if it is loaded. The caller may change only state that is not stored in the partition.
     pub(crate) fn shard_mut(&mut self) -> Option<&mut M> {
         Some(self.active.as_mut()?.runner.state_machine_mut())
     }
@@ -211,7 +216,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
-    /// Wakes one thread that is waiting for a reply, if there is any.
+    /// Wakes one thread that is waiting for a reply, if there is any, so that it takes over the pending writes.
     pub(crate) fn wake_one_waiter(&self) {
         let Some(active) = &self.active else { return };
         for responder in active.runner.responders() {
@@ -327,7 +332,7 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
     }
 
     /// Starts to use a shard that was loaded from `replica` in `epoch`. No reply is released until the loaded records
-    /// are committed.
+    /// are committed. If they are not committed yet, returns a pending write for them.
     pub(crate) fn activate(
         &mut self,
         now: ClockReading,
@@ -379,7 +384,8 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
             Some(Ok(())) => self.on_committed(end_offset),
             Some(Err(error)) => self.fail(&error),
             None => {
-                // In a standalone log, the thread that waits for the reply syncs.
+                // A standalone log needs no background flush, because the thread that waits for the reply syncs the
+                // partition itself.
                 if !replica.is_standalone() {
                     replica.partition().request_flush();
                 }

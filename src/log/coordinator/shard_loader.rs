@@ -25,7 +25,7 @@ pub(crate) struct LoadedShard<M> {
     pub(crate) end_offset: Offset,
     /// The corruption that was skipped.
     pub(crate) load_errors: Vec<Error>,
-    /// The epoch of each producer's transaction that has no marker yet.
+    /// The producer epoch of each transaction that has no marker yet, by producer id.
     open_transactions: SortedMap<ProducerId, ProducerEpoch>,
 }
 

@@ -85,7 +85,7 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
         &self.state_machine
     }
 
-    /// Returns the state machine. The caller may change only transient state.
+    /// Returns the state machine. The caller may change only transient state, which is not stored in the log.
     pub(crate) const fn state_machine_mut(&mut self) -> &mut M {
         &mut self.state_machine
     }
@@ -97,8 +97,8 @@ impl<M: StateMachine, A> StateMachineRunner<M, A> {
 
     /// Passes a command to the state machine, applies the resulting events and defers the reply.
     ///
-    /// Calls `check_producer` before applying transactional events. It rejects the command by returning a reply. The
-    /// events are then discarded, and the responder receives that reply instead.
+    /// Calls `check_producer` before applying transactional events. That function can reject the command by returning a
+    /// reply. The events are then discarded, and the responder receives that reply instead.
     pub(crate) fn submit(
         &mut self,
         now: ClockReading,

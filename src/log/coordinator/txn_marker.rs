@@ -2,9 +2,9 @@
 //!
 //! In a cluster, a partition rejects the marker if it has seen a higher coordinator epoch.
 //!
-//! A standalone log has only one coordinator per transactional id, so a partition with a higher epoch must have been
-//! copied from elsewhere. The marker is then written with that higher epoch. Otherwise, the transaction would never
-//! end, and would block read-committed consumers.
+//! A standalone log (one without a cluster) has only one coordinator per transactional id, so a partition with a higher
+//! coordinator epoch must have been copied from another log. The marker is then written with that higher epoch. If the
+//! marker were rejected, the transaction would never end, and would block read-committed consumers.
 //!
 //! A marker must end only its own transaction. After a power loss, an unsynced partition can keep the records of an
 //! aborted transaction but lose its marker and everything after it. Before the producer's next marker is appended, that
@@ -34,7 +34,7 @@ pub(crate) type MarkerResponder = Arc<Completion<Result<Option<AppendTicket>>>>;
 
 impl TxnMarkerEntry {
     /// Appends the marker, after aborting any earlier hanging transaction of the producer. Calls `on_append` for each
-    /// marker. If `leader_epoch` is given, the partition must lead in that epoch.
+    /// marker. If `leader_epoch` is given, this node must be the partition's leader in that epoch.
     ///
     /// Returns the ticket to pass to `Partition::wait_durable`, or `None` if the partition needs no marker.
     pub(crate) fn write(
@@ -62,7 +62,8 @@ impl TxnMarkerEntry {
             }
             // The partition has seen a later producer epoch, so this marker is obsolete.
             Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
-            // `append` would have retried if the transaction were open, so there is nothing to end.
+            // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
+            // is nothing to end.
             Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {
                 Ok(None)
             }

@@ -306,7 +306,8 @@ impl GroupClient {
                 instance: instance_id.to_owned(),
             }));
         }
-        // Replaced members go first, so that none of them becomes the owner of the instance id again.
+        // A replaced member is one whose instance id a newer member has taken over. Remove those first, so that none of
+        // them becomes the owner of the instance id again.
         sort_by_key(&mut members, |member| !member.is_replaced);
         for member in members {
             self.leave(HeartbeatRequest {
@@ -375,8 +376,8 @@ impl ScheduledTask for GroupClient {
         if self.env.check_open().is_err() {
             return;
         }
-        // Check for stale metadata before sending anything. A request to any shard makes `has_stale_metadata` return
-        // `false`, although it updates only that shard.
+        // Check for stale metadata before sending anything. The coordinator has one shard per offsets partition. A
+        // request updates the metadata of only its own shard, but still makes `has_stale_metadata` return `false`.
         let topics_changed = self.coordinator.has_stale_metadata();
         self.send_pending_leaves();
         self.members().send_heartbeats(now.monotonic);

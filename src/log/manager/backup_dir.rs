@@ -172,7 +172,8 @@ pub(crate) struct BackupDir {
 impl BackupDir {
     /// Starts an update, and returns the files of the previous backup. Creates the directory if necessary.
     pub(crate) fn begin(storage: &Arc<dyn Storage>, root: &Path, cluster_id: &str) -> Result<(Self, Vec<BackupFile>)> {
-        // The first check avoids creating a lock file in an unrelated directory.
+        // Check before locking, to avoid creating a lock file in an unrelated directory. Check again afterwards,
+        // because the directory can change until it is locked.
         check_empty_or_backup(&**storage, root)?;
         let dir = Self::lock(storage, root)?;
         check_empty_or_backup(&**storage, root)?;
@@ -191,7 +192,8 @@ impl BackupDir {
         Ok((dir, previous_files))
     }
 
-    /// Makes the whole backup no more readable than `source`, whose files are about to be copied.
+    /// Restricts the permissions of the backup's directory, so that it grants no more read access than `source`, whose
+    /// files are about to be copied.
     pub(crate) fn restrict_access(&self, source: &Path) -> Result<()> {
         restrict_access(&*self.storage, &self.root, source)
     }
@@ -230,6 +232,7 @@ impl BackupDir {
             }
         }
         self.sync()?;
+        // This write is the commit point. `recover` then moves the files into place, as it would after a crash.
         write_framed(&*self.storage, &self.root.join(PENDING_FILE), VERSION, &new.encode())?;
         self.recover()?;
         self.remove_durably(UNFINISHED_FILE)

@@ -4,8 +4,8 @@
 //! [`DiskReserve::storage`]. If one fails for lack of space, the reserve shrinks as far as the operation's [`Priority`]
 //! allows, and the operation is retried.
 //!
-//! Each priority must leave a certain part of the reserve untouched. While the reserve is smaller than that, files of
-//! that priority cannot grow. Space that becomes free therefore goes to the reserve before it goes to new records.
+//! Each priority must leave a certain part of the reserve untouched. While the reserve is smaller than that part, files
+//! of that priority cannot grow. Space that becomes free therefore goes to the reserve before it goes to new records.
 
 use std::ffi::OsStr;
 use std::io::{self, IoSlice};
@@ -54,7 +54,8 @@ impl Priority {
             Some("taffrail") if journal::FILE_NAMES.iter().any(|name| path.as_os_str() == *name) => Self::Low,
             // A file keeps its priority when it is renamed from `.log.pending` to `.log`.
             Some("log" | "pending") => Self::of_partition(directory),
-            // A probe tests whether records can be written to its directory, so it has their priority.
+            // A probe file tests whether records can be written to its directory, so it has the same priority as those
+            // records.
             Some("tmp") if path.ends_with(PROBE_FILE_NAME) => Self::of_partition(directory),
             Some("tmp") if path.to_string_lossy().ends_with(".snapshot.tmp") => Self::Medium,
             // Checkpoints and other metadata files are written under a `.tmp` name, and then renamed.
@@ -378,6 +379,7 @@ impl StorageFile for ReservingFile {
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
+        // Extending a file is preallocation, which never uses the reserve, whatever the file's priority.
         self.reserve.prepare_growth(Priority::Low)?;
         self.inner.extend(len)
     }

@@ -1,9 +1,11 @@
 //! Syncs the appends that no caller waits for, at each partition's flush deadline or on request. Also runs the
-//! journal's checkpoints.
+//! checkpoints of the *journal*, the write-ahead log that all partitions share. A checkpoint syncs the segments that
+//! have data in a full journal file, so that the file can be reused.
 //!
-//! The partitions that readers wait for are synced in *rounds*, with a pause after each. A reader that keeps up with a
-//! producer always waits for something, so it would otherwise keep the disk busy even at a low rate. Virtual disks
-//! limit their operations per period, and stall every sync for the rest of a period whose quota is used up.
+//! A reader may be waiting for records that become visible only once they are synced. Such partitions are synced
+//! together in *rounds*, with a pause after each round. Without the pause, a reader that keeps up with even a slow
+//! producer would cause constant syncs. That is costly on virtual disks, which allow a limited number of operations per
+//! period, and stall every sync for the rest of the period once that limit is reached.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +20,8 @@ use crate::util::sync::{Condvar, Mutex, Signal, wait_for};
 
 /// The pause after a round for readers is as long as the round, but at most this long.
 const MAX_ROUND_PAUSE: Duration = Duration::from_millis(1);
-/// After a thread has dealt with flush deadlines, it lets further ones collect for this long. Otherwise, each partition
-/// would wake it twice per flush interval, which costs more than an append.
+/// After a flush thread has scheduled or run flushes, it waits this long for more of them to accumulate. Otherwise,
+/// each partition would wake the thread twice per flush interval, which costs more than an append.
 const COALESCE_DELAY: Duration = Duration::from_millis(1);
 
 /// The queue of partitions with unsynced data.
@@ -63,8 +65,8 @@ impl FlushQueue {
         }
     }
 
-    /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that one commit of
-    /// the journal can complete this one.
+    /// Syncs the records that readers are waiting for. Later appends are left to the next round, so that a single sync
+    /// of the journal can cover the whole round.
     fn sync_round(&self) {
         let flushers = std::mem::take(&mut self.next_round.lock().flushers);
         let mut targets = Vec::new();
@@ -157,7 +159,8 @@ impl FlushQueue {
             has_handled_deadlines = false;
 
             let mut message = self.channel.try_receive();
-            // Take these all at once. With a sync after each, the messages behind them would wait for too long.
+            // Schedule all consecutive `Partition` messages before syncing anything. With a sync after each, the
+            // messages behind them would wait for too long.
             while let Some(FlushMessage::Partition(flusher)) = message {
                 has_handled_deadlines = true;
                 pending.schedule(flusher, clock.monotonic());
@@ -171,8 +174,9 @@ impl FlushQueue {
                     });
                 }
                 Some(FlushMessage::Checkpoint(journal)) => {
-                    // Leave the flushes to the other thread. If the checkpoint took turns with them, the journal could
-                    // fill up first, and every partition would have to sync its own segment.
+                    // Hand this thread's scheduled flushes to the other of the two flush threads. If this thread
+                    // alternated between flushes and the checkpoint, the journal could fill up before the checkpoint
+                    // ends, and every partition would have to sync its own segment.
                     while let Some((_, flusher)) = pending.by_deadline.pop_first() {
                         self.channel.send(FlushMessage::Partition(flusher));
                     }

@@ -21,7 +21,8 @@ pub(crate) struct LocalTopics {
     scheduler: Arc<Scheduler>,
     topics: ArcCell<Topics>,
     by_id: ArcCell<SortedMap<TopicId, Arc<Topic>>>,
-    /// The topics of a standalone log that exist, but that this run does not open.
+    /// The topics of a standalone log that exist but were not opened at startup, because one of their partition
+    /// directories is a link to a missing target.
     unavailable: Mutex<SortedMap<String, UnavailableTopic>>,
     version: AtomicU64,
     changed: Notify,
@@ -64,7 +65,7 @@ impl LocalTopics {
         }
     }
 
-    /// Makes requests for a topic that is not published fail with `cause`, until the topic is deleted.
+    /// Makes requests for a topic that could not be opened fail with `cause`, until the topic is deleted.
     pub(crate) fn mark_unavailable(&self, name: &str, id: TopicId, cause: Error) {
         self.unavailable.lock().insert(name.to_owned(), UnavailableTopic { id, cause });
     }
@@ -138,7 +139,7 @@ impl Topic {
             .ok_or_else(|| Error::Cluster(ClusterError::NotLeader { partition: (&*self.name, index).into() }))
     }
 
-    /// Returns the log of [`Self::replica`].
+    /// Returns the `Partition` that stores the records of [`Self::replica`].
     pub(crate) fn partition(&self, index: u32) -> Result<&Partition> {
         Ok(self.replica(index)?.partition())
     }

@@ -212,7 +212,8 @@ impl LogDir {
         clean_shutdown_file::read_epoch(&*self.storage, &path, checkpoint_crc)
     }
 
-    /// Returns the CRC-32 of the recovery point checkpoint. After a clean shutdown, that file has the end of every log.
+    /// Returns the CRC-32 of the recovery point checkpoint. After a clean shutdown, that file has the log end offset of
+    /// every partition, so a changed checksum can reveal that older files were copied over the directory.
     fn checkpoint_crc(&self) -> Result<u32> {
         const MAX_FILE_BYTES: u64 = 64 << 20;
         let path = self.path(CheckpointKind::RecoveryPoint.file_name());
@@ -388,8 +389,8 @@ impl LogDir {
         self.remove_own_files(&directory, &entries)
     }
 
-    /// Deletes a partition's files, and its directory if nothing else needs that. If the directory belongs to another
-    /// topic id, leaves it unchanged and returns `false`.
+    /// Deletes a partition's files. Also deletes the directory, unless it is a link or a mount point, or holds other
+    /// files. If the directory belongs to another topic id, leaves it unchanged and returns `false`.
     ///
     /// The name must not be reused until this succeeds. Call [`Self::sync`] to make the deletion durable.
     pub(crate) fn remove_partition(&self, name: &TopicPartition, topic_id: TopicId) -> Result<bool> {
@@ -438,8 +439,8 @@ impl LogDir {
         Ok(names)
     }
 
-    /// Removes the link, if any, of a deleted partition whose directory cannot be found. Otherwise the partition would
-    /// come back with the link's target, and its name could not be reused until then.
+    /// Removes the symbolic link, if any, of a deleted partition whose directory cannot be found. A leftover link would
+    /// keep the name from being reused, and would bring the partition back if the link's target reappeared.
     pub(crate) fn remove_dangling_link(&self, name: &TopicPartition) -> Result<()> {
         let path = self.path(&name.to_string());
         match self.storage.remove(&path) {
@@ -451,7 +452,7 @@ impl LogDir {
     }
 
     /// Moves a partition to a directory named `<topic>-<n>.<32 hex digits>-stray`, as Kafka does, and returns its path.
-    /// If the partition is on another file system, that directory is created inside the partition's.
+    /// If the partition is on another file system, the new directory is created inside the partition's directory.
     pub(crate) fn set_aside(&self, name: &TopicPartition, topic_id: TopicId) -> Result<PathBuf> {
         let directory = self.path(&name.to_string());
         let lock = lock_partition_in_log(&*self.storage, &directory)?;

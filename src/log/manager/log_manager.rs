@@ -7,6 +7,10 @@
 //! A *stray* is a partition directory that this node should no longer have, because its topic was deleted or its
 //! replica was moved. To *set aside* a directory is to move its files to a `*-stray` directory instead of deleting
 //! them.
+//!
+//! A *standalone* log has no cluster. The *journal* is a write-ahead log that all partitions share. The *checkpoints*
+//! are the files that store offsets, such as the recovery point, for every partition. An entry in them also shows that
+//! this node has had the partition.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -52,7 +56,7 @@ pub(crate) struct LogManager {
     topics: Arc<LocalTopics>,
     flush_queue: Arc<FlushQueue>,
     journal: Arc<Journal>,
-    /// The failure of the replay at startup, which keeps the journal disabled.
+    /// The error from replaying the journal at startup. If it is set, the journal stays disabled.
     replay_error: OnceLock<Error>,
     cleaner: Arc<LogCleaner>,
     corruption_policy: CorruptionPolicy,
@@ -221,8 +225,9 @@ impl LogManager {
     /// Marks a topic of a standalone log as unavailable if one of its partitions is a link to a missing target. Call
     /// this before opening the partitions.
     ///
-    /// The topic stays unavailable even if the target returns, because only startup finds its hanging transactions and
-    /// its producer ids. Fails for an internal topic, whose coordinator would otherwise appear to have no state.
+    /// Requests for an unavailable topic fail. The topic stays unavailable even if the target returns, because the log
+    /// searches partitions for hanging transactions and used producer ids only at startup. This method fails for an
+    /// internal topic, whose coordinator would otherwise appear to have no state.
     pub(crate) fn exclude_unreachable_topics(&self, image: &MetadataImage) -> Result<()> {
         for name in self.log_dir.list_dangling_links()? {
             let Some(topic) = image.topic(&name.topic) else { continue };
@@ -312,7 +317,7 @@ impl LogManager {
                     result = Err(error);
                     continue;
                 }
-                // The file has an unsupported version, so leave the directory alone.
+                // The file that stores the topic id has an unsupported version, so leave the directory alone.
                 Err(_) => continue,
             };
             let outcome = match stored_id {
@@ -427,8 +432,8 @@ impl LogManager {
     /// Handles a directory without a topic id, which is named like a replica of `topic` that this node should have.
     ///
     /// The directory is either that replica, or left over from a deleted topic of the same name. If it may be left over
-    /// and another node leads the partition, the replica is copied again. Otherwise the directory is kept as the
-    /// replica, because it may be the last copy.
+    /// and another node leads the partition, the directory is set aside, and the records are fetched from the leader
+    /// again. Otherwise the directory is kept as the replica, because it may be the last copy.
     fn adopt_or_set_aside(&self, image: &MetadataImage, name: &TopicPartition, topic: &TopicImage) -> Result<()> {
         let may_be_left_over = self.was_replica(name)? && !image.recently_deleted().is_empty();
         let leader = image.partition(topic.id, name.partition).and_then(|partition| partition.state.leader);
@@ -454,6 +459,8 @@ impl LogManager {
 
     /// Returns `true` if a partition directory was copied in from another log, rather than left by a deleted topic.
     fn is_foreign(&self, image: &MetadataImage, name: &TopicPartition, id: TopicId) -> bool {
+        // The metadata keeps only the ids of recently deleted topics. Once it has forgotten some, a directory with an
+        // unknown id counts as this log's own if it has a checkpoint entry.
         let was_deleted_long_ago = !image.remembers_all_deletions() && self.checkpoints.contains(name);
         image.topic_by_id(id).is_none() && !image.recently_deleted().contains(&id) && !was_deleted_long_ago
     }
@@ -471,7 +478,7 @@ impl LogManager {
             return true;
         }
         let sync_failed_file = self.log_dir.path(&name.to_string()).join(SYNC_FAILED_FILE);
-        // If the disk cannot tell, assume the worst.
+        // If the check itself fails, assume that a sync has failed.
         file_exists(&*self.log_dir.storage, &sync_failed_file).unwrap_or(true)
     }
 
@@ -611,7 +618,8 @@ impl LogManager {
         failures: &mut TopicErrors,
     ) -> SortedMap<String, Vec<Partition>> {
         let mut missing = Vec::new();
-        // Skip a topic until the deletion of its predecessor with the same name has finished.
+        // Skip the topics in `failures`. A topic is there, for example, until the deletion of an earlier topic with the
+        // same name has finished.
         for metadata in image.topics().filter(|metadata| !failures.contains_key(&metadata.name)) {
             let open_count = match published_topic(current, metadata) {
                 Some(existing) => existing.partition_count(),

@@ -1,5 +1,5 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
-//! disk reserve, report metrics and save checkpoints.
+//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics and save checkpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,8 +98,8 @@ impl Maintenance {
         self.log_manager.report_journal_errors();
     }
 
-    /// Runs `operation` unless the node has closed or failed. Holds the admin lock, so that a concurrent shutdown
-    /// cannot unlock the directory meanwhile.
+    /// Runs `operation` unless the node has closed or failed. Holds the admin lock, which serializes changes to the log
+    /// directory, so that a concurrent shutdown cannot release the directory's file lock meanwhile.
     fn run_if_open(&self, operation: impl Fn() -> Result<()>) -> Result<()> {
         self.controller.exclusively(&|| {
             if self.env.check_open().is_err() {
@@ -149,8 +149,8 @@ impl Worker for Maintenance {
         }
     }
 
-    /// Poisons the partitions of a standalone log, which wakes the threads that wait for them. In a cluster, the
-    /// replicas resign instead.
+    /// Handles a failure of the node. A standalone log poisons its partitions, so that they reject writes and wake the
+    /// threads that wait for them. In a cluster, the replicas give up their leadership instead.
     fn fail(&self, error: &Error) {
         if !self.env.has_failover() {
             self.log_manager.fail_partitions(error);

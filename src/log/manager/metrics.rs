@@ -40,6 +40,7 @@ pub(crate) struct LogTotals {
     pub(crate) internal_topics: usize,
     pub(crate) partitions: usize,
     pub(crate) poisoned_partitions: usize,
+    /// The number of partitions in which retention or compaction cannot make progress.
     pub(crate) stalled_partitions: usize,
     pub(crate) segments: usize,
     pub(crate) bytes: u64,
@@ -133,8 +134,8 @@ impl LogMetrics {
                 if Arc::ptr_eq(old, new) {
                     continue;
                 }
-                // The topic's counters drop without the removed replicas. Report the increase up to now, and measure
-                // the next one from the lower values.
+                // A topic's counters are sums over its local replicas, so removing a replica lowers them. Report the
+                // increase up to now, and measure the next one from the lower values.
                 let previous = reported.insert(new.id, Counters::for_topic(new));
                 report_counter_deltas(&old.name, previous.unwrap_or_default(), Counters::for_topic(old));
             }

@@ -82,7 +82,7 @@ impl RetentionManager {
         now: ClockReading,
     ) {
         let errors = self.env.background_errors();
-        // Report this first, because maintenance replaces the failed snapshot.
+        // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
         if let Some(error) = partition.snapshot_error() {
             errors.report("store a producer snapshot", &error);
         }
@@ -188,7 +188,7 @@ impl RetentionManager {
     }
 }
 
-/// Retention's access to the groups that have holds.
+/// Fetches the committed offsets of the groups that have holds, and reports the unread records that they lose.
 pub(crate) trait HoldingGroups: Send + Sync {
     /// Returns the offsets that are available without waiting for another node.
     fn take_offsets(&self, groups: &SortedSet<&String>, now: MonotonicTime) -> HeldGroupOffsets;

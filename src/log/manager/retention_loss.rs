@@ -1,5 +1,5 @@
-//! Notifies lag monitors of *losses*: records that were deleted before a consumer group read them, although the topic
-//! has a retention hold for that group (see `Retention::hold_for_groups`).
+//! Notifies lag monitors of *losses*: records that were deleted before a consumer group read them, despite a *retention
+//! hold*. A hold asks retention to keep the records that a group has not consumed (see `Retention::hold_for_groups`).
 //!
 //! A standalone log passes each loss to the monitors' queues. In a cluster, a monitor can be on any node, so the leader
 //! keeps a short history that it returns with the partition's statistics.
@@ -24,7 +24,7 @@ pub(crate) struct RetentionLoss {
     pub(crate) bytes: u64,
 }
 
-/// The losses that a subscriber has not taken yet, merged into one entry per partition and group.
+/// The losses that one lag monitor has not taken yet, merged into one entry per partition and group.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionLossQueue {
     pending: Mutex<SortedMap<(TopicPartition, String), RetentionLoss>>,

@@ -19,8 +19,9 @@
 //!
 //! If several rows apply, the lowest threshold counts.
 //!
-//! A partition counts only if its dirty bytes are at least a sixteenth of its clean bytes. The exception is the
-//! maintenance after a failed append, because even a small record can make a large one obsolete.
+//! A pass includes a partition only if its dirty bytes are at least a sixteenth of its clean bytes. The first
+//! maintenance after a failed append includes every partition with dirty bytes, because even a small record can make a
+//! large one obsolete.
 
 use std::cmp::Reverse;
 use std::io;
@@ -45,7 +46,7 @@ const MIN_DIRTY_BYTES: u64 = 256 << 10;
 /// The I/O budget of one pass, which limits how long it delays an append or the other maintenance. The next pass or the
 /// log cleaner continues unfinished work.
 const PASS_BYTES: u64 = 256 << 20;
-/// The least that a finished round takes from the budget, to account for its syncs.
+/// The bytes charged to the budget for the step that finishes compacting a partition, to account for its syncs.
 const ROUND_BYTES: u64 = 1 << 20;
 
 /// Frees space by compaction.
@@ -137,7 +138,8 @@ impl SpaceReclaimer {
         // Appends and the log cleaner may have changed the sizes during that count. Take the lower excess, so that such
         // a race cannot cause a deletion.
         let excess = excess_before.min(usage.excess_bytes());
-        // Do not wait for compaction if it cannot keep up with the appends.
+        // Cap the bytes that compaction is expected to free, so that records are deleted if compaction cannot keep up
+        // with the appends.
         let max_pending_bytes = PASS_BYTES.max(usage.quota().max_bytes / 8);
         excess.saturating_sub(pending_bytes.min(max_pending_bytes))
     }
@@ -276,8 +278,9 @@ fn dirty_bytes(backlog: &CompactionBacklog) -> u64 {
     backlog.expired_bytes + backlog.sealed_bytes + backlog.active_bytes
 }
 
-/// Returns what a pass removes early from `partition`. Consumers rely on the tombstones of other topics, whereas a
-/// coordinator always replays its partition from the start.
+/// Returns what a pass removes from `partition` before `delete.retention.ms` has passed. Tombstones are included only
+/// for internal topics, whose coordinators always replay from the start. A consumer of any other topic could miss a
+/// deletion.
 fn early_removal(partition: &Partition) -> EarlyRemoval {
     if is_internal(&partition.name().topic) { EarlyRemoval::MarkersAndTombstones } else { EarlyRemoval::Markers }
 }

@@ -1,4 +1,5 @@
-//! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker.
+//! Finds partition directories that are missing from the cluster metadata, such as those copied from a Kafka broker. To
+//! *import* them is to add them to the metadata.
 
 use bytes::Bytes;
 

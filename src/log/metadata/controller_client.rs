@@ -1,4 +1,5 @@
-//! The node's access to the controller, wherever it runs.
+//! The node's access to the controller. A standalone log (one without a cluster) has its own controller, and calls it
+//! directly. In a cluster, the controller may run on another node.
 
 use std::any::Any;
 use std::future::pending;
@@ -46,7 +47,8 @@ impl ControllerClient {
         }
     }
 
-    /// Returns `true` if this node's metadata can be older than the controller's, until [`Self::sync_metadata`].
+    /// Returns `true` if this node's metadata can be older than the controller's. Call [`Self::sync_metadata`] to catch
+    /// up.
     pub(crate) const fn can_metadata_lag(&self) -> bool {
         self.cluster().is_some()
     }
@@ -84,8 +86,9 @@ impl ControllerClient {
     /// its followers' fetches. Returns `true` if the metadata caught up first. Returns `false` if the wait ended
     /// because of `followers_decided` or `deadline`.
     ///
-    /// `followers_decided` must return `true` once the followers' fetches have settled the question. The controller
-    /// usually responds before an idle follower's next fetch. The followers are needed in case the controller is down.
+    /// `followers_decided` must return `true` once the followers' fetches have confirmed the leadership. It may also
+    /// return `true` if the leadership is known to be lost. The controller usually responds before an idle follower's
+    /// next fetch. The followers are needed in case the controller is down.
     pub(crate) async fn wait_for_confirmation(
         &self,
         executor: &Executor,
@@ -138,7 +141,7 @@ pub(crate) trait Membership: Any + Send + Sync {
     /// Executes an administrative command, and waits until this node has applied its effect.
     fn execute(&self, command: Command, deadline: MonotonicTime) -> BoxFuture<'_, Result<Reply>>;
 
-    /// Like [`Self::execute`], for an application thread.
+    /// Like [`Self::execute`], but blocks the calling application thread.
     fn execute_blocking(&self, command: Command) -> Result<Reply>;
 
     /// Waits until this node has applied the committed metadata. Fails early if the controller does not respond.
@@ -148,7 +151,7 @@ pub(crate) trait Membership: Any + Send + Sync {
     fn allocate_producer_ids(&self, deadline: MonotonicTime) -> BoxFuture<'_, Result<Range<i64>>>;
 
     /// Tries to transfer this node's leaderships to other nodes, so that its partitions get new leaders without waiting
-    /// for its session to expire.
+    /// for this node's session with the controller to expire.
     fn leave(&self);
 
     /// Runs `operation` while no metadata is being applied.

@@ -4,7 +4,8 @@
 //! Any command can change any topic, even a command that is rejected or only reads. The reason is that after a failed
 //! fsync, the next command reloads the metadata log, which can commit the change that had failed. Every command must
 //! therefore be followed by reconciliation. Other modules can reach the controller only through
-//! [`AdminGuard::execute`], which does both.
+//! [`AdminGuard::execute`], which does both. Within this file, `call` runs a command alone, and its callers are
+//! responsible for reconciling.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::util::collections::SortedSet;
 use crate::util::sync::{self, Mutex, MutexGuard};
 use crate::util::trace;
 
-/// The image that the local partitions match, or `None` if the last reconciliation failed.
+/// The metadata image that the local partitions match, or `None` if the last reconciliation failed.
 type ReconciledImage = Option<sync::Arc<MetadataImage>>;
 
 /// A controller that runs on the calling thread.
@@ -64,8 +65,11 @@ impl StandaloneController {
         meta: Option<&MetaProperties>,
         cluster_id: Option<String>,
     ) -> Result<()> {
+        // Run the controller once without inputs, so that this node, the only voter, completes its election.
         self.controller.lock().process(self.env.now(), []);
         self.init_cluster_id(node_id, meta, cluster_id)?;
+        // A topic is unreachable if one of its partition directories is a symlink whose target is missing. Such a topic
+        // is marked as unavailable: it is not opened, and requests for it fail.
         self.log_manager.exclude_unreachable_topics(&self.metadata.image())?;
         // Finish pending deletions first, so that their directories are not imported.
         self.reconcile_at_startup()?;
@@ -101,9 +105,9 @@ impl StandaloneController {
         AdminGuard { controller: self, reconciled: self.admin_lock.lock() }
     }
 
-    /// Reconciles, and returns the first error for a topic that still exists. Two kinds of failure do not prevent
-    /// startup and are retried later: a failed deletion, and a full disk while creating a topic that has no records
-    /// yet. An unavailable topic does not prevent startup either.
+    /// Reconciles, and returns the first error that must prevent startup. Three kinds of failure do not: a failed
+    /// deletion, a full disk while creating a topic that has no records yet, and any failure of a topic that `start`
+    /// has marked as unavailable. The first two are retried later.
     fn reconcile_at_startup(&self) -> Result<()> {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
@@ -117,6 +121,7 @@ impl StandaloneController {
                 return Err(error);
             }
             trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
+            // Until the topic's partitions are open, closing the log must not mark the shutdown as clean.
             self.log_manager.set_needs_recovery(true);
         }
         Ok(())
@@ -176,7 +181,8 @@ impl StandaloneController {
         Ok(())
     }
 
-    /// Submits a command to the controller and waits for the reply, without updating the local partitions.
+    /// Submits a command to the controller and waits for the reply, without updating the local partitions. The caller
+    /// must be part of a reconciliation, or be followed by one.
     fn call(&self, command: Command) -> Result<Reply> {
         let mut controller = self.controller.lock();
         let reply = controller.call(self.env.now(), command);

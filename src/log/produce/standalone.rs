@@ -1,4 +1,4 @@
-//! A producer's route to a partition of a standalone log.
+//! A producer's access to a partition of a *standalone* log, which is a log without a cluster.
 
 use crate::clock::MonotonicTime;
 use crate::error::Result;
@@ -38,7 +38,8 @@ impl StandaloneLeader {
         self.0.append_verified(batch)
     }
 
-    /// Adds the partitions to the producer's transaction. They then accept its batches until its marker arrives.
+    /// Adds the partitions of `leaders` to the producer's transaction. Each partition then accepts the producer's
+    /// transactional batches until the transaction's commit or abort marker arrives.
     pub(crate) async fn verify(
         leaders: &[(TopicId, &Self)],
         transactions: &TransactionClient,
@@ -60,6 +61,7 @@ impl StandaloneLeader {
         self.0.wait_durable(ticket)
     }
 
+    /// Returns the result of `wait_durable`, or `None` if that call would block.
     pub(crate) fn poll_durable(&self, ticket: AppendTicket) -> Option<Result<()>> {
         self.0.poll_durable(ticket)
     }
@@ -69,6 +71,7 @@ impl StandaloneLeader {
         self.0.sync_log()
     }
 
+    /// Returns whether the partition was reopened after the append, and recovery has kept the appended records.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
         self.0.was_recovered(ticket)
     }

@@ -1,8 +1,8 @@
 //! The scheduled tasks of a node's clients.
 //!
 //! A scheduler pass visits only the *active* tasks, so idle producers cost nothing. A task that [activates
-//! itself](ScheduledTask::activates_itself) stops being active when it has no deadline. All other tasks are always
-//! active.
+//! itself](ScheduledTask::activates_itself) stops being active when it has no deadline, and calls `Scheduler::activate`
+//! once it has one again. All other tasks are always active.
 
 use std::sync::{Arc, Weak};
 

@@ -166,7 +166,8 @@ impl Environment {
         errors
     }
 
-    /// Returns the error for a closed client. If the log is closed too or has failed, that replaces `reason`.
+    /// Returns the error for a closed client. The error gives `reason`, unless the log itself is closed or has failed.
+    /// In that case, the log's error is returned.
     pub(crate) fn client_closed_error(&self, reason: CloseReason) -> Error {
         match (self.closed.get(), self.failure.get()) {
             (Some(log_reason), _) => Error::closed(self.directory(), *log_reason),

@@ -81,7 +81,7 @@ pub(crate) trait Worker: Send + Sync {
     /// Does the work whose deadline has passed, if there is any.
     fn run(&self, now: ClockReading);
 
-    /// Like [`ScheduledTask::fail`].
+    /// Releases everything that waits for this worker after the node has failed, like [`ScheduledTask::fail`].
     fn fail(&self, _error: &Error) {}
 }
 
@@ -97,8 +97,9 @@ pub(crate) trait NetworkPoller: Send + Sync {
     /// Like [`Self::poll`], but does not run the tasks that the frame wakes.
     fn receive(&self, timeout: Duration);
 
-    /// While [`Self::poll_until_idle`] runs tasks, returns a number that changes whenever it receives frames, so that
-    /// another thread can detect that it is stuck. Meaningful only if a single thread calls that method.
+    /// While [`Self::poll_until_idle`] runs tasks, returns a number that changes whenever that method receives frames.
+    /// If the number stays the same, the standby thread concludes that the network thread is stuck in a task. The
+    /// number is meaningful only if a single thread calls `poll_until_idle`.
     fn current_dispatch(&self) -> Option<u64>;
 
     /// Interrupts [`Self::poll`] at shutdown.
@@ -209,7 +210,7 @@ impl Scheduler {
                 let _ = catch_unwind(AssertUnwindSafe(|| worker.fail(&error)));
             }
         }
-        // The coordinators come first, because a producer may hold a lock while it waits for one.
+        // The coordinators come first, because a producer may hold a lock while it waits for a coordinator.
         for task in self.coordinators().chain(self.client_tasks.all()) {
             let _ = catch_unwind(AssertUnwindSafe(|| task.fail(&error)));
         }
@@ -673,7 +674,8 @@ impl Scheduler {
         }
         self.timer_waker.force_wake();
         for handle in handles {
-            // A lag callback can close the log, or wait for the thread that does. Its thread then exits afterwards.
+            // A lag monitor's callback can close the log, or wait for the thread that is closing it. Joining that
+            // monitor's thread would then deadlock, so skip it. The thread exits after the callback returns.
             let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
             if handle.join().is_err() {
                 trace::warn(self.env.directory(), || "a background thread panicked");

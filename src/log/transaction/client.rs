@@ -88,9 +88,9 @@ impl TransactionClient {
         timeout: Duration,
         producer: ProducerIdentity,
     ) -> Result<ProducerIdentity> {
-        // Try an abort first, because it also bumps the epoch and is safe to retry. A reloaded shard can recognize a
-        // retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a fenced
-        // producer.
+        // Try an abort first, because it also bumps the epoch and is safe to retry. A reloaded coordinator can
+        // recognize a retried abort from its log, but cannot distinguish a retried `InitProducerId` from one sent by a
+        // fenced producer.
         match self.end_transaction(id, producer, TransactionResult::Aborted) {
             Err(error) if is_rejection(&error) => {}
             result => return result,
@@ -137,8 +137,9 @@ impl TransactionClient {
         version: TransactionVersion,
         deadline: MonotonicTime,
     ) -> Result<VerificationGuard<'a>> {
-        // Set the guard before the coordinator is called. If it were set afterwards, the marker could arrive in
-        // between, and the guard would remain for a transaction that has ended.
+        // The guard allows the producer to start a transaction in the partitions, until a transaction marker clears it.
+        // Set it before the coordinator is called. If it were set afterwards, the marker could arrive in between, and
+        // the guard would remain for a transaction that has ended.
         let guard = VerificationGuard::set(partitions, producer);
         let mut names = Vec::with_capacity(partitions.len());
         for (topic_id, partition) in partitions {
@@ -157,7 +158,7 @@ impl TransactionClient {
         self.coordinator.handle(id, request, None, deadline).await
     }
 
-    /// Returns the state topic, which is created if necessary, and the index of the partition that stores `id`.
+    /// Returns `__transaction_state`, which is created if necessary, and the index of the partition that stores `id`.
     #[cfg(feature = "wire")]
     pub(crate) async fn state_partition(&self, id: &str, deadline: MonotonicTime) -> Result<(Arc<Topic>, u32)> {
         let topic = self.coordinator.runtime().state_topic(deadline).await?;

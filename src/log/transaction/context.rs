@@ -29,7 +29,8 @@ pub(crate) struct TransactionContext {
     pub(super) inner: CoordinatorContext<TransactionCoordinatorShard, Reply>,
     /// The transactions whose markers are being sent, by transactional id.
     prepared: SortedMap<String, PreparedTransaction>,
-    /// The shard's load count when the markers in `prepared` were started.
+    /// The number of times that the shard had been loaded when the deliveries in `prepared` began. A different count
+    /// means that the shard has been unloaded since.
     load_count: Option<u64>,
     /// The markers for hanging transactions: those found open in a partition at startup that no shard would end.
     pub(super) hanging_markers: Vec<Box<dyn PendingMarkers>>,
@@ -37,7 +38,7 @@ pub(crate) struct TransactionContext {
 }
 
 struct PreparedTransaction {
-    /// The identity in the markers.
+    /// The producer id and epoch in the markers.
     producer: ProducerIdentity,
     markers: Box<dyn PendingMarkers>,
 }
@@ -165,8 +166,8 @@ impl CoordinatorKind for TransactionContext {
     }
 
     fn deadline(&self, now: ClockReading) -> Option<MonotonicTime> {
-        // Timers cannot fire while writes are uncommitted. A cluster schedules the context again when they commit,
-        // whereas a standalone log needs the deadline to poll them.
+        // The shard's timers cannot fire while it has uncommitted writes. In a cluster, the commit schedules this
+        // context again, so no deadline is needed. A standalone log needs the deadline in order to poll those writes.
         let driver = &self.inner.driver;
         if !driver.is_standalone() && driver.committed_shard().is_none() {
             return None;

@@ -3,8 +3,9 @@
 //! A *shard* is the coordinator state for one partition of `__transaction_state`. A *context* holds one shard, and the
 //! markers that are being sent for it.
 //!
-//! A producer gets its reply once the decision to commit or abort is committed. The coordinator then sends the markers,
-//! and completes the transaction. If it stops before that, whichever node loads the shard next sends them again.
+//! A producer gets its reply once the record with the decision (commit or abort) is below the high watermark of that
+//! partition. The coordinator then sends the markers, and completes the transaction. If the coordinator stops before
+//! that, whichever node loads the shard next sends the markers again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,8 +67,8 @@ impl TransactionCoordinator {
     /// Runs a request for transactional id `id`, and waits until its reply is committed. If `epoch` is given, fails
     /// unless it is the current coordinator epoch.
     ///
-    /// The partitions that the request adds must have been in this node's metadata. A coordinator treats any other
-    /// partition as deleted, and sends it no marker.
+    /// The caller must have found each partition that the request adds in this node's metadata. The coordinator treats
+    /// a partition that is missing from the metadata as deleted, and sends it no marker.
     pub(crate) async fn handle(
         self: &Arc<Self>,
         id: &str,
@@ -100,7 +101,7 @@ impl TransactionCoordinator {
                         return Err(Error::Transaction(TransactionError::ConcurrentTransactions));
                     }
                 }
-                // Start the markers on this thread, so that consumers need not wait for another one.
+                // Start sending the markers now, so that consumers need not wait for a background thread to do it.
                 Ok(reply) if matches!(request, TxnRequest::EndTxn { .. } | TxnRequest::EndTxnInEpoch { .. }) => {
                     self.advance(context);
                     self.runtime.schedule_context(context);
@@ -175,7 +176,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Does all work of `context` that needs no waiting. The caller must schedule the context afterwards.
+    /// Does all work of `context` that needs no waiting. The caller must then call `schedule_context`, which reports
+    /// the context's next deadline to the scheduler.
     pub(crate) fn advance(self: &Arc<Self>, context: &Mutex<TransactionContext>) {
         let send_markers = |id: &str, marker, partitions| self.mode.send_markers(self, id, marker, partitions);
         context.lock().advance(self.env.now(), &send_markers);
@@ -183,7 +185,7 @@ impl TransactionCoordinator {
 }
 
 /// Carries requests to their coordinator, and markers to their partitions. In each method, `coordinator` is this
-/// node's coordinator, and `id` is a transactional id.
+/// node's coordinator, and `id` is a transactional id. A standalone log and a cluster each have an implementation.
 pub(crate) trait TransactionMode: Send + Sync {
     /// Starts to load the shards that this node leads, and to end hanging transactions.
     fn start(&self, coordinator: &Arc<TransactionCoordinator>);

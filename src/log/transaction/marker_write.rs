@@ -13,7 +13,7 @@ use crate::log::replica::Replica;
 use crate::partition::AppendTicket;
 use crate::types::LeaderEpoch;
 
-/// A marker that was given to a local leader.
+/// The write of one transaction marker to a partition that this node leads.
 #[derive(Clone)]
 pub(crate) struct MarkerWrite {
     pub(super) replica: Arc<Replica>,

@@ -1,5 +1,7 @@
-//! The compaction methods of [`Partition`]. They delegate to the `Cleaner` in the parent module, which defines the
-//! terms.
+//! The compaction methods of [`Partition`]. They delegate to the `Cleaner` in the parent module.
+//!
+//! A *round* is one run of compaction over the cleanable segments. It is split into *steps* of bounded size.
+//! `EarlyRemoval` selects the records that a round removes without waiting for `delete.retention.ms`.
 
 use super::{CompactionBacklog, CompactionReport, CompactionStatus, DirtyRatio, EarlyRemoval};
 use crate::clock::ClockReading;
@@ -11,8 +13,9 @@ use crate::partition::Partition;
 impl Partition {
     /// Runs compaction for roughly `budget_bytes` of reads and writes.
     ///
-    /// Continues the round in progress, or starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is
-    /// exceeded. Concurrent calls are serialized.
+    /// One run of compaction, called a *round*, can span several calls. This call continues the round in progress, or
+    /// starts one if `min.cleanable.dirty.ratio` or `max.compaction.lag.ms` is exceeded. Concurrent calls are
+    /// serialized.
     ///
     /// The active segment is never compacted; use [`Partition::roll`] to seal it. Compaction also stops at the first
     /// segment protected by an open transaction, a [`RetentionPin`](crate::partition::RetentionPin) or
@@ -102,8 +105,9 @@ impl Partition {
         self.inner.cleaner.force_step(now, early_removal)
     }
 
-    /// Returns a number that changes whenever compaction may have removed markers or tombstones before their delete
-    /// horizon. A reader that was underway at that time may have missed them.
+    /// Returns a number that changes whenever compaction may have removed transaction markers or tombstones before
+    /// `delete.retention.ms` had passed. If the number changes while a caller reads through the log, that caller may
+    /// have missed some of them.
     pub(crate) fn early_removal_count(&self) -> u64 {
         self.inner.cleaner.early_removal_count()
     }

@@ -1,4 +1,5 @@
-//! The second compaction pass, which rewrites the log up to the end of the offset map.
+//! The second compaction pass, which rewrites the log up to the end of the offset map. The first pass has built that
+//! map, which holds the latest offset of each key.
 //!
 //! Segments are rewritten in groups. Each group is swapped in as soon as it is complete, and only the swap holds the
 //! writer lock. Transaction state carries over between segments and groups.
@@ -41,7 +42,7 @@ pub(super) struct CopyPass {
     /// Exclusive end of the offsets that the map covers.
     pub(super) map_end: Offset,
     transactions: TransactionTracker,
-    /// The retained bytes that a later round can remove.
+    /// The retained bytes that a later run of compaction can remove.
     pub(super) deferred: DeferredBytes,
     rewriter: BatchRewriter,
     /// Index of the first source segment that has not been grouped yet.

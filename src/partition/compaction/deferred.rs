@@ -11,7 +11,7 @@ use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
 
 /// Selects the records that a round removes without waiting for `delete.retention.ms`. In a cluster, the round still
-/// waits for all replicas.
+/// keeps such a record until every replica has synced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EarlyRemoval {
     Nothing,
@@ -54,7 +54,7 @@ struct Total {
 pub(super) struct ExpiredBytes {
     /// Bytes that a round would remove now.
     pub(super) removable: u64,
-    /// Bytes that wait for a replica.
+    /// Bytes that cannot be removed until every replica has synced them.
     pub(super) unreplicated: u64,
 }
 

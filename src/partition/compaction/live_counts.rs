@@ -1,9 +1,10 @@
 //! Counts the *live* records in each batch: those that no later record with the same key supersedes.
 //!
-//! The map pass collects the counts from batches with verified checksums. The copy pass can then delete a batch with no
-//! live records without reading it, and copy a fully live batch without key lookups. Other batches are filtered record
-//! by record. On a 268 MB log with half of its 100-record batches obsolete, this reduces the copy pass from 147 ms to
-//! 97 ms of CPU time.
+//! Compaction makes two passes. The *map pass* builds the offset map, which holds the latest offset of each key. It
+//! also collects these counts, from batches with verified checksums. The *copy pass*, which rewrites the segments, can
+//! then delete a batch with no live records without reading it, and copy a fully live batch without key lookups. Other
+//! batches are filtered record by record. On a 268 MB log with half of its 100-record batches obsolete, this reduces
+//! the copy pass from 147 ms to 97 ms of CPU time.
 //!
 //! A batch is tracked only if all its records are dirty (not compacted yet) and have both a key and a value. At most
 //! [`MAX_BATCHES`] are tracked. If the offset map fills up in the middle of a tracked batch, the remaining records

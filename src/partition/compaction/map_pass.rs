@@ -60,7 +60,8 @@ impl RecordCounter {
 #[derive(Debug)]
 pub(super) struct MapPass {
     pub(super) map: OffsetMap,
-    /// For each batch, the number of records that no later record supersedes. It lets the copy pass skip key lookups.
+    /// For each batch, the number of records that no later record supersedes. The second pass, which copies the
+    /// surviving records, needs no key lookups for a batch in which all or none of the records survive.
     live_counts: LiveRecordCounts,
     /// Exclusive end of the offsets mapped so far.
     pub(super) end: Offset,

@@ -84,7 +84,8 @@ pub(super) struct Cleaner {
     failure: Mutex<Option<CleanerFailure>>,
     /// Whether the last round ran out of disk space.
     is_disk_full: AtomicBool,
-    /// The number of swaps by rounds with early removal. Accessed under the removal lock.
+    /// The number of segment swaps by rounds that may remove transaction markers or tombstones before
+    /// `delete.retention.ms` has passed. Accessed under `removal_lock`.
     early_removal_count: AtomicU64,
     stall_tracker: StallTracker,
     clock_monitor: Arc<ClockMonitor>,
@@ -221,14 +222,15 @@ impl DirtyRatio {
 pub(crate) struct CompactionBacklog {
     /// Bytes that are already compacted, except for `expired_bytes`.
     pub(crate) clean_bytes: u64,
-    /// Compacted bytes that another round would remove now, such as markers and tombstones. Until the first round since
-    /// the partition was opened, that may be any of them.
+    /// Compacted bytes that another round would remove now, such as transaction markers and tombstones. Until a round
+    /// has examined the compacted segments since the partition was opened, all their bytes count as expired.
     pub(crate) expired_bytes: u64,
     /// The part of `clean_bytes` that another round can remove as soon as every replica has synced it.
     pub(crate) unreplicated_bytes: u64,
     /// Dirty bytes that can be compacted now.
     pub(crate) sealed_bytes: u64,
-    /// The size of the active segment, or zero if rolling it is useless because an earlier segment is blocked.
+    /// The size of the active segment, which can be compacted after a roll. It is zero if an earlier segment cannot be
+    /// compacted yet, because a roll would then not help.
     pub(crate) active_bytes: u64,
     /// The remaining bytes, which wait for a transaction, a retention pin or `min.compaction.lag.ms`.
     pub(crate) blocked_bytes: u64,
@@ -611,7 +613,7 @@ impl Cleaner {
         }
     }
 
-    /// Swaps in a group's cleaned segments, unless the log has changed.
+    /// Replaces a group of consecutive segments with their compacted version, unless the log has changed.
     fn swap_group(
         &self,
         plan: &CompactionPlan,

@@ -9,7 +9,7 @@
 //! The capacity is fixed at creation from the record count and the memory limit. The table is allocated as zeroed
 //! memory, so untouched pages use no physical memory.
 //!
-//! Almost every lookup is a cache miss. Callers hash all keys of a batch and call [`OffsetMap::prefetch`] first, so
+//! Almost every lookup is a CPU cache miss. Callers hash all keys of a batch and call [`OffsetMap::prefetch`] first, so
 //! that the misses overlap.
 
 use siphasher::sip128::{Hasher128 as _, SipHasher13};

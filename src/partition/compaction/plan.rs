@@ -42,6 +42,7 @@ pub(super) struct CompactionPlan {
     pub(super) now: Timestamp,
     /// The delete horizon for batches that get one in this round: the time at which their tombstones or marker expire.
     pub(super) delete_horizon: Timestamp,
+    /// Selects the records that this round removes without waiting for `delete.retention.ms`.
     pub(super) early_removal: EarlyRemoval,
     /// The time by which the active producers have expired, unless they write again.
     pub(super) producer_expiry: Timestamp,

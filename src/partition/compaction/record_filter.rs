@@ -1,5 +1,8 @@
 //! Decides which batches and records compaction retains. Performs no I/O.
 //!
+//! A *round* is one run of compaction. It first builds the *offset map*, which holds the latest offset of each key. Its
+//! *copy pass* (here just "pass") then rewrites the segments by these rules:
+//!
 //! - Everything at or after the end of the offset map is retained unchanged.
 //! - A transaction marker is retained if this pass saw data from its transaction. Otherwise its batch gets a *delete
 //!   horizon*, the time after which a later pass removes the marker (KIP-534).
@@ -188,8 +191,8 @@ pub(super) struct RecordFilter<'a> {
 }
 
 impl RecordFilter<'_> {
-    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained. Adds
-    /// to `deferred` what a later round can remove.
+    /// Decides what to retain of a batch. If `must_keep_header` is set, at least the header is retained. Retained bytes
+    /// that a later round can remove are added to `deferred`.
     pub(super) fn filter_batch(
         &self,
         batch: &Batch<'_>,

@@ -1,4 +1,4 @@
-//! Writes the cleaned segments for one group of source segments.
+//! Writes the output of compaction for one *group*: consecutive source segments that are merged into one.
 //!
 //! The first segment takes the group's base offset, regardless of its first batch. Recompression can make the output
 //! outgrow that segment, in which case a new segment starts at the next batch. Writes are buffered, and synced

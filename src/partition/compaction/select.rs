@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The uncleanable range starts at the first segment that is active, extends past the last stable offset, or has a
-//! record newer than `min.compaction.lag.ms`. Retention pins, which Kafka does not have, limit the range in the same
-//! way as the last stable offset.
+//! record newer than `min.compaction.lag.ms`. A *retention pin*, which Kafka does not have, protects the records from a
+//! given offset onwards. That offset limits the range in the same way as the last stable offset.
 
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ pub(super) struct CleanableRange {
 }
 
 impl CleanableRange {
-    /// Returns whether a round would rewrite all clean segments. A retention pin can prevent that.
+    /// Returns whether compacting this range would rewrite all clean segments. A retention pin can prevent that.
     pub(super) fn includes_clean_segments(&self) -> bool {
         self.first_dirty <= self.first_uncleanable
     }

@@ -127,11 +127,13 @@ impl Partition {
         self.clear_reported_losses()
     }
 
-    /// Removes the losses that no rewrite of a segment resolves from the findings and the recovery report.
+    /// Clears the losses that rewriting a segment cannot resolve, such as a lost end of the log. They are removed from
+    /// both the findings and the recovery report.
     fn clear_reported_losses(&self) -> Result<()> {
         let inner = &*self.inner;
         let mut writer = inner.lock_writer()?;
-        // A stand-in shows that the findings file itself was lost, so records may be missing anywhere.
+        // A *stand-in* is a placeholder range that shows that the findings file itself was lost. Records may then be
+        // missing anywhere.
         let has_unknown_loss = inner.dir.corruption.findings().ranges.iter().any(CorruptRange::is_stand_in);
         if has_unknown_loss && !inner.published.view().contiguous {
             // Recovery has accepted any missing offsets as gaps, so later opens must accept them too.
@@ -288,7 +290,8 @@ impl Partition {
             Err(Error::OffsetOutOfRange { partition: self.name().clone(), requested, log_start_offset, log_end_offset })
         });
         if let Err(error) = &result {
-            // Schedule this replica's own repair. The requester gets the original error, not the one for clients.
+            // Schedule this replica's own repair. The requester gets the original error, not the `ReplicaUnderRepair`
+            // that a client would get.
             let _ = self.on_read_error(error.clone());
         }
         result

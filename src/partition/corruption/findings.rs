@@ -13,7 +13,7 @@
 //!  5  discarding      no content
 //! ```
 //!
-//! A partition flag records that the file exists, so that a lost file cannot pass for a partition without findings.
+//! A partition flag records that the file exists, so that a lost file is not mistaken for a partition without findings.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -66,8 +66,8 @@ impl Findings {
         }
     }
 
-    /// Returns the finding that stands in for the content of a corrupt or missing file. It has no offsets, because it is
-    /// unknown which records were affected.
+    /// Returns the finding that stands in for the content of a corrupt or missing file. It has no offsets, because it
+    /// is unknown which records were affected.
     pub(crate) fn stand_in(path: PathBuf, cause: &Corruption) -> CorruptRange {
         let text =
             format!("the record of earlier data loss is unreadable, so records may be missing anywhere: {cause}");
@@ -75,7 +75,7 @@ impl Findings {
         CorruptRange { path, position: 0, offsets: Offset::ZERO..Offset::ZERO, reason, was_durable: true }
     }
 
-    /// Fails if there is a [stand-in](Self::stand_in), so that the other findings may be incomplete.
+    /// Fails if there is a [stand-in](Self::stand_in), which means that earlier findings may have been lost.
     pub(crate) fn check_complete(&self) -> Result<()> {
         match self.ranges.iter().find(|range| range.is_stand_in()) {
             Some(range) => Err(Error::CorruptFile { path: range.path.clone(), reason: range.reason.clone() }),

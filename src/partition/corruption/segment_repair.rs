@@ -200,8 +200,8 @@ impl SegmentRepair {
         }
         inner.dir.save_findings()?;
         if self.is_patched {
-            // The other replica may have records that this one had removed. Compaction must see them again, or it would
-            // keep them and remove their tombstones.
+            // The copied batches may contain records that compaction had already removed here. Compact this range
+            // again. Otherwise, those records would outlive the tombstones that deleted them.
             writer.mark_dirty_from(base)?;
         }
         writer.replace_segments(std::slice::from_ref(&self.original), &copies, has_gaps)?;

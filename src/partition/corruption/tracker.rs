@@ -109,8 +109,9 @@ impl CorruptionTracker {
         let ranges = &state.findings.ranges;
         let is_corrupt = ranges.iter().any(|range| range.was_durable);
         let needs_replay = state.findings.replay_from.is_some();
-        // A replica rejects clients until it has rebuilt its producer state, unless none of its corrupt ranges can be
-        // repaired, in which case it would wait forever.
+        // `needs_replay` means that the producer state may have been derived from corrupt data. A replica rejects
+        // clients until it has repaired the data and rebuilt that state. If all its corrupt ranges are unrepairable,
+        // that wait would never end, so the replica serves clients anyway.
         let rejects_clients = match self.handling {
             CorruptionHandling::Fail => false,
             CorruptionHandling::Repair => {

@@ -6,8 +6,9 @@
 //!
 //! The journal has two files. When one is full, commits continue in the other, and a *checkpoint* syncs the segments
 //! that have data in the full file. The full file can then be overwritten. (This is unrelated to Kafka's checkpoint
-//! files.) The checkpoint advances in steps as the other file fills up, so that commits never queue behind all of it.
-//! If it falls behind, commits wait for it briefly, because a full journal would delay them for much longer.
+//! files.) The checkpoint advances in steps as the other file fills up, so that commits never queue behind all of its
+//! syncs at once. A segment is *due* when this pace requires it to be synced. If the checkpoint falls behind, commits
+//! wait for it briefly, because a full journal would delay them for much longer.
 //!
 //! The journal is only an optimization. If it is full, disabled or fails, each partition syncs its own segment.
 //!
@@ -101,7 +102,8 @@ pub(crate) struct UnsyncedTail {
     pub(crate) entry: Entry,
     /// The offset after the entry's last record.
     pub(crate) end: Offset,
-    /// The generation of the partition's group commit in which `end` was read.
+    /// The partition's generation when `end` was read. Truncating or reopening the partition starts a new generation,
+    /// in which `end` may refer to different records.
     pub(crate) generation: u64,
 }
 
@@ -120,7 +122,8 @@ struct Commit {
     /// The entries that are not written yet.
     bytes: Vec<u8>,
     participants: Vec<Participant>,
-    /// A segment of each partition whose first entry for the file is in `bytes`.
+    /// One segment path for each partition in `bytes` that is new to the current file. Before the write, the journal's
+    /// permissions are restricted to those of these segments.
     new_sources: Vec<PathBuf>,
 }
 
@@ -189,7 +192,7 @@ enum Checkpointer {
     /// It has been asked to run the steps that are due, but has not started.
     Requested,
     Running,
-    /// A commit has waited for the current step in vain. Later commits do not wait for that step.
+    /// A commit has timed out while waiting for the current step. Later commits do not wait for that step.
     Stalled,
 }
 
@@ -326,14 +329,15 @@ impl Journal {
         if let Err(error) = &result {
             self.record_failure(&mut writer, error);
         }
-        // Do this first, because the disk is idle from now until the next commit.
+        // Advance the checkpoint before notifying the partitions, because the disk is idle from now until the next
+        // commit.
         self.advance_checkpoint(&writer);
         for Participant { client, end, generation } in commit.participants {
             client.finish_commit(end, generation, result.is_ok());
         }
     }
 
-    /// Leaves the disk to the checkpoint for a moment if it is behind. Each of its syncs needs several disk operations
+    /// Delays a commit briefly if the checkpoint is behind. Each sync of the checkpoint needs several disk operations
     /// in sequence, so it cannot keep up if all of them queue behind large commits.
     fn wait_for_checkpoint(&self) {
         let mut state = self.state.lock();
@@ -407,7 +411,8 @@ impl Journal {
 
     fn record_failure(&self, writer: &mut FileWriter, error: &Error) {
         self.state.lock().error = Some(error.clone());
-        // Continue at the start of the other file, which may have space that is already allocated.
+        // Mark the current file as full, so that the next commit switches to the other file, which may have space that
+        // is already allocated.
         writer.position = self.file_bytes();
     }
 
@@ -437,8 +442,8 @@ impl Journal {
         file.map_err(|error| Error::io("create", &path, error))
     }
 
-    /// Makes both files no more readable than `source`. That includes the one that is still empty, because another user
-    /// could open it now and read it later.
+    /// Denies access to both journal files to users who cannot read `source`. That includes a file that is still empty,
+    /// because another user could open it now and read it later.
     fn restrict_access(&self, source: &Path) -> Result<()> {
         for name in FILE_NAMES {
             let path = self.directory.join(name);
@@ -448,8 +453,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Moves the entries that `commit` has collected to `file`, which is the current file. The journal first becomes no
-    /// more readable than their segments.
+    /// Moves the entries that `commit` has collected to `file`, which is the current file. First restricts the
+    /// journal's permissions to those of the entries' segments.
     fn write(&self, writer: &mut FileWriter, file: &dyn StorageFile, commit: &mut Commit) -> Result<()> {
         for source in &commit.new_sources {
             self.restrict_access(source)?;
@@ -531,7 +536,8 @@ impl Journal {
     }
 
     /// Stops commits, and removes the files unless a partition may still have a token. The partitions must be closed.
-    /// If one has failed to close, a power loss can bring back a token that it has removed.
+    /// The files are also kept if a partition failed to close, because a power loss could bring back a token that the
+    /// partition has removed.
     pub(crate) fn close(&self, all_closed_cleanly: bool) -> Result<()> {
         let mut state = self.state.lock();
         state.is_enabled = false;
@@ -546,8 +552,8 @@ impl Journal {
         if !is_used || !all_closed_cleanly {
             return Ok(());
         }
-        // Look at the directories, because a token outlives the checkpoint of its entries. Recovery would take a token
-        // without a journal for a loss.
+        // Look at the directories, because a token outlives the checkpoint of its entries. Recovery would report data
+        // loss if it found a token without a journal.
         let Some(found) = LogTokens::find(&*self.storage, &self.directory)? else { return Ok(()) };
         if found.tokens.is_empty() && found.error.is_none() {
             remove_files(&*self.storage, &self.directory)?;

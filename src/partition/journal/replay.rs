@@ -1,4 +1,11 @@
 //! Reads the journal, and writes its entries back into the segments or compares them with the segments.
+//!
+//! The *journal* is a write-ahead log in two files, which makes the appends to many partitions durable with one fsync.
+//! Each *entry* is a copy of bytes that were appended to a segment. It carries the id of a *token*, an empty file in
+//! the partition's directory, and applies only while that file exists.
+//!
+//! Both journal files are created before any token, so a token without them shows that entries may have been lost. A
+//! *legacy* token, which an earlier version of this crate created, does not show that.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -65,8 +72,8 @@ impl JournalContents {
     /// Writes a token's entries into the segments, syncs them, and removes the token. An interrupted call can be
     /// repeated.
     ///
-    /// If a file of the journal was lost, the token is the only evidence of that. It is then kept, and the partition's
-    /// recovery removes it after recording the loss.
+    /// If a file of the journal was lost, the token is the only evidence of that. The token is then kept, and the
+    /// partition's recovery removes it after recording the loss.
     ///
     /// `open_file` returns a segment's `.log` file if this process already has it open.
     pub(crate) fn replay(
@@ -159,14 +166,16 @@ impl LogTokens {
                 continue;
             }
             let path = directory.join(&entry.name);
-            // A link to an unmounted disk is listed as a file, but may lead to a partition later.
+            // Skip ordinary files. A symbolic link to an unmounted disk is also listed as a file, but `modified` fails
+            // for it. Such a link is not skipped, because it may lead to a partition once the disk is mounted.
             let is_file = !entry.is_directory && storage.modified(&path).is_ok();
             if is_file {
                 continue;
             }
             match list_partition(storage, &path) {
                 Ok(files) => found.add_directory(path, &files),
-                // For example, `.Trash-1000` is readable only by its owner.
+                // Ignore an unreadable hidden directory. For example, `.Trash-1000` is named like a partition, and is
+                // readable only by its owner.
                 Err(Error::Io { source, .. })
                     if source.kind() == io::ErrorKind::PermissionDenied && entry.name.starts_with('.') => {}
                 Err(error) => found.error = Some(error),
@@ -186,14 +195,15 @@ impl LogTokens {
     }
 }
 
-/// Fails if `tokens` refer to a journal that has lost a file. For code that reads a log without recovering it. The loss
-/// matters only after a reboot, because until then the segments have all data of the journal.
+/// Fails if `tokens` refer to a journal that has lost a file. This check is for code that reads a log without
+/// recovering it. The loss matters only after a reboot, because until then the segments have all data of the journal.
 pub(crate) fn check_exists(storage: &dyn Storage, log_directory: &Path, tokens: &[JournalToken]) -> Result<()> {
     let Some(token) = tokens.iter().find(|token| !token.is_legacy) else { return Ok(()) };
     let entries = list(storage, log_directory)?;
     let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
     let Some(missing) = FILE_NAMES.into_iter().find(|name| !exists(name)) else { return Ok(()) };
-    // A log that another process has opened in the meantime removes the tokens before the journal.
+    // Another process may have opened the log since the tokens were listed. That process removes the tokens before the
+    // journal's files, so nothing was lost if the token is gone too.
     if token.is_removed(storage) {
         return Ok(());
     }

@@ -161,6 +161,7 @@ pub(crate) fn divergent_offset(
         return None;
     }
     let Some((found_epoch, epoch_end)) = end_offset_for(entries, epoch, log_end) else {
+        // The reader's epoch is negative or newer than every epoch in this log, so the log lacks its last record.
         return Some(log_end.min(position));
     };
     if found_epoch == epoch && epoch_end >= position {

@@ -104,8 +104,8 @@ impl Manifest {
         !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
     }
 
-    /// Returns the offset below which segments existed before the last reboot. A power loss may have damaged those of
-    /// their files that are never synced.
+    /// Returns the offset below which segments existed before the last reboot, or `None` if the manifest is not from
+    /// the current boot. In those segments, a power loss may have damaged the files that are never synced.
     pub(crate) fn boot_start(&self, storage: &dyn Storage) -> Option<Offset> {
         if self.is_from_current_boot(storage) { Some(self.boot_start) } else { None }
     }
@@ -177,7 +177,7 @@ impl Manifest {
             let size = reader.u64("the segment size")?;
             manifest.segments.push((base, size));
         }
-        // An older file ends here, or continues with zeros.
+        // A file from an earlier release lacks the following fields. It ends here, or continues with zeros.
         manifest.log_start = read_offset(&mut reader).unwrap_or_default();
         manifest.boot_start = read_offset(&mut reader).unwrap_or_default();
         manifest.has_contiguous_tail = reader.u8("the contiguous tail flag") == Ok(1);
@@ -290,8 +290,8 @@ impl ManifestWriter {
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
     }
 
-    /// Durably stops expecting the segments that a broker's compaction has merged into the segment at `base`, which
-    /// will have `len` bytes.
+    /// Durably removes from the manifest the segments that a Kafka broker, while it used this directory, has compacted
+    /// into the segment at `base`. That segment will have `len` bytes.
     ///
     /// The merged segment is listed with a placeholder size, so that [`Manifest::has_grown`] stays true for it. If the
     /// removal of the other segments is interrupted, the next recovery therefore examines it again.

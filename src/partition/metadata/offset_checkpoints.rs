@@ -156,7 +156,7 @@ impl OffsetCheckpoints {
         }
     }
 
-    /// Returns whether a partition has incomplete files, so that the shutdown must not be marked as clean.
+    /// Returns whether any partition has incomplete files, so that the shutdown must not be marked as clean.
     pub(crate) fn needs_recovery(&self) -> bool {
         !self.closed_uncleanly.lock().is_empty() || !self.creating.lock().is_empty()
     }

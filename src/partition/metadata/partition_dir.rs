@@ -1,7 +1,8 @@
 //! A partition's directory, with its lock, checkpoints and metadata files.
 //!
-//! An *unmanaged* partition, which is one opened without a log, keeps everything in its own directory. If the directory
-//! is named `<topic>-<partition>`, the partition also uses some files of the parent directory:
+//! An *unmanaged* partition, which is opened by itself and not through a `Log` (the owner of many partitions), keeps
+//! everything in its own directory. If the directory is named `<topic>-<partition>`, the partition also uses some files
+//! of the parent directory:
 //!
 //! ```text
 //! <parent>/
@@ -213,7 +214,8 @@ impl FlagsFile {
     }
 }
 
-/// Reads the findings in a partition directory. A missing file counts as empty, unless the flags require it.
+/// Reads the findings (the unresolved corruption and data loss) from `corruption.taffrail` in `directory`. A missing
+/// file counts as empty, unless the flags require it.
 #[cfg(feature = "tools")]
 pub(crate) fn read_findings(storage: &dyn Storage, directory: &Path) -> Result<Findings> {
     let was_required = requires_findings_file(storage, directory)?;
@@ -433,13 +435,15 @@ impl PartitionDir {
                 trace::warn(&path, || format!("verifying the whole log: {reason}"));
                 let ranges = vec![Findings::stand_in(path, &reason)];
                 let findings = Findings { ranges, replay_from: Some(Offset::ZERO), ..Findings::default() };
-                // The encoded findings are never empty, so the next save replaces or removes the file.
+                // Remember the stored content as empty bytes. No findings encode to that, so the next save replaces or
+                // removes the file.
                 (Some(Vec::new()), findings)
             }
             Err(error) => return Err(error),
         };
         if self.corruption.handling() == CorruptionHandling::Repair {
-            // A replica would wait forever for the repair of a range that belongs to no segment.
+            // A stand-in range reports that the findings file was unreadable. It belongs to no segment, so a replica
+            // would wait forever for its repair.
             findings.ranges.retain(|range| !range.is_stand_in());
         }
         self.corruption.with_state(|state| {
@@ -467,7 +471,8 @@ impl PartitionDir {
             result?;
         }
         if has_findings {
-            // Even if the findings are unchanged, an interrupted call or an earlier version may not have set the flag.
+            // Even if the findings are unchanged, an interrupted call or an earlier version of this crate may not have
+            // set `REQUIRES_FINDINGS_BIT`.
             checkpoint::skip_if_disk_full(self.require_findings_file())?;
         }
         Ok(())
@@ -828,7 +833,7 @@ impl PartitionDir {
     pub(crate) fn ensure_topic_id(&self, id: TopicId) -> Result<()> {
         let found = match self.read_topic_id() {
             // A replica does not restore a corrupt id, because its directory may be left over from a deleted topic with
-            // the same name. The node decides that before it opens the replica.
+            // the same name. The node checks for such a directory before it opens the replica.
             Err(error @ Error::CorruptFile { .. }) if self.corruption.handling() != CorruptionHandling::Repair => {
                 trace::warn(&self.path, || format!("restoring the topic id from the metadata: {error}"));
                 None

@@ -1,10 +1,16 @@
 //! Maintains a partition's leader epochs, flags and cleaner checkpoint.
 //!
-//! A change is written before it takes effect in memory. The exception is the `has_producers` flag, which only has to
-//! be on disk when the next sync completes. On a full disk, a replica also defers changes to epochs without records.
+//! The *flags* record whether the log has ever had offset gaps, transactions or producers.
 //!
-//! The *flags* record whether the log has ever had offset gaps, transactions or producers. With an *automatic* high
-//! watermark, the partition starts leader epochs by itself. With a *manual* one, the application or the cluster does.
+//! A change is written to disk before it takes effect in memory, except in these cases:
+//!
+//! - The `has_producers` flag only has to be on disk when the next sync completes.
+//! - On a full disk, a replica defers writing a change that affects only epochs without records.
+//! - Changes that are safe to lose may be written later: advancing the cleaner checkpoint, and dropping the epochs
+//!   below the log start offset.
+//!
+//! The high watermark mode also decides who starts leader epochs. In the *automatic* mode, the partition starts them
+//! itself. In the *manual* mode, the application or the cluster starts them.
 
 use std::sync::Arc;
 
@@ -279,8 +285,7 @@ impl MetadataStore {
         self.update_flags(PartitionFlags { highest_epoch: Some(self.current.epoch), ..self.current.flags })
     }
 
-    /// Removes a trailing leader epoch without records, if the high watermark is manual, in which case the application
-    /// or the node manages the epochs.
+    /// Removes a trailing leader epoch without records. Does nothing unless the high watermark mode is manual.
     pub(crate) fn remove_empty_epoch(&mut self, end: Offset) -> Result<()> {
         if !self.high_watermark.is_manual() {
             return Ok(());
@@ -318,7 +323,8 @@ impl MetadataStore {
         epochs
     }
 
-    /// Persists and applies the epochs for a truncated or restarted log. The caller publishes them.
+    /// Persists and applies the epochs for a log that was truncated, or emptied to restart at another offset. The
+    /// caller publishes the epochs to readers.
     pub(crate) fn set_truncated_epochs(&mut self, epochs: LeaderEpochCache) -> Result<()> {
         self.dir.write_epochs(epochs.entries())?;
         self.current.epoch = self.current.epoch.max(epochs.latest().unwrap_or_default());

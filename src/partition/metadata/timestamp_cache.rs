@@ -53,8 +53,8 @@ pub(in crate::partition) fn save(dir: &PartitionDir, segments: &SegmentList) {
 }
 
 fn is_enabled(dir: &PartitionDir, segments: &SegmentList) -> bool {
-    // Without a manifest, nothing would remove an outdated file. With corruption, the cache could make a lookup skip a
-    // segment that has lost data.
+    // Only the writer of the manifest (the stored list of segments) removes an outdated cache file, so the cache
+    // requires a manifest. With corruption, the cache could make a lookup skip a segment that has lost data.
     segments.len() >= MIN_SEGMENTS && dir.manifest.is_some() && dir.corruption.findings().ranges.is_empty()
 }
 

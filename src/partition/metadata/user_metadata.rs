@@ -1,4 +1,4 @@
-//! A small value that the application stores with an unmanaged partition.
+//! A small value that the application stores with an *unmanaged* partition: one that does not belong to a `Log`.
 //!
 //! `user-metadata.taffrail` is a checksummed frame (see `storage::checkpoint::framed`) at version 1, whose content is
 //! the value. It is replaced by renaming a synced temporary file. A partition flag records that it exists, so that a
@@ -29,7 +29,10 @@ pub(crate) enum UserMetadata {
     Durable(Option<Bytes>),
 }
 
-/// Reads the value in a partition directory, or returns `None` if none was ever set. `flags` must have been read first.
+/// Reads the value in a partition directory, or returns `None` if none was ever set.
+///
+/// `flags` must have been read before this call. A writer creates the file before it sets the flag, so a set flag then
+/// proves that the file should exist.
 pub(crate) fn read(storage: &dyn Storage, directory: &Path, flags: PartitionFlags) -> Result<Option<Bytes>> {
     let path = directory.join(USER_METADATA_FILE);
     let value = framed::read_framed(storage, &path, VERSION, MAX_BYTES as u64)?;

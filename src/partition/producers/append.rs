@@ -19,11 +19,11 @@ impl Partition {
     /// coordinator epochs. Under [`TransactionVersion::V2`] (KIP-890), a repeated marker is not written and is reported
     /// as a duplicate with an empty offset range.
     ///
-    /// A `Log` writes the markers for its own transactions, so this method is for applications that
-    /// coordinate transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never
-    /// allocates. Otherwise the log may end your open transactions when it is next opened, because they have its
-    /// producer ids but are unknown to its coordinators. The log makes an exception for a topic that it discovered in
-    /// existing directories, such as a broker's, until that topic's config is set.
+    /// A `Log` writes the markers for its own transactions, so this method is for applications that coordinate
+    /// transactions themselves. If the partition belongs to a `Log`, use producer ids that the log never allocates.
+    /// Otherwise the log may end your open transactions when it is next opened, because their producer ids look like
+    /// its own but its coordinators do not know them. The log does not end transactions in a topic that it discovered
+    /// in existing directories, such as a broker's, until that topic's config is set.
     ///
     /// # Errors
     ///
@@ -38,7 +38,8 @@ impl Partition {
         self.append_marker_in_epoch(marker, version, None)
     }
 
-    /// Appends like [`Self::append_marker`], and checks `leader_epoch` like [`Self::append_sealed`].
+    /// Appends like [`Self::append_marker`], and checks that the partition is in `leader_epoch`, if one is given, like
+    /// [`Self::append_sealed`].
     pub(crate) fn append_marker_in_epoch(
         &self,
         marker: &EndTxnMarker,

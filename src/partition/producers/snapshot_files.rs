@@ -2,8 +2,8 @@
 //!
 //! - A snapshot is **written** when a segment rolls and when the partition closes. If the log already has records when
 //!   the first batch with a producer id arrives, an empty snapshot is written so that those records are never replayed.
-//!   Recovery and retention write missing snapshots at segment boundaries. After a failure, maintenance writes a
-//!   snapshot at the log end offset instead.
+//!   Recovery and retention write missing snapshots at segment boundaries. If a snapshot cannot be written or synced,
+//!   the partition's periodic maintenance writes one at the log end offset instead.
 //! - To rebuild the producer state at an offset, the newest valid snapshot at or below that offset is **read**, and the
 //!   log is replayed from there.
 //! - A snapshot that lists a transaction as open is **rewritten** before compaction removes that transaction's marker.
@@ -215,6 +215,7 @@ impl SnapshotFiles {
     /// case of a power loss. The next call retries failed deletions.
     pub(crate) fn prune(&mut self, dir: &PartitionDir, segments: &SegmentList) {
         let first = segments.first().map_or(Offset::MAX, |segment| segment.base_offset());
+        // The snapshots below the first segment must be examined again, because their segments have been deleted.
         self.unchecked.extend(self.offsets.range(..first));
         self.unchecked.retain(|offset| !is_sealed_base_offset(segments, *offset));
         let mut obsolete = Vec::new();

@@ -2,10 +2,10 @@
 //!
 //! Validation depends on the origin of the batch, and runs before anything is rolled or written:
 //!
-//! - Client batches are checked for duplicates, producer epoch, sequence and transaction state. If the log coordinates
-//!   the transaction, it must also have been verified (KIP-890).
+//! - Client batches are checked for duplicates, producer epoch, sequence and transaction state. If the log's
+//!   transaction coordinator manages the transaction, the transaction must also have been verified (KIP-890).
 //! - Coordinator batches are checked for producer epoch and transaction state.
-//! - Markers are checked for producer epoch and coordinator epoch, according to the transaction version.
+//! - Transaction markers are checked for producer epoch and coordinator epoch, according to the transaction version.
 //! - Follower appends are not checked.
 //!
 //! The producer state is updated after the write.
@@ -33,7 +33,7 @@ use crate::util::sync::Mutex;
 /// Kafka's `producer.id.expiration.check.interval.ms`.
 pub(crate) const PRODUCER_EXPIRATION_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the writer lock.
+/// Validates and applies producer batches, like Kafka's class of the same name. Guarded by the partition's writer lock.
 ///
 /// The in-memory [`ProducerState`] has its own lock, because syncs and queries use it without the writer lock.
 pub(crate) struct ProducerStateManager {
@@ -53,7 +53,7 @@ pub(crate) struct ProducerFiles {
     pub(crate) txn_checksums: TxnIndexChecksums,
 }
 
-/// The producer validation to apply to a sealed batch.
+/// The producer validation to apply to a fully encoded batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ProducerCheck<'a> {
     Batch(AppendOrigin),
@@ -90,7 +90,8 @@ impl ProducerStateManager {
         self.producers.lock().clear_verification_guards();
     }
 
-    /// Validates a batch that has a producer id against the producer state. Returns the original if it is a duplicate.
+    /// Validates a batch that has a producer id against the producer state. If the batch is a duplicate, returns the
+    /// offsets of the original. For a duplicate marker, that range is empty.
     pub(crate) fn check(&self, check: ProducerCheck<'_>, header: &BatchHeader) -> Result<Option<DuplicateBatch>> {
         match check {
             ProducerCheck::Batch(origin) => self.producers.lock().check_batch(header, origin),
@@ -141,7 +142,8 @@ impl ProducerStateManager {
     }
 
     /// Applies written batches to the producer state, and adds the transactions that they abort to the transaction
-    /// index. Skips the entry `indexed`, which is already written. Must run before the published offsets advance.
+    /// index. Skips the entry `indexed`, which is already written. Must run before the new offsets are published to
+    /// readers.
     pub(crate) fn apply(
         &self,
         active: &mut Segment,

@@ -137,7 +137,8 @@ pub struct FetchData {
 }
 
 impl FetchData {
-    /// Validates and decompresses the result of [`Partition::read_raw`] on another node, which is not trusted.
+    /// Validates and decompresses the data that another node has read with [`Partition::read_raw`]. The data is not
+    /// trusted.
     ///
     /// # Errors
     ///
@@ -435,6 +436,8 @@ impl Partition {
             return Ok(fetched);
         }
         self.wait_for_data(offset, options)?;
+        // A failure of the `Log` ends the wait at once. Return that error, so that the caller does not spin on empty
+        // reads.
         if self.inner.health.has_log_failed() {
             self.inner.health.check_open()?;
         }
@@ -649,7 +652,8 @@ fn read_segments(
     Ok(fetched)
 }
 
-/// Returns the leader epoch of the last batch read, or `epoch_of_gap` if the read ended after a gap.
+/// Returns the leader epoch of the last batch read, or `epoch_of_gap` if the read ended after an offset gap, such as
+/// compaction leaves.
 fn last_fetched_epoch(fetched: &FetchData, epoch_of_gap: impl FnOnce() -> Option<LeaderEpoch>) -> Option<LeaderEpoch> {
     if fetched.next_offset == fetched.fetch_offset {
         return None;

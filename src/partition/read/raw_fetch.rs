@@ -30,7 +30,7 @@ pub(crate) struct RawFetch {
 pub(crate) struct AbortedRange {
     pub(crate) producer_id: ProducerId,
     pub(crate) first_offset: Offset,
-    /// The offset of the marker or, if that was lost, of the producer's next batch.
+    /// The offset of the abort marker or, if the marker was lost to corruption, of the producer's next batch.
     pub(crate) last_offset: Offset,
 }
 

@@ -210,10 +210,11 @@ pub struct RecordRange<'a> {
     back: VecDeque<OwnedRecord>,
     /// The size limit of the next fetch. It starts at zero, which fetches one batch.
     fetch_bytes: usize,
-    /// Whether the batches of the previous fetch were all [plain](is_plain), so that the next ones probably are too.
+    /// Whether the batches of the previous fetch were all [plain](is_plain): small, uncompressed and not transactional.
+    /// The next ones then probably are too, so the faster `read_plain` is tried first.
     expects_plain_batches: bool,
-    /// The generation in which the log was last known to be unchanged below `original_end`. Each truncation or reopen
-    /// starts a new generation.
+    /// The partition's *generation* counts its truncations and reopens. This is its value at the last check that found
+    /// the log unchanged below `original_end`.
     generation: u64,
     /// The value of `end` when the range was created.
     original_end: Offset,
@@ -329,7 +330,8 @@ impl RecordRange<'_> {
                     };
                     return Ok(collect_records(&fetched, first.clamp(start, from)..end));
                 }
-                // Return the records after the corruption first.
+                // Return the records after the corruption first. A later fetch reaches the corrupt batch again, and
+                // reports it.
                 Err(Error::Corrupt { offsets: corrupt, .. }) if later_offsets.contains(&corrupt.end) => {
                     from = corrupt.end;
                 }

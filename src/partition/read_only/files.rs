@@ -3,7 +3,8 @@
 //! `source.rs` creates a [`PartitionFiles`] for each operation of a read-only tool. Another process may be writing the
 //! files, so a scan that finds no further valid batch in a segment must distinguish three cases:
 //!
-//! 1. The segment has reached the offset that it must reach. The rest is preallocation or a write in progress.
+//! 1. The segment is complete: it reaches the next segment's base offset or, if it is the active one, the offset up to
+//!    which the log is synced. The rest of the file is preallocation or a write in progress.
 //! 2. The segment ends early, but compaction can explain the offset gap.
 //! 3. Data is corrupt or missing.
 
@@ -37,7 +38,8 @@ pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
     /// The size in bytes, or 0 for the active segment, whose file includes preallocation.
     pub(super) sealed_size: u64,
-    /// Whether this is a sealed segment that was merged from later ones. Only its first `sealed_size` bytes count.
+    /// Whether this is a sealed segment into which later segments were merged. Only its first `sealed_size` bytes
+    /// count.
     pub(super) is_merged: bool,
 }
 
@@ -71,7 +73,8 @@ pub(crate) struct PartitionFiles {
     pub(crate) high_watermark: Option<Offset>,
     /// The offset ranges of the segments that are known to be missing or too short.
     pub(super) missing: Vec<Range<Offset>>,
-    /// The base offsets of the sealed segments that must not end in an offset gap, even if the log has other gaps.
+    /// The base offsets of the sealed segments whose size is not recorded in the manifest (the partition's stored list
+    /// of segments). Compaction has not produced them, so an offset gap at their end means that data is missing.
     pub(super) unrecorded_segments: Vec<Offset>,
     /// The error for a loss that the writer has recorded, and that has been neither repaired nor acknowledged.
     pub(super) loss: Option<Error>,
@@ -121,8 +124,8 @@ impl PartitionFiles {
         Ok(BatchHeader::parse(&bytes) == Ok(batch.header))
     }
 
-    /// Fails if the partition has an unacknowledged loss. A scan cannot find every loss, because the log may have
-    /// continued at the lost offsets. Call this before presenting the partition's contents as complete.
+    /// Fails if the partition has an unacknowledged loss. A scan cannot find every loss, because new records may have
+    /// reused the lost offsets. Call this before presenting the partition's contents as complete.
     pub(crate) fn check_no_loss(&self) -> Result<()> {
         match &self.loss {
             Some(error) => Err(error.clone()),

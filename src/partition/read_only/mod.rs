@@ -2,8 +2,9 @@
 //!
 //! Each operation lists the directory, reads what it needs, and lists the directory again. The operation is repeated if
 //! segments were replaced in between. Files are never mapped, because the writer can shorten them, and they are not
-//! kept open, so that deleted segments free their space. The first invalid batch after the synced offset is taken as
-//! the end of the log, because it can be zero-filled preallocation or a write in progress.
+//! kept open, so that deleted segments free their space. The first invalid batch after the synced offset (below which
+//! the writer has fsynced the log) is taken as the end of the log, because it can be zero-filled preallocation or a
+//! write in progress.
 
 mod files;
 mod lookahead;
@@ -185,7 +186,7 @@ impl ReadOnlyPartition {
     /// The position does not change after an error. After one of the first three errors below, call
     /// [`seek`](Self::seek) to continue.
     ///
-    /// - [`Error::OffsetOutOfRange`] if retention has deleted the position, or it is beyond the log end offset.
+    /// - [`Error::OffsetOutOfRange`] if the position is below the log start offset or beyond the log end offset.
     /// - [`Error::LogTruncation`] if records that were already returned have been truncated.
     /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
     /// - [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the next

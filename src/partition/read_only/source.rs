@@ -1,11 +1,12 @@
 //! Lists the files of a partition without a lock, and detects the changes that invalidate a listing.
 //!
-//! The read-only tools call [`PartitionSource::with_files`], which lists the files before and after an operation, and
-//! repeats the operation if the writer has interfered. A listing shows what recovery would make of the directory, but
-//! changes nothing. It relies on these terms:
+//! The read-only tools call [`PartitionSource::with_files`], which lists the files before and after an operation. It
+//! repeats the operation if the *writer*, the process that has the log open, has interfered. A listing shows the
+//! directory as it would be after recovery, but changes nothing. This module uses these terms:
 //!
 //! - The *manifest* is a file that lists the expected segments and the synced offset.
-//! - The *flags* record, for example, whether the log has ever had offset gaps. A broker's directory has no flags file.
+//! - The *flags* record, for example, whether the log has ever had offset gaps. A directory that a Kafka broker wrote
+//!   has no flags file.
 //! - The *findings* are the corruption and data loss that the writer has recorded and not yet resolved.
 //! - The *journal* is a write-ahead log that all partitions of a log share.
 //! - A *merged* segment is the output of an interrupted compaction by a broker. It overlaps the segments that it was
@@ -69,8 +70,8 @@ struct KnownMerges {
 }
 
 impl KnownMerges {
-    /// Returns whether `merges` is still correct for `files`. If there are no merges, the active segment may have
-    /// grown. Otherwise it could be a source, so its size matters too.
+    /// Returns whether `merges` is still correct for `files`. If there are no merges, the size of the active segment is
+    /// ignored. Otherwise, the active segment could be the source of a merge, so its size must be unchanged too.
     fn applies_to(&self, files: &[(Offset, u64)]) -> bool {
         if self.merges.is_empty()
             && let Some(((old_active_base, _), old_sealed)) = self.files.split_last()
@@ -159,8 +160,8 @@ impl PartitionSource {
             let result = operation(&files);
             let later = self.list()?;
             let has_shrunk = later.log_start != files.log_start || later.durable_end < files.durable_end;
-            // Also retry an error after an apparent roll. The new segment may come from a truncation inside a batch,
-            // which moves that batch there (see `batch_split.rs`).
+            // Also retry an error if the active segment has changed. That looks like a roll, but a truncation inside a
+            // batch also creates a segment, and moves the remaining part of the batch into it (see `batch_split.rs`).
             let has_rolled = later.active_base_offset() != files.active_base_offset();
             let error_may_be_stale = result.is_err() && (has_shrunk || has_rolled);
             if files.is_continued_by(&later) && !error_may_be_stale {
@@ -335,7 +336,8 @@ impl PartitionSource {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             result => result?,
         };
-        // In these two cases the search has read segment files, so its result is worth caching.
+        // The search has read segment files if there is no flags file or if it found a merge. Only then is its result
+        // worth caching.
         if !has_flags || !merges.is_empty() {
             let known = KnownMerges { files: files.to_vec(), merges: merges.clone() };
             self.log.merges.lock().insert(self.name.clone(), known);

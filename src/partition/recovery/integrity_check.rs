@@ -38,7 +38,8 @@ pub(crate) struct IntegrityCheck<'a> {
     synced_end: Offset,
     /// The offset ranges of the sealed segments that are missing or too short.
     incomplete: Vec<Range<Offset>>,
-    /// The base offsets of the sealed segments that are newer than the manifest, or have another size than it says.
+    /// The base offsets of the sealed segments that are newer than the manifest, or whose size differs from the size in
+    /// the manifest.
     unrecorded_segments: Vec<Offset>,
     is_active_segment_missing: bool,
 }
@@ -64,7 +65,8 @@ impl<'a> IntegrityCheck<'a> {
             checkpoints.log_start = Some(manifest.log_start);
         }
         if !is_reopen && let Some(writer) = &dir.manifest {
-            // Record which segments are written entirely in this boot. After a reboot, those are only the future ones.
+            // Record the base offset from which segments were written entirely since the machine last booted, and so
+            // cannot have been through a power loss. After a reboot, that excludes every segment that has data.
             writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten_base(files)));
         }
         let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
@@ -75,7 +77,8 @@ impl<'a> IntegrityCheck<'a> {
         let mut durable_end = synced_end;
         let mut is_active_segment_missing = false;
         if unsynced_writes_survived {
-            // More than the synced data must then exist: every segment, and all records that a replica has committed.
+            // No write was lost, so unsynced data must exist too: every segment that the manifest lists and, for a
+            // replica, all records below the high watermark.
             if let Some(active_base) = manifest.active_base_offset() {
                 durable_end = durable_end.max(active_base);
                 is_active_segment_missing = match files.last() {
@@ -153,8 +156,9 @@ impl<'a> IntegrityCheck<'a> {
     /// Reports the sealed segments that end too early, among those that the manifest does not describe. Call this
     /// after the segments are verified.
     pub(crate) fn check_segment_ends(&self, state: &RecoveryState) -> Result<()> {
-        // With compaction enabled, reads accept an offset gap even if the log has never had one, and would miss a loss.
-        // If the manifest cannot tell which segments of such a log are new, check all of them.
+        // With compaction enabled, reads accept an offset gap even if the log has never had one, so they would not
+        // notice lost records. Check every segment of such a log, unless the manifest guarantees that its last segment
+        // and all later ones end without a gap.
         let reads_would_miss_loss = !state.has_had_gaps && !state.contiguous;
         let checks_all = reads_would_miss_loss && !self.manifest.has_contiguous_tail();
         let known_ranges = self.dir.corruption.findings().ranges;
@@ -214,8 +218,9 @@ impl<'a> IntegrityCheck<'a> {
             }
         });
         tracker.require_replay_after_repair();
-        // A standalone log must open after a power loss even if the disk is full. A replica with a gap must not: once
-        // its recovery point has passed the gap, it would forget the gap and rejoin the ISR without those records.
+        // A standalone log must open after a power loss even if the disk is too full to save the findings. A replica
+        // with a gap must fail instead: once its recovery point has passed the unsaved gap, it would forget the gap and
+        // rejoin the ISR without those records.
         let is_replica_with_gap =
             tracker.handling() == CorruptionHandling::Repair && !tracker.findings().ranges.is_empty();
         if let Err(error) = self.dir.save_findings() {
@@ -254,7 +259,8 @@ impl<'a> IntegrityCheck<'a> {
     }
 }
 
-/// Returns an offset that is above the base offsets of the segments with data, but not above that of any later segment.
+/// Returns an offset that separates the segments with data, whose base offsets are below it, from the segments that
+/// have yet to be written.
 fn first_unwritten_base(files: &[(Offset, u64)]) -> Offset {
     let Some(&(active_base, active_size)) = files.last() else { return Offset::ZERO };
     if active_size == 0 { active_base } else { active_base.plus(1) }

@@ -1,13 +1,14 @@
 //! Cleans up the files that a crash left in a partition directory, like Kafka's `LogLoader`. A *swap* replaces segments
-//! with rewritten ones, which are named `.cleaned` at first and `.swap` once it commits (see `segment_swap.rs`).
+//! with rewritten ones. The new files end in `.cleaned` at first, and the swap commits by renaming them to `.swap` (see
+//! `segment_swap.rs`).
 //!
 //! - `.deleted` and `.tmp` files are removed.
 //! - A `.cleaned` file indicates an uncommitted swap. All `.swap` files with the same or a higher base offset are
 //!   removed, and then the `.cleaned` file.
 //! - Remaining `.log.swap` files belong to a committed swap. They replace the segments that share a base offset with
 //!   them or start within their combined offset range.
-//! - A `.log.swap` file that follows all segments holds a shortened batch (see `batch_split.rs`). The original batch is
-//!   removed from the last segment.
+//! - A `.log.swap` file that follows all segments comes from a truncation in the middle of a batch, and holds the
+//!   shortened batch (see `batch_split.rs`). The original batch is removed from the last segment.
 //! - An index loses its `.swap` suffix only after the `.log.swap` file has been renamed. A `.swap` index without a
 //!   `.log.swap` file therefore belongs to a new segment that is already in place.
 //! - Indexes without a `.log` file are removed.
@@ -39,13 +40,15 @@ type OpenSegment<'a> = &'a dyn Fn(Offset, u64) -> Result<Segment>;
 pub(crate) struct DirectoryContents {
     /// Base offset and file size of each segment, in ascending order.
     pub(crate) segment_files: Vec<(Offset, u64)>,
-    /// The same for each `.log.pending` file. A power loss can undo a rename, so there can be several.
+    /// Base offset and file size of each `.log.pending` file: a segment that received appends while the previous one
+    /// was still being synced. There can be several, because a power loss can undo the rename to `.log`.
     pub(crate) pending_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
     /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(crate) has_flags: bool,
     /// Whether `sync-failed.taffrail` exists.
     pub(crate) has_failed_sync: bool,
+    /// The empty files whose names say which entries of the log's shared journal apply to this partition.
     pub(crate) journal_tokens: Vec<JournalToken>,
     /// Whether the last segment has a transaction index.
     pub(crate) has_active_txn_index: bool,

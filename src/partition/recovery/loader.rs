@@ -15,7 +15,8 @@
 //! - The *flags* record whether the log has ever had offset gaps, transactions or producers. A directory that comes
 //!   from a Kafka broker has no flags file.
 //! - The *findings* are the stored record of corruption and data loss that are still unresolved.
-//! - A *merged* segment is the output of a broker's interrupted compaction. It overlaps its *sources*.
+//! - A *merged* segment is the output of a broker's interrupted compaction. It overlaps its *sources*, the segments
+//!   that it was meant to replace.
 //!
 //! # Invariants
 //!
@@ -23,7 +24,8 @@
 //!   second run truncates the same bytes.
 //! - The log ends at the first invalid batch in the active segment that could be an interrupted write. If valid
 //!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
-//! - A pending segment (see `writer.rs`) has no synced records. It is deleted unless the log reaches its base offset.
+//! - A *pending* segment (`<base>.log.pending`) took appends while the previous segment was still being synced. It has
+//!   no synced records. It is deleted unless the log reaches its base offset.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
 use std::ops::Range;
@@ -108,7 +110,7 @@ impl LogLoader<'_> {
     pub(crate) fn load(self) -> Result<LoadedLog> {
         let dir = self.dir;
         let result = self.recover();
-        // The failed operation may have been an fsync.
+        // The failed operation may have been an fsync, so tell the next recovery that unsynced data may be lost.
         if matches!(result, Err(Error::Io { .. } | Error::Poisoned { .. })) {
             dir.mark_failed_sync();
         }
@@ -167,7 +169,8 @@ impl LogLoader<'_> {
 
         // Make the recovered log durable.
         state.snapshots.remove_above(self.dir, end)?;
-        // The manifest also counts records as synced that were durable only in the journal.
+        // Records below `synced_end` normally need no rewrite. However, that offset includes records that were durable
+        // only in the journal, so it is trusted only if the journal was replayed and no sync has failed.
         let is_journal_replayed = journal_tokens.is_empty();
         let rewrite_from = if is_journal_replayed && !has_failed_sync { state.synced_end } else { Offset::ZERO };
         let synced = self.sync_recovered(&mut state, verified_from, rewrite_from, end)?;
@@ -306,7 +309,7 @@ impl LogLoader<'_> {
         if remaining.is_empty() || self.replicated {
             return Ok(false);
         }
-        // Until a reboot, the segments have all data of the journal.
+        // Records are written to the segments before the journal. Only a reboot can lose those writes.
         let storage = &*self.dir.storage;
         let manifest = Manifest::read(storage, &self.dir.path)?;
         Ok(!manifest.is_from_current_boot(storage))
@@ -610,7 +613,7 @@ impl LogLoader<'_> {
         let index = state.segments.len();
         let continues_log = len > 0 && state.end == base && state.segments[index - 1].base_offset() < base;
         if !continues_log {
-            // The offsets will be used again, so the file must not come back.
+            // The offsets will be used again, so sync the removal. Otherwise, a power loss could restore the file.
             self.dir.remove(&name)?;
             return self.dir.sync_directory();
         }
@@ -719,10 +722,10 @@ impl LogLoader<'_> {
     /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
     /// quarantines all segments instead, and starts an empty log at the log start offset.
     ///
-    /// That has two possible causes. Under `Durability::Os`, a power loss can drop unsynced records below a log start
-    /// offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka deletes the segments in
-    /// both cases. The cases are indistinguishable, and in the second one deletion would lose the whole log, so the
-    /// files are kept and reported.
+    /// A log can end below its start offset for two reasons. Under `Durability::Os`, a power loss can drop unsynced
+    /// records below a log start offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka
+    /// deletes the segments in both cases. The cases are indistinguishable, and in the second one deletion would lose
+    /// the whole log, so the files are kept and reported.
     fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
         let end = state.end;
         if end >= state.log_start {
@@ -761,7 +764,7 @@ impl LogLoader<'_> {
     /// Makes the recovered data durable if the partition requires syncs. Returns the synced offset.
     ///
     /// `from` is the position from which the log may be unsynced according to the checkpoint. The records below
-    /// `rewrite_from` are known to have been synced since then.
+    /// `rewrite_from` are known to have been synced since that checkpoint was written.
     fn sync_recovered(
         &self,
         state: &mut RecoveryState,

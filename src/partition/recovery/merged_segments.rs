@@ -1,9 +1,10 @@
 //! Decides which segments a merged segment replaces.
 //!
 //! Compaction merges consecutive segments, the *sources*, into one that has the base offset of the first. An
-//! interruption can leave the merged segment beside some of its sources: as a `.log.swap` file or, in a broker's
-//! directory, under its final name. Only its offsets show which segments are its sources, and the checksum does not
-//! cover a batch's base offset. So before a segment counts as replaced, its batches are compared with the merged ones.
+//! interruption can leave the merged segment beside some of its sources: as a `.log.swap` file or, in a Kafka broker's
+//! directory, under its final name. Only the merged segment's offsets show which segments are its sources, but those
+//! offsets may be corrupt, because the checksum does not cover a batch's base offset. So before a segment counts as
+//! replaced, its batches are compared with the merged ones.
 //!
 //! ```text
 //!  0.log    | 0 ........................ 199 |                 merged
@@ -49,7 +50,7 @@ pub(crate) struct Merge {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplacedSegment {
     pub(crate) base_offset: Offset,
-    /// Whether the merged segment has all of its records.
+    /// Whether the merged segment has all records of this segment.
     is_duplicate: bool,
 }
 
@@ -61,8 +62,9 @@ impl Merge {
 
 /// Returns the merged segments among `files`, which holds the base offset and size of each segment in ascending order.
 ///
-/// taffrail itself never leaves such a segment. `has_flags` shows that taffrail has opened the directory before. In
-/// that case, a segment is examined only if it has outgrown the size that taffrail recorded in `manifest`.
+/// taffrail itself never leaves such a segment. `has_flags` is set if `history.taffrail` exists, which shows that
+/// taffrail has opened the directory before. In that case, a segment is examined only if it has outgrown the size that
+/// taffrail recorded in `manifest`.
 pub(crate) fn find_merges(
     storage: &dyn Storage,
     directory: &Path,
@@ -206,8 +208,8 @@ pub(crate) fn replace_sources(
             manifest.expect_merge(base, merge.len, |source| merge.replaces(source))?;
         }
     }
-    // The indexes may still be those of the first source. Without later producer snapshots, recovery replays the merged
-    // segment and rebuilds its transaction index.
+    // Remove the indexes, which may still be those of the first source. Also remove the later producer snapshots, so
+    // that recovery replays the merged segment and rebuilds its transaction index.
     snapshots.remove_above(dir, base)?;
     dir.remove(&SegmentFileName::new(base, ".index").to_string())?;
     dir.remove(&SegmentFileName::new(base, ".timeindex").to_string())?;
@@ -262,8 +264,9 @@ pub(crate) fn swap_end_offset(
         last = next;
         batches.advance()?;
     }
-    // A base offset that is too high would conflict with the following batch, but the last batch has none. If the last
-    // batch reaches into a later segment, it therefore counts only if that segment confirms it.
+    // A corrupt base offset that is too high is normally detected by a conflict with the next batch, but the last batch
+    // has no next batch. So if its offsets reach into a later segment, look for its original in that segment before
+    // trusting them.
     let Some(index) = segments.iter().rposition(|source| base < *source && *source <= last.header.last_offset()) else {
         return Ok(last.header.next_offset());
     };

@@ -146,8 +146,8 @@ impl RecoveryState {
             start_position,
             holes_possible_from: self.holes_possible_from,
             synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
-            // The checksum does not cover a base offset. In the last unsynced batch, a corrupt one looks like a gap, so
-            // the active segment may have gaps only if the log has had one before.
+            // A batch's checksum does not cover its base offset, so a corrupt base offset in the last batch looks like
+            // an offset gap. To detect that, accept gaps in the active segment only if the log has had a gap before.
             contiguous: self.contiguous || (is_last && !self.has_had_gaps),
             next_base_offset,
         };
@@ -175,8 +175,8 @@ impl RecoveryState {
         let path = segment.reader().path();
         for corruption in &scan.corrupt_ranges {
             let offsets = corruption.offsets.clone();
-            // The range counts as durable if it has an offset that is still in the log, and that no crash can have
-            // damaged.
+            // The range counts as durable if it overlaps `log_start..holes_possible_from`. Those offsets are still in
+            // the log, and a crash cannot explain damage to them.
             let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
             dir.corruption.add(&CorruptRange {
                 path: path.clone(),
@@ -360,8 +360,8 @@ fn replay_segment(
     Ok(aborted)
 }
 
-/// Reports a segment with an empty offset range, unless it is already reported. The repair scans the segment to find
-/// the unreadable offsets.
+/// Records that a segment is corrupt, unless that is already known. The recorded offset range is empty, because the
+/// unreadable offsets are not known yet. The repair from other replicas scans the segment to find them.
 fn report_invalid_segment(dir: &PartitionDir, reader: &SegmentReader) {
     let base = reader.base_offset();
     let is_reported = dir.corruption.findings().ranges.iter().any(|range| range.segment() == Some(base));

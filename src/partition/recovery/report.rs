@@ -30,7 +30,8 @@ pub struct RecoveryReport {
     pub lost_offsets: Option<Range<Offset>>,
     /// The log start offset, if the log ended below it and was restarted there as an empty log.
     pub restarted_at: Option<Offset>,
-    /// The segment files set aside by such a restart. Later opens ignore them.
+    /// The segment files that were given a `.kept` suffix when the log was restarted at `restarted_at`. Later opens
+    /// ignore them.
     ///
     /// To restore them, close the partition, move all other files out of its directory, and remove the `.kept` suffix.
     pub quarantined: Vec<PathBuf>,
@@ -78,7 +79,8 @@ pub struct TruncatedTail {
 
 /// A range of a segment that cannot be read.
 ///
-/// If the file that records these ranges is itself corrupt or missing, it is reported as a range without offsets.
+/// The partition records these ranges in `corruption.taffrail`. If that file is itself corrupt or missing, it is
+/// reported as a range without offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorruptRange {

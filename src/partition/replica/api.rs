@@ -144,7 +144,8 @@ impl Partition {
         }
     }
 
-    /// Returns the offset below which records are durable here. It can decrease when syncs become required.
+    /// Returns the offset below which records meet this replica's durability setting: they are synced if syncs are
+    /// required, and otherwise only written. The offset can therefore decrease when syncs become required.
     pub(crate) fn durable_offset(&self) -> Offset {
         self.inner.flusher.state().durable_offset()
     }
@@ -217,7 +218,8 @@ impl Partition {
         }
     }
 
-    /// Durably records that the replica has caught up. The records below the point's offset must be durable.
+    /// Durably records that the replica has caught up with the leader of `point.epoch` at `point.offset`. The records
+    /// below that offset must be durable.
     pub(crate) fn record_catch_up(&self, point: CatchUpPoint) -> Result<()> {
         self.inner.lock_writer()?.update_replica_history(|history| history.caught_up = Some(point))
     }

@@ -47,7 +47,7 @@ impl Partition {
         let mut remaining_bytes = batches;
         let mut remaining = headers.as_slice();
         // The writer lock is released for each sync before a roll. To detect a change by another thread during that
-        // time, this holds the log end offset and the number of truncations after the last appended chunk.
+        // time, `progress` holds the log end offset and the number of truncations after the last appended chunk.
         let mut progress = None;
         loop {
             let mut writer = self.inner.writer.lock();
@@ -66,7 +66,8 @@ impl Partition {
             drop(writer);
             self.inner.published.notify();
             if let Err(error) = &result {
-                // Leading batches may have been appended, so only the caller can retry.
+                // If the append failed for lack of space, try to free some. Leave the retry to the caller, because the
+                // first batches may already have been appended.
                 self.free_space(batches.len() as u64, error);
             }
             result?;

@@ -1,6 +1,7 @@
 //! Decides how far the high watermark and the last stable offset may advance.
 //!
-//! In *automatic* mode, the high watermark follows the durable offset. In *manual* mode, the application or the cluster
+//! In *automatic* mode, the high watermark follows the *durable offset*, which is the end of the fsynced records if the
+//! partition requires syncs, and otherwise the log end offset. In *manual* mode, the application or the cluster
 //! requests an offset, and the high watermark advances to it as soon as the records are durable on this replica.
 
 use std::sync::Arc;

@@ -3,6 +3,8 @@
 //! A *pin* protects the records from an offset onwards. Each deletion first chooses a number of the oldest segments,
 //! and then calls `delete_oldest_segments`. It holds the *removal lock* throughout, which excludes other deletions,
 //! truncations and new pins. The *writer lock* also blocks appends, so it is released for the slow steps.
+//!
+//! A *view* is an immutable snapshot of the segment list and the log start offset, as readers see them.
 
 use std::sync::Arc;
 
@@ -179,7 +181,8 @@ impl PartitionRetention {
         Ok(deleted)
     }
 
-    /// Implements [`crate::Partition::quota_candidates`].
+    /// Implements [`crate::Partition::quota_candidates`]. Returns the oldest deletable segments until their sizes reach
+    /// `max_bytes`. Each comes with the largest timestamp in it or any earlier segment, capped at `now`.
     pub(crate) fn quota_candidates(&self, max_bytes: u64, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
         self.health.check_writable()?;
         self.dir.check_online()?;
@@ -305,8 +308,8 @@ impl PartitionRetention {
         Ok(())
     }
 
-    /// Deletes one of the oldest segments for each entry in `reasons`, and advances the log start offset to at least
-    /// `start`.
+    /// Deletes the oldest `reasons.len()` segments, and advances the log start offset to at least `start`. `reasons`
+    /// has one entry for each segment, oldest first.
     fn delete_oldest_segments(
         &self,
         writer: MutexGuard<'_, Writer>,

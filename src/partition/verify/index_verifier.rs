@@ -68,8 +68,9 @@ impl IndexVerifier {
     /// Reads the indexes of the segment at `log`. A missing or empty offset or time index is valid: it is built on
     /// first use.
     ///
-    /// `may_be_torn` means that a power loss may have damaged the files that are never synced: those two indexes, and
-    /// the file of `checksums`. Such damage is not reported, because the log validates these files before it uses them.
+    /// `may_be_torn` means that a power loss may have damaged the files that are never synced: the offset index, the
+    /// time index, and the file from which `checksums` was read. Such damage is not reported, because the log validates
+    /// these files before it uses them.
     pub(crate) fn read(
         storage: &dyn Storage,
         log: &Path,

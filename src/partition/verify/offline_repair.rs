@@ -29,7 +29,7 @@ pub(crate) fn is_affected_by_repair(partition: &VerifiedPartition, name: &str) -
     has_problem || is_last_segment
 }
 
-/// Repairs the problems in `verified`. `log` is `None` for an unmanaged partition.
+/// Repairs the problems in `verified`. `log` is `None` for a partition that does not belong to a log.
 pub(crate) fn repair_partition(
     storage: &Arc<dyn Storage>,
     verified: &VerifiedPartition,
@@ -133,7 +133,9 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
         dir.storage.open(path, 0).and_then(|file| file.sync()).map_err(|error| Error::io("sync", path, error))?;
     }
     dir.sync_directory()?;
-    // Recovery may still have to shorten the last batch, which the verifier has counted in full (see `batch_split.rs`).
+    // A `.log.swap` file at the end of the log can come from an interrupted truncation in the middle of a batch (see
+    // `batch_split.rs`). The verifier has counted that batch in full, but recovery will shorten it, so record only the
+    // offsets before it as synced.
     let last_base = verified.segments.last().and_then(|path| base_offset(path));
     let mut end = verified.summary.offsets.end;
     for entry in dir.list()? {
@@ -146,7 +148,8 @@ fn record_log_as_synced(dir: &PartitionDir, verified: &VerifiedPartition) -> Res
     ManifestWriter::new(&dir.storage, &dir.path).set_synced_offset(end)
 }
 
-/// Writes the segments that have unsynced records again. If a sync of them has failed, no later one covers them otherwise.
+/// Writes each segment that has unsynced records back unchanged. After a failed sync, this is the only way to make the
+/// next sync cover those bytes.
 fn rewrite_unsynced_segments(dir: &PartitionDir, verified: &VerifiedPartition) -> Result<()> {
     let synced_offset = Manifest::read(&*dir.storage, &dir.path)?.synced_offset;
     let config = SegmentConfig::from(&PartitionConfig::new());

@@ -33,7 +33,7 @@ use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
-/// The offset checkpoints and the clean-shutdown file of a log or an unmanaged partition.
+/// The offset checkpoints and the clean-shutdown file of a log, or of a partition that is used without a log.
 #[derive(Default)]
 pub(crate) struct StoredCheckpoints {
     /// The entries of each checkpoint file, indexed by `CheckpointKind`. `None` if the file is missing or invalid.
@@ -97,7 +97,8 @@ pub(crate) struct StoredState {
     pub(crate) is_imported: bool,
     /// Whether the log is known to have no offset gaps between batches.
     pub(crate) contiguous: bool,
-    /// The base offsets of the sealed segments that must not end in an offset gap, even if the log is not contiguous.
+    /// The base offsets of the sealed segments whose current size is not in the manifest. Compaction did not produce
+    /// them, so they must not end in an offset gap, even if the log is not contiguous.
     pub(crate) unrecorded_segments: Vec<Offset>,
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) epochs: LeaderEpochCache,
@@ -136,8 +137,8 @@ impl StoredState {
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
             journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries))?;
         }
-        // A lock file shows that the partition was last opened by itself, so the log's clean shutdown does not cover
-        // it.
+        // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
+        // not apply to the partition.
         let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
         let is_imported = !exists(FLAGS_FILE);
 
@@ -173,7 +174,7 @@ impl StoredState {
             contiguous,
             unrecorded_segments: Vec::new(),
             merges,
-            // A broker syncs its indexes.
+            // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
             log_start,
             recovery_point,

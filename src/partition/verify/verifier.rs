@@ -142,6 +142,8 @@ impl<'a> Scan<'a> {
             let path = SegmentFileName::log(base).path_in(verifier.path);
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
+            // An incomplete segment is one whose file is missing or too short. An unrecorded segment does not match any
+            // entry of the manifest, the file that lists the expected segments and their sizes.
             let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
             if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
                 scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
@@ -150,8 +152,9 @@ impl<'a> Scan<'a> {
         Ok(scan)
     }
 
-    /// Returns the offset at which the scanned segment should end, if it ends earlier. In a log with offset gaps, a
-    /// sealed segment may end early unless `must_reach_next` is set.
+    /// If records are missing at the end of the segment that was just scanned, returns the offset at which that segment
+    /// should end. In a log with offset gaps, a sealed segment may legitimately end before the next one starts, unless
+    /// `must_reach_next` is set.
     fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
         let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
         let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
@@ -244,6 +247,7 @@ impl<'a> Scan<'a> {
         if merge.is_some() {
             return Ok(None);
         }
+        // A segment from before the last reboot may have been through a power loss, which can damage unsynced indexes.
         let may_be_torn = base < self.state.boot_start;
         let indexes = IndexVerifier::read(storage, path, base, &self.state.txn_checksums, may_be_torn)?;
         Ok(Some(indexes))
@@ -269,7 +273,8 @@ impl<'a> Scan<'a> {
         scan
     }
 
-    /// Applies the next batch. If it is an abort marker, returns the first offset seen of its transaction.
+    /// Updates the open transactions with the next batch. If the batch is an abort marker, returns the offset at which
+    /// this scan first saw the aborted transaction.
     fn track_transactions(&mut self, header: &BatchHeader, bytes: &[u8]) -> Option<Offset> {
         // An offset gap may have contained markers, so the transactions are no longer known to be open.
         if header.base_offset() != self.producers_end || self.producers.iter().len() >= MAX_OPEN_TRANSACTIONS {
@@ -324,7 +329,7 @@ impl<'a> Scan<'a> {
         summary.bytes += header.size();
     }
 
-    /// Reports the offsets from `next_offset` to `end`, and continues after them.
+    /// Reports the offsets from `next_offset` to `end` as unreadable, and advances `next_offset` past them.
     fn report_unreadable(&mut self, kind: ProblemKind, path: &Path, position: u64, end: Offset, description: String) {
         let start = self.next_offset.max(self.state.log_start);
         let offsets = if start < end { Some(start..end) } else { None };

@@ -35,8 +35,8 @@ pub struct AppendInfo<'p> {
     /// batch.
     pub duplicate: bool,
     pub(crate) partition: &'p Partition,
-    /// The group commit generation in which the offsets were assigned. The generation changes when the log is truncated
-    /// or reopened.
+    /// The value, at the time of the append, of a counter that changes whenever the partition is truncated or reopened.
+    /// After such a change, `offsets` may refer to different records.
     pub(crate) generation: u64,
     /// The period as leader in which the append happened. `None` for follower appends and outside a cluster.
     pub(crate) leadership: Option<LeadershipId>,
@@ -210,6 +210,7 @@ impl Partition {
             let mut writer = inner.writer.lock();
             inner.health.check_open()?;
             let leadership = writer.check_leader(expected.leader_epoch)?;
+            // If the batch is a producer's retry, `original` describes the copy that is already in the log.
             let original = writer.check_producer(check, header)?;
             let duplicate = original.is_some();
             let append_time = match &original {

@@ -82,8 +82,8 @@ impl BatchSplit {
 
 /// Repeats step 5 after a crash: durably removes the batch at `base` from the end of `segment`, if it is still there.
 ///
-/// `contiguous` means that the log has never had an offset gap. An earlier batch with a corrupt base offset must not be
-/// taken for the original, because it has to stay to be reported and repaired.
+/// `contiguous` means that the log has never had an offset gap. An earlier batch whose base offset is corrupt can look
+/// like the original batch. Such a batch must stay, so that it can be reported and repaired.
 pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bool) -> Result<()> {
     let bounds = ReadBounds { contiguous, ..ReadBounds::default() };
     let reader = segment.reader();
@@ -105,7 +105,8 @@ pub(crate) fn remove_original(mut segment: Segment, base: Offset, contiguous: bo
     segment.reader().sync()
 }
 
-/// Returns whether the bytes at `position` are, as far as they go, those of a batch with the base offset `base`.
+/// Returns whether the 8 bytes at `position` encode the base offset `base`. If the segment ends sooner, compares only
+/// the bytes that exist.
 fn starts_with_offset(segment: &Segment, position: u64, base: Offset) -> Result<bool> {
     let reader = segment.reader();
     let end = reader.size().min(position + 8);

@@ -20,7 +20,7 @@ impl Partition {
         self.sync_log().map_err(Error::during_flush)
     }
 
-    /// Like [`Self::sync`], but returns a transient error unchanged.
+    /// Like [`Self::sync`], but does not wrap a retriable error in `Error::FlushIncomplete`.
     pub(crate) fn sync_log(&self) -> Result<()> {
         self.inner.health.check_writable()?;
         self.inner.flusher.flush()
@@ -39,7 +39,7 @@ impl Partition {
         }
     }
 
-    /// Like [`Self::sync_to`], but returns a transient error unchanged.
+    /// Like [`Self::sync_to`], but does not wrap a retriable error in `Error::FlushIncomplete`.
     pub(crate) fn sync_log_to(&self, offset: Offset) -> Result<()> {
         self.inner.health.check_writable()?;
         self.inner.flusher.sync_to(offset, self.inner.flusher.state().generation())
@@ -160,8 +160,8 @@ impl Partition {
         self.inner.health.poison_cause()
     }
 
-    /// Poisons the partition because its log has failed, and ends all waits for it. Does not access the storage, which
-    /// may be the cause.
+    /// Poisons the partition because the `Log` that owns it has failed, and wakes all callers that wait on the
+    /// partition. Does not access the storage, which may have caused the failure.
     pub(crate) fn mark_log_failed(&self, cause: Error) {
         self.inner.health.mark_log_failed(cause);
     }

@@ -1,4 +1,6 @@
-//! Tracks how much of the log is synced and when the next flush is due. Performs no I/O.
+//! Tracks how much of the log is synced and when the next flush is due. Performs no I/O. The *group commit* lets all
+//! threads that wait for a partition share one fsync. Its *generation* is a counter that advances when the partition is
+//! truncated or *reopened* (recovered from disk again), because an offset may refer to a different record afterwards.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,12 +23,13 @@ pub(crate) struct FlushState {
     listener: Option<Arc<dyn FlushListener>>,
     journal: OnceLock<JournalHandle>,
     /// Held in shared mode by each sync of the active segment that runs outside the writer lock. A failed sync poisons
-    /// the partition before it releases this lock. A thread that holds this lock must not acquire the writer lock.
+    /// the partition (makes it reject writes) before it releases this lock. A thread that holds this lock must not
+    /// acquire the writer lock.
     segment_syncs: RecursiveRwLock<()>,
     /// Whether the `PartitionFlags` have a change that is not yet on disk.
     dirty_flags: AtomicBool,
     reopen_count: AtomicU64,
-    /// For each reopen, the last generation before it and the log end offset that it recovered.
+    /// One entry for each reopen: the generation just before the reopen, and the log end offset just after it.
     recovered_ends: Mutex<Vec<(u64, Offset)>>,
     clock: Arc<dyn Clock>,
     settings: Arc<AtomicSettings>,
@@ -69,8 +72,8 @@ pub(crate) struct PendingSync {
     /// Set if the directory needs a sync. Holds the active segment's base offset and a deletion counter, so it changes
     /// whenever a segment is created or deleted.
     pub(crate) directory_version: Option<(Offset, u64)>,
-    /// Whether the partition has a journal token file. If so, the journal's checkpoint may sync the same segment
-    /// concurrently.
+    /// Whether the partition has a token file, which shows that it may have entries in the journal. If so, the
+    /// journal's checkpoint may sync the same segment concurrently.
     pub(crate) uses_journal: bool,
     /// Identifies the roll that is waiting for this sync, if any.
     pub(crate) roll_request: Option<u64>,
@@ -121,7 +124,8 @@ impl FlushState {
 
     /// Marks a sync of segments as in progress until the guard is dropped. Call this under the writer lock.
     pub(crate) fn begin_segment_sync(&self) -> impl Sized {
-        // A fair lock would queue this behind a thread that waits for other syncs, and so block the appends.
+        // This lock lets readers overtake a thread that is blocked in `wait_for_segment_syncs`. With a fair lock, the
+        // caller would queue behind that thread while holding the writer lock, which would block appends.
         self.segment_syncs.read()
     }
 
@@ -244,7 +248,8 @@ impl FlushState {
         self.group_commit.reset(synced_offset.0, retained_end.0);
     }
 
-    /// Returns whether the log was reopened since `generation`, and has recovered the offsets below `end` every time.
+    /// Returns whether the log was reopened since `generation`, and the offsets below `end` survived each of those
+    /// reopens.
     pub(crate) fn was_recovered(&self, end: Offset, generation: u64) -> bool {
         let mut was_reopened = false;
         for &(last_generation, recovered_end) in &*self.recovered_ends.lock() {

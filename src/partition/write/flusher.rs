@@ -196,8 +196,10 @@ impl Flusher {
         Ok(())
     }
 
-    /// Acquires the writer lock at a time when no segment is pending. If one is, first syncs the earlier segments
-    /// outside the lock, and installs it. Fails if the partition is not writable.
+    /// Completes any segment roll in progress, and returns the writer lock. Fails if the partition is not writable.
+    ///
+    /// During a roll, appends go to a *pending* segment, which has a temporary file name. If there is one, this method
+    /// syncs the earlier segments outside the lock, and then gives the pending segment its final name.
     pub(crate) fn finish_roll_and_lock(&self) -> Result<MutexGuard<'_, Writer>> {
         let mut writer = self.writer.lock();
         self.health.check_writable()?;
@@ -235,7 +237,7 @@ impl Flusher {
         }
     }
 
-    /// Publishes a completed sync. The group commit cannot be reset while this runs.
+    /// Publishes a completed sync. No new generation of the group commit can start while this runs.
     fn on_synced(&self, end: Offset) {
         if let Some(manifest) = &self.dir.manifest {
             manifest.record_sync(end);
@@ -266,7 +268,9 @@ impl Flusher {
 
         self.sync_pending(pending)?;
         drop(in_progress);
-        // The sync for a roll or a journal checkpoint can overlap with that of a group commit.
+        // Another thread may be syncing the same segment, for a roll, a journal checkpoint or a group commit. The
+        // operating system may report a failure to only one of the threads, so wait for the others and then check
+        // whether they have poisoned the partition.
         self.state.wait_for_segment_syncs();
         self.health.check_open()
     }

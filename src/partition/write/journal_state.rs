@@ -19,10 +19,10 @@ pub(crate) struct JournalState {
     /// The token, which exists from the first entry until the log is rewritten, reopened or closed.
     token: Option<JournalToken>,
     /// The byte position in the active segment at which the next entry starts. Earlier bytes are durable, or are part
-    /// of a sync or commit in progress. Zero is always safe.
+    /// of a segment sync or journal commit in progress. Zero is always safe, because it only copies more bytes.
     tail_start: u64,
     /// The offsets that have been copied to the journal but are not synced in the segment. All of them are in the
-    /// active segment or, while that is pending, in the previous one.
+    /// active segment, except just after a roll, when they can be in the previous segment until that one is synced.
     journal_only: Option<Range<Offset>>,
 }
 
@@ -36,7 +36,7 @@ impl JournalState {
         self.journal_only.as_ref().map(|offsets| offsets.start)
     }
 
-    /// Returns the number of bytes in `active` that no sync or commit has covered.
+    /// Returns the number of bytes in `active` that no segment sync or journal commit has covered.
     pub(crate) fn tail_bytes(&self, active: &SegmentReader) -> u64 {
         active.size().saturating_sub(self.tail_start)
     }

@@ -1,6 +1,10 @@
 //! Creates, syncs, truncates, replaces and deletes segment files, like Kafka's `LocalLog`.
 //!
-//! The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
+//! - The *view* (`LogSegments`) is the immutable list of segments that is published to readers.
+//! - A *pending* segment, `<base>.log.pending`, receives appends during a roll, while the previous segment is being
+//!   synced. It is *installed* (renamed to `.log`) after that sync.
+//! - The *preallocation* is a run of zeros after the last batch of the active segment, which later appends overwrite.
+//! - The *journal* is a write-ahead log that all partitions of a log share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +33,7 @@ const MAX_PREALLOCATION_BYTES: u64 = 512 << 10;
 /// If the partition requires no syncs, it preallocates only after writing this much to a segment without a sync. This
 /// keeps the preallocation proportional to the data.
 const UNSYNCED_PREALLOCATION_START_BYTES: u64 = 128 << 10;
-/// Appends that the journal makes durable are preceded by zeros up to a multiple of this size.
+/// Before an append that the journal makes durable, the file is extended with zeros to a multiple of this size.
 const JOURNALED_PREALLOCATION_BYTES: u64 = 64 << 10;
 /// The usual block size of a file system. Preallocating to the end of a block takes no additional space.
 const BLOCK_BYTES: u64 = 4 << 10;
@@ -182,7 +186,8 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Starts and publishes a pending segment. The previous one must have been sealed, and is listed as unsynced.
+    /// Starts and publishes a pending segment. The previous active segment must have been sealed, and is added to
+    /// `files.unsynced`.
     pub(crate) fn start_pending_segment(&mut self, base: Offset) -> Result<()> {
         let dir = &self.dir;
         let next = Segment::create_pending(&dir.storage, &dir.path, base, &self.segment_config, self.clock.wall())?;
@@ -195,7 +200,8 @@ impl LocalLog {
     pub(crate) fn install_pending_segment(&mut self) -> Result<()> {
         self.files.active.install_pending().map_err(|error| self.health.poison(error))?;
         self.files.directory_dirty = true;
-        // Change the directory's version, because a sync that is in progress may not cover the rename.
+        // Change the result of `unsynced_directory_version`. A directory sync that is in progress may not cover the
+        // rename, so it must not clear `directory_dirty`.
         self.delete_sequence += 1;
         Ok(())
     }
@@ -249,7 +255,8 @@ impl LocalLog {
         Ok(())
     }
 
-    /// Removes the preallocation if it is larger than [`Self::preallocate`] makes it. Returns whether it was.
+    /// Removes the preallocation if it exceeds the most that [`Self::preallocate`] creates. Returns whether it was
+    /// removed.
     pub(crate) fn trim_large_preallocation(&mut self) -> Result<bool> {
         if self.files.active.preallocated_bytes() <= MAX_PREALLOCATION_BYTES + BLOCK_BYTES {
             return Ok(false);
@@ -284,11 +291,12 @@ impl LocalLog {
 
     /// Removes the zeros of [`Self::preallocate_unsynced`] before a sync.
     ///
-    /// A roll would remove them without a sync, so a power loss could bring them back. Recovery removes them again, but
-    /// only from segments that have unsynced records.
+    /// If the zeros stayed, a later roll would remove them without a sync, and a power loss could bring them back.
+    /// Recovery would then miss them, because it removes zeros only from segments that have unsynced records.
     pub(crate) fn trim_unsynced_preallocation(&mut self) -> Result<()> {
         if self.has_many_unsynced_bytes() {
-            // Truncating a file that has another hard link copies it. If that does not fit, the roll syncs instead.
+            // Truncating a file that has another hard link copies the file. If the disk is too full for the copy, keep
+            // the zeros. The next roll then syncs their removal.
             let trimmed = self.files.active.trim_preallocation();
             if let Err(error) = trimmed
                 && !error.is_disk_full()

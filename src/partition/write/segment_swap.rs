@@ -16,8 +16,8 @@
 //! After a crash in step 3, recovery recognizes a new `.log` file by its index, which is still named `.swap`. If a
 //! segment has no index, the `.log` files are instead renamed in ascending order with a sync after each.
 //!
-//! A failure in step 1 is rolled back. A later failure poisons the partition, and reopening completes the swap. The old
-//! files are kept until their last reader is dropped.
+//! A failure in step 1 is rolled back. A later failure poisons the partition, which then rejects writes until it is
+//! reopened. Reopening completes the swap. The old files are kept until their last reader is dropped.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -29,7 +29,8 @@ use crate::storage::directory::restrict_access;
 use crate::types::Offset;
 use crate::util::collections::SortedSet;
 
-/// Creates an empty `.cleaned` segment that is no more readable than any of the `.log` files `sources`.
+/// Creates an empty `.cleaned` segment whose permissions deny access to users who cannot read all the `.log` files in
+/// `sources`.
 pub(crate) fn create(dir: &PartitionDir, base: Offset, config: &SegmentConfig, sources: &[PathBuf]) -> Result<Segment> {
     dir.cleaned_segments.fetch_add(1, Ordering::Relaxed);
     let segment = Segment::create_cleaned(&dir.storage, &dir.path, base, config)?;

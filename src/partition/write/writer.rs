@@ -1,6 +1,10 @@
 //! Orders the steps of each change to the log across its segments, metadata and producer state.
 //!
-//! Readers see the log through the published offsets and the *view*, an immutable list of segments (`LogSegments`).
+//! Readers see the log through the published offsets and the *view*, an immutable list of segments (`LogSegments`). The
+//! *manifest* is a file that lists the expected segments, so that recovery can detect lost ones. The *journal* is
+//! shared by all partitions of a log: they copy their unsynced bytes to it, and one fsync makes all the copies durable.
+//! A failure that leaves the files in an unknown state *poisons* the partition, which then rejects writes until it is
+//! reopened.
 //!
 //! # Appends
 //!
@@ -257,7 +261,7 @@ impl Writer {
         }
     }
 
-    /// Durably changes the history of a replica.
+    /// Applies `change` to the replication state in the partition's flags, and stores the result durably.
     pub(crate) fn update_replica_history(&mut self, change: impl FnOnce(&mut ReplicaHistory)) -> Result<()> {
         let mut flags = self.metadata.flags();
         change(&mut flags.replica);
@@ -326,7 +330,8 @@ impl Writer {
         header: &BatchHeader,
         bytes: &mut [u8],
     ) -> Result<Option<Range<Offset>>> {
-        // An offline partition accepts markers, so that it does not block transactions that include other partitions.
+        // A partition that is offline because of corruption still accepts transaction markers, so that it does not
+        // block transactions that include other partitions.
         if self.role.is_none() && !header.is_control() {
             self.dir.check_online()?;
         }
@@ -424,7 +429,7 @@ impl Writer {
         self.make_room(first.base_offset(), bytes, chunk)
     }
 
-    /// Prepares for the first batch with a producer id. Persisting the flag is deferred until the next sync.
+    /// Prepares for the first batch with a producer id. The `has_producers` flag is not stored until the next sync.
     fn enable_producer_tracking(&mut self) {
         if !self.metadata.flags().has_producers {
             self.producers.write_first_snapshot();
@@ -555,7 +560,8 @@ impl Writer {
         }
         self.sync_segments()?;
         self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
-        // The roll's own sync may have received the error that this one would have reported.
+        // The thread that started the roll may be syncing the same file. The operating system may report a failure to
+        // only one of the two syncs, so wait for the other one and check whether it has poisoned the partition.
         self.flush.wait_for_segment_syncs();
         self.health.check_open()?;
         self.install_pending_segment()
@@ -564,7 +570,8 @@ impl Writer {
     /// Rolls like [`Self::roll`] and returns `true`, unless the active segment must be synced first. In that case
     /// returns `false`, and the caller must call [`Flusher::sync_for_roll`](super::flusher::Flusher) and try again.
     pub(crate) fn try_roll(&mut self, base: Offset) -> Result<bool> {
-        // Fail if the file was removed. Appends notice that only after a delay, and never once the segment is sealed.
+        // Reading the modification time fails if the segment's file was removed. Appends notice a removal only after a
+        // delay, and never once the segment is sealed.
         self.log.active().modified()?;
         self.try_roll_unchecked(base)
     }
@@ -573,8 +580,9 @@ impl Writer {
     pub(crate) fn try_roll_unchecked(&mut self, base: Offset) -> Result<bool> {
         let may_need_sync = self.active_size() > 0 || self.has_pending_segment();
         if self.roll_state == RollState::Idle && may_need_sync {
-            // Recovery skips a sealed segment whose records are all synced, so it would not remove zeros that a power
-            // loss has brought back.
+            // A power loss can undo an unsynced trim and bring the preallocated zeros back. Recovery would not remove
+            // them if all records of the sealed segment were synced, because it skips such a segment. In that case the
+            // trim needs a sync of its own.
             let was_trimmed = self.log.active_mut().trim_preallocation()?;
             let must_sync_trim = was_trimmed && self.journal.tail_bytes(self.log.active()) == 0;
             if must_sync_trim || self.roll_requires_sync() {
@@ -668,8 +676,9 @@ impl Writer {
             // The manifest must not expect a `.log` file that does not exist yet. The installation updates it.
             return;
         }
-        // A replica reports missing first segments as lost, unless the checkpoint or the manifest shows that they were
-        // deleted. After a deletion on a full disk only the manifest does, and a power loss could tear this update.
+        // A replica reports missing first segments as lost, unless the log start checkpoint or the manifest shows that
+        // they were deleted. After a deletion on a full disk, only the manifest shows it. A power loss could tear the
+        // manifest during the update below, so save the checkpoint first.
         if self.dir.corruption.handling() == CorruptionHandling::Repair
             && let Err(error) = self.dir.save_staged_checkpoint(CheckpointKind::LogStart)
         {
@@ -718,12 +727,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns the offset below which the segments themselves are synced.
+    /// Returns the offset below which records are synced in their segments, and not only in the journal.
     pub(crate) fn recovery_point(&self) -> Offset {
         self.flush.recovery_point().min(self.journal.journal_only_start().unwrap_or(Offset::MAX))
     }
 
-    /// Adds at most `step` bytes to the preallocation, until it has `bytes` bytes. Returns whether it grew.
+    /// Grows the active segment's preallocated space towards `bytes`, by at most `step` bytes. Returns whether it grew.
     pub(crate) fn grow_preallocation(&mut self, bytes: u64, step: u64) -> Result<bool> {
         if !self.settings.requires_sync() || self.roll_state != RollState::Idle {
             return Ok(false);
@@ -800,7 +809,8 @@ impl Writer {
         true
     }
 
-    // The journal
+    // The journal. Each entry is a copy of the *tail*, the unsynced end of the active segment. Recovery replays the
+    // entries only if the partition's *token* file exists.
 
     /// Returns whether some records have been copied to the journal, but are not yet synced in their segment.
     pub(crate) fn has_journal_only_records(&self) -> bool {
@@ -968,8 +978,8 @@ impl Writer {
         self.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
         self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
         self.log.remove_stray_segments(view)?;
-        // The segments without a record in the log go first. A prefix made only of them would end below the log start
-        // offset, which recovery reports as a loss.
+        // First delete the segments that lie entirely below the log start offset. If a crash left only those, the log
+        // would end below its start offset, which recovery reports as a loss.
         let segments = view.segments.to_vec();
         let (obsolete, current) = segments.split_at(obsolete_count);
         for segment in obsolete {
@@ -1017,8 +1027,8 @@ impl Writer {
         self.metadata.persist_highest_epoch(&epochs)?;
         let mut recovery_point = self.flush.recovery_point().min(unchanged_end);
         if !view.contiguous && recovery_point > view.log_start {
-            // Recovery takes a gap around the recovery point for a corrupt base offset, so move it to the end of a
-            // batch.
+            // If the recovery point were inside an offset gap, recovery would mistake the gap for a corrupt base
+            // offset. Move the recovery point back to the end of a batch.
             recovery_point = self.log.truncation_point(view, recovery_point)?;
         }
         self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, recovery_point)?;
@@ -1060,8 +1070,8 @@ impl Writer {
     /// partition requires syncs, earlier segments are synced here, because there may be no waiter left to trigger a
     /// sync.
     fn sync_after_truncation(&mut self, new_end: Offset) -> Result<()> {
-        // Start a new generation, so that a `RecordRange` created during the truncation fails. It may already have
-        // returned removed records.
+        // Advance the generation, the counter by which readers detect a truncation. A `RecordRange` that was created
+        // during this truncation must fail, because it may already have returned removed records.
         self.flush.group_commit().invalidate_in_flight(new_end.0);
         self.flush_flags()?;
         if self.settings.requires_sync() {
@@ -1084,7 +1094,8 @@ impl Writer {
     fn forget_corruption_from(&self, end: Offset) -> Result<()> {
         self.dir.corruption.with_state(|state| {
             for removed in state.findings.ranges.extract_if(.., |range| range.offsets.start >= end) {
-                // The removed range may be the only one in its segment that no replica has.
+                // This range may have been the only reason why no replica could repair its segment, so allow another
+                // attempt.
                 if let Some(base) = removed.segment() {
                     state.unrepairable.remove(&base);
                 }
@@ -1129,8 +1140,8 @@ impl Writer {
         Ok(true)
     }
 
-    /// Prepares to delete the `count` oldest segments, which must be sealed. The caller must hold the removal lock
-    /// until [`Self::complete_deletion`].
+    /// Prepares to delete the `count` oldest segments, which must be sealed. The caller must hold the partition's
+    /// removal lock, which keeps other threads from removing or replacing records, until [`Self::complete_deletion`].
     ///
     /// The new log start offset is the greater of `start` and the first remaining base offset. If no segment is
     /// deleted, it is `start` even if the first segment begins later, because the high watermark may still be below
@@ -1321,7 +1332,7 @@ impl Writer {
     }
 
     fn record_clean_shutdown(&mut self) -> Result<()> {
-        // Recovery may have been unable to save the findings, because the disk was full.
+        // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
@@ -1348,7 +1359,8 @@ impl Writer {
         if self.journal.has_token() {
             // Recovery removes the journal token, so a journal commit in progress must not acknowledge its entry.
             self.flush.group_commit().invalidate_in_flight(self.published.log_end().0);
-            // A concurrent sync could receive the error that the replay's own sync must see.
+            // Recovery replays the journal and syncs the result. The operating system could report a failure of that
+            // sync to a concurrent sync instead, so wait until none is running.
             self.flush.wait_for_segment_syncs();
         }
         let previous_view = self.published.view();

@@ -118,10 +118,12 @@ structs! {
         resource_type: i8,
         resource_name: String,
         configs: Vec<ConfigEntry>,
-        /// The topic's partition count. It is part of a topic's configuration in this crate, but must not change here.
+        /// The topic's partition count. It is sent because this crate treats it as part of a topic's configuration, but
+        /// this request must not change it.
         num_partitions: u32 [tag 10000],
         replication_factor: Option<u32> [tag 10001],
-        /// If set, the change applies only if the topic's configuration still has this fingerprint.
+        /// If set, the change applies only if the topic's configuration still has this fingerprint, the text from
+        /// `TopicConfig::fingerprint`. This detects a concurrent change.
         fingerprint: Option<String> [tag 10002],
     }
 
@@ -135,7 +137,7 @@ structs! {
         error_message: Option<String>,
         resource_type: i8,
         resource_name: String,
-        /// Whether the fingerprint did not match.
+        /// Whether the change was rejected because the request's `fingerprint` did not match.
         has_conflict: bool [tag 10000],
     }
 

@@ -1,4 +1,7 @@
 //! Messages that only Kafka clients send.
+//!
+//! In `structs!`, `[versions a..=b]` limits a field to those message versions, `[tag n]` makes it a tagged field, and
+//! `= value` sets its default.
 
 use std::time::Duration;
 

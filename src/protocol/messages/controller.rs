@@ -1,4 +1,7 @@
 //! Messages that nodes send to the controller. Tags from 10000 up are additions to Kafka's protocol.
+//!
+//! A *node epoch* is Kafka's broker epoch. A *metadata image* is the state that results from applying the events of the
+//! metadata log, and its *version* is the number of events applied.
 
 use std::time::Duration;
 
@@ -128,13 +131,14 @@ structs! {
         producer_id_len: u32,
     }
 
-    /// Reports replicas of the sender that may have lost data. Kafka has no equivalent.
+    /// Reports replicas of the sender that have failed or may have lost data. Kafka has no equivalent.
     struct ReportReplicasRequest {
         broker_epoch: u64,
         replicas: Vec<ReportedReplica>,
     }
 
-    /// If no flag is set, the replica is usable but may lack records at the end of its log.
+    /// An offline replica is unusable, a corrupt one is repairing a range of its log, and an unwritable one cannot
+    /// store more records. If no flag is set, the replica is usable but may lack records at the end of its log.
     struct ReportedReplica {
         topic_id: TopicId,
         partition: u32,
@@ -156,7 +160,7 @@ structs! {
         /// The version of the newest metadata image that the sender has seen.
         known_version: u64 [tag 0],
         /// The incarnation id of the latest node registration in that image. If the controller has a different
-        /// registration at that version, its metadata log was rolled back.
+        /// registration at that version, the controller's metadata log was rolled back, for example to a backup.
         known_incarnation_id: [u8; 16] [tag 1],
     }
 

@@ -41,7 +41,8 @@ structs! {
         fetch: FetchResponse,
     }
 
-    /// Asks the leader to respond to a follower's fetch without waiting for records.
+    /// Asks the leader to respond at once to a follower's fetch that is waiting for records. The follower sends this
+    /// request when it has a change to report, such as a new position.
     struct InterruptFetchRequest {
         session_id: i32,
         session_epoch: i32,
@@ -88,11 +89,14 @@ structs! {
         partition_max_bytes: u32,
         /// The high watermark that the follower knows (KIP-1166).
         high_watermark: Option<Offset> [versions 18..=18] [tag 1] = Some(Offset::MAX),
-        /// The offset below which the follower's log is durable, as defined by the topic's durability.
+        /// The follower's records below this offset can count towards a commit. Depending on the topic's `Durability`,
+        /// they have either been fsynced or only been written to the operating system.
         durable_offset: Option<Offset> [tag 10000],
-        /// The offset below which the follower has synced its log.
+        /// The follower's records below this offset have been fsynced, whatever the topic's `Durability`. The leader
+        /// derives `fully_replicated_offset` from this field.
         synced_offset: Option<Offset> [tag 10001],
-        /// The latest leader epoch in which the durable part of the follower's log has caught up.
+        /// The latest leader epoch in which the follower has *caught up* with the leader: its log below
+        /// `durable_offset` has every record that was committed before that epoch.
         caught_up_epoch: Option<LeaderEpoch> [tag 10002],
         /// Whether the follower must stay out of the ISR, because its writes fail.
         stays_out_of_isr: bool [tag 10020],
@@ -136,12 +140,13 @@ structs! {
         /// The leader epoch of the offset before `next_offset`.
         last_fetched_epoch: Option<LeaderEpoch> [tag 10001],
         log_end_offset: Option<Offset> [tag 10010],
-        /// Every assigned replica has the records below this offset.
+        /// Every assigned replica, in the ISR or not, has fsynced the records below this offset.
         fully_replicated_offset: Option<Offset> [tag 10011],
         /// Whether a follower's position is outside the leader's log. This is not an error code, because the follower
         /// still needs the offsets in this response.
         is_out_of_range: bool [tag 10012],
-        /// The epoch in which a follower must have caught up to count towards a commit, and the offset at which it has.
+        /// If set, the follower counts towards a commit only once it reports a `caught_up_epoch` of at least `epoch`.
+        /// The follower has caught up in that epoch when its durable offset reaches `end_offset`.
         required_epoch: Option<EpochEndOffset> [tag 10013],
         /// Tombstones and transaction markers below this offset may have been removed.
         tombstone_horizon: Option<Offset> [tag 10014],

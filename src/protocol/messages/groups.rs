@@ -20,7 +20,7 @@ structs! {
         subscribed_topic_regex: Option<String> [versions 1..=i16::MAX],
         server_assignor: Option<String>,
         topic_partitions: Option<Vec<TopicPartitions>>,
-        /// Increases with each heartbeat of the member.
+        /// Increases with each heartbeat of the member, so that the coordinator can recognize a stale heartbeat.
         sequence: u64 [tag 10000],
         /// The coordinator instance from which the member received its latest response.
         last_incarnation: Option<CoordinatorIncarnation> [tag 10001],
@@ -29,7 +29,7 @@ structs! {
         client_host: String [tag 10004],
     }
 
-    /// Identifies a coordinator instance by the time at which it was loaded.
+    /// Identifies a coordinator instance by the time at which it loaded its partition of `__consumer_offsets`.
     struct CoordinatorIncarnation {
         /// The time on the wall clock.
         wall: Timestamp,

@@ -10,7 +10,8 @@ use crate::types::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Topic
 structs! {
     /// Asks a node to describe its replicas of offline partitions (KIP-966).
     struct ReplicaLogInfoRequest {
-        /// The node responds once it has applied this metadata, and has therefore stopped following the last leaders.
+        /// The node responds once it has applied this metadata version. By then it has stopped fetching from the
+        /// partitions' previous leaders.
         metadata_version: u64,
         partitions: Vec<OfflinePartition>,
     }

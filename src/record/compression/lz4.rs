@@ -46,6 +46,7 @@ const UNSUPPORTED_FLAGS: u8 = 0b0000_0011;
 pub(super) struct Encoder(Option<Box<CompressTable>>);
 
 impl Encoder {
+    /// Writes `input` as one frame to `out`, beginning at position `start`. Returns the position after the frame.
     pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
         let table = self.0.get_or_insert_with(Box::default);
         let mut position = write_at(out, start, &FRAME_HEADER);

@@ -25,7 +25,7 @@ pub(crate) struct ActiveIndexes {
     /// The max timestamp of the first batch.
     pub(crate) first_timestamp: Option<Timestamp>,
     indexer: Indexer,
-    /// Whether `indexer` has seen every batch, instead of being restored from the files.
+    /// Whether `indexer` has seen every batch of the segment. It is `false` if the state was restored from the files.
     has_seen_all_batches: bool,
 }
 

@@ -105,7 +105,8 @@ impl IndexCache {
 
     /// Returns the time index, loading or rebuilding it on first use.
     pub(crate) fn time_index(&self, log: &LogFile, validator: &BatchValidator<'_>) -> Result<Arc<TimeIndex>> {
-        // Checking the offset index later could rebuild both indexes, and leave the caller with an outdated one.
+        // Check the whole offset index first. A later check could rebuild both indexes, and leave the caller with an
+        // outdated time index.
         self.offset_index(log, validator)?;
         self.time_index_from(log, validator, Timestamp(i64::MIN))
     }

@@ -6,7 +6,8 @@
 //! multi-batch append. The index must also be complete: no batch after its last entry may be one that should have been
 //! indexed.
 //!
-//! The first entry is not compared while lookups use only the most recent entries (see `cache.rs`).
+//! While all lookups are for recent records, only the end of a large index is loaded (see `cache.rs`).
+//! `is_fully_checked` is then `false`, and the first entry is not compared.
 //!
 //! Corruption in the log after the last entry does not invalidate the index. Every entry is verified again when it is
 //! used.
@@ -87,7 +88,8 @@ fn time_entry_matches_log(
 ) -> io::Result<bool> {
     // A negative timestamp stands for an empty index. There is no batch to match, so only check the timestamps.
     let mut matched = entry.timestamp.0 < 0;
-    // The first entry is at or before the first indexed batch that has a timestamp, so it needs no lookup.
+    // Only the last entry needs the offset index to find its batch. The first entry is at or before the first indexed
+    // batch that has a timestamp, so scan for it from the start of the file.
     let start = if matched || !is_last { 0 } else { offset_index.lookup(entry.offset).position };
     let mut scan = log.scan(start..log.size(), &BatchValidator::new(log.base_offset));
     while !scan.is_at_end() {

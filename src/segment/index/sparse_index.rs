@@ -40,7 +40,7 @@ pub(crate) trait RelativeEntry: TableEntry {
 pub(crate) struct SparseIndex<E, const WORDS: usize> {
     base_offset: Offset,
     table: IndexTable<E, WORDS>,
-    /// The first entry of the warm end, if the entries before it have not been checked.
+    /// The first entry that `load` has checked for correct order, or `None` if all entries have been checked.
     first_checked: Option<E>,
 }
 
@@ -57,7 +57,8 @@ impl<E: RelativeEntry, const WORDS: usize> SparseIndex<E, WORDS> {
 
     /// Loads the index file, or returns `None` if it is missing or malformed.
     ///
-    /// Reads and checks only the warm end if that is enough to search for `min_key` and larger keys.
+    /// The *warm end* is the last `WARM_BYTES` of the file, where most lookups end. If that part is enough to search
+    /// for `min_key` and larger keys, the rest of the file is neither read nor checked.
     pub(crate) fn load(base_offset: Offset, files: &Arc<SegmentFiles>, min_key: E::Key) -> io::Result<Option<Self>> {
         let Some(file) = files.open_index(E::KIND)? else { return Ok(None) };
         let len = file.len()?;

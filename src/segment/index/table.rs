@@ -112,7 +112,8 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
                 high = middle;
             }
         }
-        // Parsing the whole block would take longer than reading the batch that the caller is looking for.
+        // Parse only the entries that the search visits. Parsing the whole block would take longer than reading the
+        // batch that the caller is looking for.
         let block = self.read_bytes(low, high - low)?;
         let entry_at = |i: usize| E::parse(&block[i * E::BYTES..][..E::BYTES]);
         Ok(search(high - low, entry_at, predicate))

@@ -44,7 +44,7 @@ impl TxnIndexWriter {
         Ok(())
     }
 
-    /// Keeps the entries for batches before byte `position`, and replaces the rest with `aborted`.
+    /// Keeps the entries for batches before byte `position` of the `.log` file, and replaces the rest with `aborted`.
     ///
     /// The changes are synced immediately, because entries lost in a crash might never be recreated: recovery skips
     /// batches that are known to be durable.

@@ -7,8 +7,11 @@
 //!
 //! The existence of `.kafka_cleanshutdown` means that everything in the directory was synced and closed. As in Kafka,
 //! the file holds the epoch of the node's latest registration (KIP-966), or -1 if there is none. Older Kafka releases
-//! leave the file empty. An epoch is followed by the CRC-32 of the recovery point checkpoint, and counts only while
-//! that matches. Otherwise the file would vouch for older files that were copied over the directory.
+//! leave the file empty.
+//!
+//! Next to the epoch, the file stores the CRC-32 of the recovery point checkpoint. The epoch is ignored if the
+//! checkpoint no longer has that checksum. Without this check, a node would still report a clean shutdown after older
+//! files had been copied over its directory.
 //!
 //! ```text
 //! {"version":0,"brokerEpoch":17,"checkpointCrc":2768625435}

@@ -64,7 +64,7 @@ pub(crate) fn write_and_rename(storage: &dyn Storage, path: &Path, bytes: &[u8])
     let temporary = PathBuf::from(name);
     let written = write_temporary(storage, &temporary, path, bytes);
     if written.as_ref().is_err_and(is_out_of_space) {
-        // Try to free the space again. If that fails too, the write's error is the one to report.
+        // Remove the partial file to free its space. If that fails too, the write's error is the one to report.
         let _ = storage.remove(&temporary);
     }
     let file = written.map_err(|error| Error::io("write", &temporary, error))?;
@@ -233,6 +233,7 @@ fn parse_entries<T, const N: usize>(
     bytes: &[u8],
     parse: impl Fn([&str; N]) -> ParseResult<T, String>,
 ) -> ParseResult<Vec<T>> {
+    // The last line may end with a checksum, encoded as whitespace so that Kafka ignores it.
     if !line_checksum::is_valid(bytes) {
         return Err(malformed("checksum mismatch"));
     }

@@ -1,4 +1,5 @@
-//! Chooses the Unix permissions of new files, and keeps copies from being more readable than their sources.
+//! Chooses the Unix permissions of new files, and ensures that a user who cannot read a file cannot read its copy
+//! either. A *class* of users is the owner, the group or others. To *search* a directory requires its execute bit.
 
 use std::fs;
 use std::io;
@@ -14,7 +15,8 @@ const SEARCH: u32 = 0o1;
 /// The rule that chooses the permissions of new files and directories.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CreationMode {
-    /// The umask applies. In a locked directory, a class of users that cannot search the parent gets no permissions.
+    /// The umask applies. Inside a directory that this storage has locked, such as a log directory, a class of users
+    /// that cannot search the parent gets no permissions.
     Inherited,
     /// Files get exactly these permissions. Directories can also be searched by those who can read them.
     Exact(u32),
@@ -72,7 +74,8 @@ pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let copy_status = copy.status()?;
     let mut denied = denied_by_source(source, &source_status, copy_status.group)?;
 
-    // A directory that contains both protects the copy as it protects the source.
+    // Also deny the users who cannot search a directory above the source. Skip the directories that are above the copy
+    // too, because they already keep those users from reaching the copy.
     let mut copy_directory = None;
     if !source_status.is_directory && !copy_status.is_directory {
         copy_directory = Some(copy.parent().id()?);
@@ -124,7 +127,8 @@ fn denied_classes(source: &Status, needed: u32, copy_group: u32) -> u32 {
     let allows_group = (source.mode >> 3) & needed == needed;
     match (allows_group, allows_others) {
         (true, true) => 0,
-        // If the groups differ, the members of the copy's group are among the others.
+        // The copy's group keeps its access only if it is also the source's group. Members of a different group count
+        // as *others* for the source.
         (true, false) if source.group == copy_group => OTHERS,
         _ => GROUP | OTHERS,
     }

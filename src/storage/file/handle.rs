@@ -51,8 +51,8 @@ use crate::util::sync::{self, Mutex, RwLock};
 /// Files whose length and capacity are both below this size are cheaper to copy than to map.
 const MIN_MAPPED_BYTES: u64 = 64 << 10;
 
-/// The longest time for which unsynced writes continue without a check that the file is still at its path. With
-/// the lag of the coarse clock, it stays below the documented second.
+/// The longest time for which unsynced writes continue without a check that the file is still at its path. The public
+/// documentation promises one second. This value is lower because `coarse_monotonic` lags behind the real time.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(950);
 
 /// Zeros are written in blocks of this size.
@@ -80,7 +80,7 @@ pub(super) struct FileHandle {
     weak_self: Weak<FileHandle>,
     pool: Arc<DescriptorPool>,
     resolver: Arc<Resolver>,
-    /// The file's directory, if it is locked. It saves resolving the path for the check that follows each sync.
+    /// The open parent directory, if this storage has locked it. With it, `check_path` need not resolve the whole path.
     locked_parent: Weak<fs::File>,
     /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
@@ -298,7 +298,7 @@ impl FileHandle {
     }
 
     /// Checks that the path still refers to this file, which must be open, and that the file has not shrunk. A failed
-    /// check stays due.
+    /// check is repeated by the next write.
     #[cold]
     fn check_path(&self, writer: &Writer, now: MonotonicTime) -> io::Result<()> {
         let location = self.location.lock();
@@ -432,8 +432,8 @@ impl FileHandle {
 
     /// Prevents new leases beyond `position`, and returns whether those bytes can be modified in place.
     ///
-    /// Returns `false` if this handle has leased those bytes, or if an earlier handle's map still exists, since that
-    /// map may cover any range.
+    /// Returns `false` if a reader has leased those bytes from this handle. Also returns `false` if an earlier handle
+    /// to the same file has left a memory map behind, since that map may cover any range.
     fn try_reclaim_from(&self, writer: &Writer, metadata: &fs::Metadata, position: u64) -> bool {
         let is_reclaimed = self.mmap_slot.try_reclaim_from(&writer.extent, position);
         if !is_reclaimed {

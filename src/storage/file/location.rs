@@ -1,4 +1,5 @@
-//! The Unix calls on paths. Each can start at an open directory, so that it does not depend on that directory's name.
+//! Wraps the Unix system calls that take a path. The path can be relative to an open directory, as in `openat`, so that
+//! the call still works after that directory is renamed.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -155,7 +156,8 @@ impl Location {
         Ok(rustix::fs::renameat(self.start(), &self.path, to.start(), &to.path)?)
     }
 
-    /// Creates a hard link. Follows a symlink, because a link to that would follow later replacements of its target.
+    /// Creates a hard link. If this location is a symlink, links to its target. A hard link to the symlink itself would
+    /// lead to a different file once the target is replaced.
     pub(super) fn link(&self, to: &Self) -> io::Result<()> {
         Ok(rustix::fs::linkat(self.start(), &self.path, to.start(), &to.path, AtFlags::SYMLINK_FOLLOW)?)
     }
@@ -203,8 +205,8 @@ impl Location {
         Ok(names)
     }
 
-    /// The link count alone does not tell, because some file systems always report 0. A removed directory also lacks
-    /// the entry `.`.
+    /// Returns whether this directory was removed. A link count of 0 does not prove that, because some file systems
+    /// always report 0. A removed directory also lacks the entry `.`.
     fn is_removed(&self) -> io::Result<bool> {
         if self.status()?.has_links {
             return Ok(false);

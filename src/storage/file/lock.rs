@@ -1,7 +1,8 @@
-//! Locks a directory with an advisory lock (`flock`) on the directory itself, which holds whichever path leads to it.
+//! Locks a directory with an advisory lock (`flock`) on the directory itself. The lock applies no matter which path is
+//! used to reach the directory.
 //!
-//! The lock file inside the directory is locked too. That excludes earlier versions, and other hosts on a network file
-//! system, where the lock on a directory is only local.
+//! The lock file inside the directory is locked too. That keeps out earlier versions of this crate, and other hosts on
+//! a network file system, where the lock on a directory is only local.
 //!
 //! A lock belongs to the open file description, not to the process. A second attempt in the same process therefore
 //! fails, and a forked child shares the lock. Only the process that acquired the lock unlocks it explicitly, so a child
@@ -25,7 +26,8 @@ use crate::util::sync::ProcessLocal;
 /// A lock on a directory, which is held until it is dropped.
 #[derive(Debug)]
 pub(super) struct DirectoryLock {
-    /// The first field, so that it is removed before the next holder can add its own.
+    /// This field is declared first, so that it is dropped before the locks are released. Otherwise, dropping it could
+    /// remove the registration of the next lock holder.
     _registration: Option<Registration>,
     _file: Option<Flock>,
     _directory: Option<Flock>,
@@ -62,9 +64,10 @@ impl DirectoryLock {
 
     /// Locks a subdirectory of a locked directory.
     ///
-    /// A log can have more partitions than the process has descriptors. If the pool has none to spare, the lock is only
-    /// tested, and others must find the parent's lock instead. They cannot find it from a directory that is stored
-    /// elsewhere, so that always keeps its own.
+    /// A log can have more partitions than the process has descriptors. If `pool` has none to spare, the subdirectory's
+    /// lock is acquired and released at once, and only the parent's lock protects it. A subdirectory that is a symlink
+    /// to another location or is on another device always keeps its own lock, because another process could reach it
+    /// without finding the parent's lock.
     pub(super) fn subdirectory(resolver: &Arc<Resolver>, pool: &Arc<DescriptorPool>, path: &Path) -> io::Result<Self> {
         let location = resolver.resolve(path)?;
         let descriptor = Arc::new(location.open_directory()?);
@@ -75,7 +78,8 @@ impl DirectoryLock {
         let actual_parent = location.join("..");
         let is_linked = actual_parent.id()? != parent;
         if is_linked {
-            // The link may lead into another log, which may rely on its own lock alone.
+            // The symlink may lead into another log, which may have locked only its top directory. Fail if that
+            // directory is locked.
             share_directory(&actual_parent)?;
         }
         let is_stored_elsewhere = is_linked || id.device != parent.device;
@@ -152,7 +156,8 @@ impl Flock {
         Ok(Self(file))
     }
 
-    /// Returns `None` if the file system cannot lock directories, which they report in various ways.
+    /// Returns `None` if the file system cannot lock directories. File systems report that with various errors, so
+    /// every error except `WouldBlock` is taken to mean it.
     fn on_directory(directory: Arc<fs::File>, mode: LockMode) -> io::Result<Option<Self>> {
         match Self::acquire(directory, mode) {
             Ok(lock) => Ok(Some(lock)),

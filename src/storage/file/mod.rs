@@ -144,8 +144,8 @@ impl FileStorage {
     /// The records still survive a crash of the process, and other processes can read them immediately.
     ///
     /// A partition maps 256 KiB at a time for appends of up to 16 KiB, once it has written 128 KiB to a segment without
-    /// a sync. It first fills that space with zeros, so a full disk still causes an ordinary error. That reserves the
-    /// space only on ext4, XFS and tmpfs under Linux. On other file systems, this setting has no effect.
+    /// a sync. It first fills that space with zeros, so a full disk still causes an ordinary error. Writing zeros
+    /// reserves the space only on ext4, XFS and tmpfs under Linux. On other file systems, this setting has no effect.
     ///
     /// # Risk of `SIGBUS`
     ///
@@ -163,9 +163,9 @@ impl FileStorage {
     /// Gives this storage its own limit on open file descriptors. A value of 0 is treated as 1.
     ///
     /// By default, all storages in the process share one limit: half of the process's soft limit on open files (`ulimit
-    /// -n`), clamped to between 8 and 16,384. Up to a quarter of the limit holds locks on the directories of
-    /// partitions. Not counted are two descriptors that lock each log or unmanaged partition, and one for each further
-    /// partition that is a symbolic link or a mount point.
+    /// -n`), clamped to between 8 and 16,384. Up to a quarter of these descriptors hold locks on partition directories.
+    /// Some locks do not count towards the limit: each log, and each partition opened without a log, uses two more
+    /// descriptors. A partition of a log uses one more if its directory is a symbolic link or a mount point.
     ///
     /// Any number of files can be in use: the least recently used ones are closed, and reopened on demand. Files with
     /// unsynced writes are closed last, after being synced. Concurrent calls can briefly exceed the limit by one file

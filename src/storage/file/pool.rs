@@ -7,9 +7,12 @@
 //! A dirty file (one with unsynced writes) is never closed, because a later writeback error could go unreported. If no
 //! clean file can be closed, the least recently used dirty file is synced first.
 //!
-//! Every open file is either in the queue, or held by a thread that is trying to close it. A file that its owner closes
-//! and reopens can have several entries, until an eviction reaches them. The pool's lock is never held while a file is
-//! opened, synced or closed. Concurrent opens can exceed the limit by one file per thread.
+//! Every open file is either in the queue, or held by a thread that is trying to close it. If a file is closed by the
+//! code that uses it rather than by the pool, its entry stays in the queue until an eviction reaches it. A reopened
+//! file can therefore have several entries.
+//!
+//! The pool's lock is never held while a file is opened, synced or closed. Concurrent opens can exceed the limit by one
+//! file per thread.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -35,7 +38,8 @@ pub(super) trait PooledFile: Send + Sync {
     fn last_used(&self) -> u64;
     /// Closes the file unless it is busy or dirty.
     fn try_close(&self) -> CloseResult;
-    /// Syncs the file and returns whether that succeeded. An error is saved for the owner's next sync.
+    /// Syncs the file and returns whether that succeeded. The file saves any error, and returns it from its next
+    /// ordinary `sync` call.
     fn sync_for_eviction(&self) -> bool;
 }
 
@@ -62,7 +66,8 @@ struct SharedPool {
     pool: Weak<DescriptorPool>,
 }
 
-/// The right to keep one descriptor open for a lock. The pool cannot close such a descriptor.
+/// The right to keep one descriptor open for a file lock. The pool cannot close such a descriptor, because that would
+/// release the lock.
 #[derive(Debug)]
 pub(super) struct LockSlot(Arc<DescriptorPool>);
 
@@ -112,7 +117,7 @@ impl DescriptorPool {
         self.open_count.load(Ordering::Relaxed)
     }
 
-    /// Returns `None` if locks already take a quarter of the limit.
+    /// Reserves one descriptor for a file lock. Returns `None` if file locks already take a quarter of the limit.
     pub(super) fn reserve_for_lock(self: &Arc<Self>) -> Option<LockSlot> {
         let other_locks = self.lock_count.fetch_add(1, Ordering::Relaxed);
         let slot = LockSlot(Arc::clone(self));

@@ -2,10 +2,10 @@
 //!
 //! - A relative path starts at the working directory that the storage was created in. This prevents a later change of
 //!   working directory from splitting a log across two locations.
-//! - A path in a locked directory starts at that directory's descriptor. A log therefore keeps to its directory if that
-//!   is renamed, and never touches another directory that takes its place.
+//! - A path in a locked directory starts at that directory's descriptor. A log therefore keeps using its directory even
+//!   if the directory is renamed, and never touches another directory that takes its place.
 //! - A path in a locked subdirectory resolves only while that subdirectory is still in its place. A partition that was
-//!   moved away is no longer part of its log, so it must not be followed.
+//!   moved away is no longer part of its log, so the log must not access it at its new location.
 //!
 //! Paths reported back to the application keep their original form.
 
@@ -63,7 +63,7 @@ impl Resolver {
                 }
                 None => {}
             }
-            // In `data/../backup`, `data` does not contain the rest of the path.
+            // Stop at a `..` component. For example, `data/../backup` is not inside `data`.
             if ancestor.file_name().is_none() {
                 break;
             }
@@ -71,8 +71,8 @@ impl Resolver {
         Ok(Location::new(&path))
     }
 
-    /// Returns the descriptor of the parent of `path`, if that is a [`LockedDirectory::Root`]. It can be upgraded for as
-    /// long as the directory stays locked.
+    /// Returns the descriptor of the parent of `path`, if that is a [`LockedDirectory::Root`]. The `Weak` can be
+    /// upgraded for as long as the directory stays locked.
     pub(super) fn locked_parent(&self, path: &Path) -> Weak<fs::File> {
         let path = self.absolute(path);
         let Some(parent) = path.parent() else { return Weak::new() };
@@ -82,7 +82,8 @@ impl Resolver {
         }
     }
 
-    /// Applies to the paths in `directory`, which must be absolute, until [`Self::remove`].
+    /// Records that `directory`, an absolute path, is locked. Paths inside it follow the rules for locked directories
+    /// until [`Self::remove`] is called.
     pub(super) fn add(&self, directory: &Path, locked: LockedDirectory) {
         self.locked.write().insert(directory.to_owned(), locked);
     }

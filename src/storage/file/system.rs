@@ -50,7 +50,7 @@ fn max_open_files_for(soft_limit: Option<u64>) -> usize {
     (limit / 2).clamp(8, MAX_DEFAULT_OPEN_FILES)
 }
 
-/// The known properties of a file system. The default has none.
+/// The known properties of a file system. A property that is unknown is `false`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FileSystem {
     pub(super) is_local: bool,

@@ -201,7 +201,7 @@ impl SimulatedMachine {
         }
     }
 
-    /// Creates the random decisions for a failed sync.
+    /// Returns the random choices that decide which unsynced changes reach the disk when a sync fails.
     pub(super) fn failed_sync_outcomes(&mut self) -> CrashOutcomes {
         let random = Random::seeded(self.random.below(u64::MAX));
         CrashOutcomes::new(random, self.unsynced_range())

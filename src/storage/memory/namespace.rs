@@ -79,6 +79,8 @@ impl Namespace {
     /// Simulates a sync of `directory`. A change becomes durable if this was the last of its directories to be synced.
     /// Earlier changes to the same paths become durable with it.
     pub(super) fn sync(&mut self, directory: &str) {
+        // Visit the newest change first. `required_paths` collects the paths of the changes that become durable, so
+        // that the earlier changes to those paths are selected too.
         let mut required_paths = Vec::new();
         let mut persisted = Vec::new();
         for (index, unsynced) in self.unsynced.iter_mut().enumerate().rev() {

@@ -1,7 +1,8 @@
 //! Implements the storage and file operations on the simulated machine.
 //!
-//! Each operation is numbered before it is validated, so failed calls count too. State changes come after everything
-//! that can fail, except for partial writes and failed syncs.
+//! Each operation gets a number, which fault injection uses. The number is assigned before the operation is validated,
+//! so failed calls count too. State changes come after everything that can fail, except for partial writes and failed
+//! syncs.
 
 use std::io;
 use std::ops::Range;
@@ -308,7 +309,7 @@ impl SimulatedMachine {
     }
 
     /// Returns a snapshot of the whole file, which the caller reads after unlocking the machine. `range` is used only
-    /// for fault rules and the history.
+    /// for fault rules and for the recorded history of operations.
     pub(super) fn read(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
         let Handle { inode, path } = self.handle(handle)?;
         self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;

@@ -150,7 +150,8 @@ impl<'a> Simulation<'a> {
     }
 
     fn start(&mut self) -> Result<(), String> {
-        // The choice is often out of range, in which case every node starts with an empty log.
+        // Pick the voter that starts with the log of a single-node quorum. The index is deliberately often out of
+        // range, in which case every node starts with an empty log.
         let choice = self.random_below(2 * NODES);
         let former_single_node = self.initial_voters.get(choice).copied();
         for node_id in (0..).map(NodeId).take(NODES) {
@@ -440,7 +441,8 @@ impl<'a> Simulation<'a> {
         self.fault_percent = 0;
         self.cut_links.clear();
         let keys: Vec<_> = self.hosts.iter().map(|host| host.disk.key).collect();
-        // The end of the committed log when all nodes first were voters. Every node must commit beyond it.
+        // The end of the committed log at the first step in which all nodes were voters. Every node must commit beyond
+        // it.
         let mut target = None;
         for _ in 0..MAX_RECOVERY_STEPS {
             for host in &self.hosts {

@@ -4,6 +4,8 @@
 //! nodes, the network and the controller. Nothing happens unless a [`Step`] causes it, so a scenario can delay or lose
 //! any fetch, response or metadata update. After each step, every replica that could be elected must have all committed
 //! records.
+//!
+//! The number in each call to `check` refers to a rule documented on `Replication`.
 
 use std::time::Duration;
 
@@ -389,7 +391,7 @@ impl<'a> Harness<'a> {
         for node in 0..self.replicas.len() {
             let sender = &mut self.replicas[node];
             sender.session = None;
-            // In place of the leader itself, let an unknown node fetch.
+            // A leader does not fetch from itself, so use its turn for a fetch from an unknown node.
             let follower = if node == leader { NodeId(u32::MAX) } else { sender.id };
             let fetch = Fetch { follower, node_epoch: sender.node_epoch, position };
             self.receive_fetch(leader, &fetch);

@@ -49,8 +49,9 @@ pub fn replication_suite(seeds: Range<u64>, factory: &dyn Fn(&ReplicationContext
     }
 }
 
-/// Each scenario starts with three replicas in sync, one committed record, and node 0 as the leader.
-/// The number in a step is the node at which it happens, except in `AlterPartition`. See [`Step`].
+/// Runs the fixed scenarios. Each starts with three replicas in sync, one committed record, and node 0 as the leader.
+/// The number in a [`Step`] is the node at which the step happens. In `AlterPartition`, it instead selects one of the
+/// ISR changes that the controller has not handled yet, where 0 is the oldest.
 fn run_scenarios(factory: Factory<'_>) {
     let scenario = |name: &str, phases: &[&[Step]]| {
         let mut harness =

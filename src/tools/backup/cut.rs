@@ -2,7 +2,10 @@
 //! depends on.
 //!
 //! A backup ends with three passes over all partitions, each of which copies the batches that were appended since the
-//! previous one. The cut lies between the first and the second pass. There are two kinds of dependency:
+//! previous one. The cut lies between the ends of the first and the second pass. A batch depends only on earlier
+//! writes, so after the third pass, all dependencies of the second are known.
+//!
+//! There are two kinds of dependency:
 //!
 //! - The batches of a transactional producer form a sequence of [`Stage`]s across all partitions. Each batch depends on
 //!   all of that producer's batches in earlier stages.
@@ -92,7 +95,7 @@ impl Dependencies {
         self.stages.len() + self.commits.len()
     }
 
-    /// Returns whether the batch belongs to a later stage of some producer than that producer has in `stages`.
+    /// Returns whether, for any producer, this batch's stage is later than the producer's entry in `stages`.
     fn follows_any(&self, stages: &SortedMap<ProducerId, Stage>) -> bool {
         for (producer, own_stage) in &self.stages {
             if stages.get(producer).is_some_and(|stage| stage < own_stage) {

@@ -10,13 +10,14 @@
 //!            synchronized      pass 1   cut   pass 2         pass 3
 //! ```
 //!
-//! A batch depends only on batches that were written before it, so each pass contains all dependencies of the previous
-//! one. A cut between passes 1 and 2 can therefore be checked using only the batches of the three passes. A consistent
-//! cut exists, because the log itself was in such a state between those passes.
+//! A batch depends only on batches that were written before it, so by the end of a pass, the copies contain every batch
+//! that the batches of the previous pass depend on. A cut between passes 1 and 2 can therefore be checked using only
+//! the batches of the three passes. A consistent cut exists, because the log itself was in such a state between those
+//! passes.
 //!
 //! If compaction changes a new batch before a pass has copied it, or if the topics change, the backup synchronizes and
-//! tries again. Otherwise, compaction could remove a record in favor of a newer record that lies after the cut, and the
-//! backup would contain neither.
+//! tries again. Without that retry, compaction could remove a record in favor of a newer record that lies after the
+//! cut, and the backup would contain neither.
 //!
 //! A node of a cluster is an exception. Its replicas lag independently, so a consistent cut may not exist. The copy of
 //! each replica simply ends at its high watermark.

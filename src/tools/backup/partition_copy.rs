@@ -3,7 +3,8 @@
 //! A backup uses a [`PartitionCopy`] in three steps:
 //!
 //! 1. `synchronize` copies whatever differs from the previous backup, segment by segment.
-//! 2. `copy_new_batches` adds what was appended since then, and notes what those batches depend on in other partitions.
+//! 2. `copy_new_batches` adds what was appended since then, and notes the *dependencies* of those batches: the facts
+//!    that order them relative to the batches of other partitions.
 //! 3. `files` lists the copy's files, up to the end offset that the backup has chosen from those dependencies.
 //!
 //! The copy of a segment ([`FileCopy`]) has two parts: the leading bytes that it *reuses* from the previous backup, and
@@ -94,8 +95,9 @@ impl PartitionCopy {
         Ok(())
     }
 
-    /// Copies the batches that were appended since the last call, and adds them to `window`. `budget` is the number of
-    /// [`Dependencies`] entries that the backup may still record, and is reduced by those of the new batches.
+    /// Copies the batches that were appended since the last call, and adds those that have dependencies to `window`,
+    /// from which the backup later chooses where the copy ends. `budget` is the number of [`Dependencies`] entries that
+    /// the backup may still record, and is reduced by those of the new batches.
     ///
     /// Returns [`Error::LogChanged`] if the budget runs out, or if the batches were compacted, deleted or truncated.
     pub(super) fn copy_new_batches(
@@ -180,9 +182,9 @@ impl PartitionCopy {
             files.push(BackupFile { directory: directory.clone(), name: segment_name(base), copy });
             sizes.push((base, copy.len));
         }
-        // The manifest lists the segments and says how far they are synced. Give it the start of the last segment,
-        // which rarely changes, so that later backups can reuse the file. The recovery point checkpoint has the exact
-        // end.
+        // The manifest lists the segments and says how far they are synced. Use the start of the last segment as the
+        // synced offset. It rarely changes, so later backups can reuse the manifest. The recovery point checkpoint has
+        // the exact end offset.
         let synced_offset = end.segment_base;
         let manifest = manifest_for_copy(sizes, self.log_start.min(end.offset), synced_offset);
         for (name, bytes) in self.metadata_files.iter().chain([&manifest]) {

@@ -32,7 +32,7 @@ pub(super) struct Coordinators {
     /// The partitions of the offsets topic.
     groups: Vec<OffsetsPartition>,
     transactions: SortedMap<String, TransactionMetadata>,
-    /// The transactional id of each current or just replaced producer id.
+    /// Maps the current and the previous producer id of each transactional id to that transactional id.
     ids: SortedMap<ProducerId, String>,
 }
 
@@ -64,8 +64,8 @@ impl Coordinators {
         Ok(())
     }
 
-    /// Returns how to end the transaction that `producer` has open in `partition`. It commits only if its coordinator
-    /// had decided so.
+    /// Returns how to end the transaction that `producer` has open in `partition`. The result is a commit only if the
+    /// coordinator had already decided to commit the transaction.
     pub(super) fn transaction_result(
         &self,
         producer: ProducerIdentity,
@@ -103,7 +103,8 @@ impl Coordinators {
     /// Returns the records for each of the `count` partitions of `__consumer_offsets`. Both internal topics must have
     /// been loaded, because offsets can be part of open transactions.
     ///
-    /// `exported` looks up the topics whose offsets are wanted. The groups that have any are added to `groups`.
+    /// `exported` returns a topic if it is being exported. Offsets of other topics are omitted. The id of each group
+    /// that has an exported offset is added to `groups`.
     pub(super) fn offset_records<'a>(
         &mut self,
         count: u32,
@@ -130,7 +131,8 @@ impl Coordinators {
                 }
                 for (partition, OffsetCommit { value, .. }) in offsets {
                     maxima.include_leader_epoch(value.leader_epoch);
-                    // Kafka expires the offsets of a group without members by their commit time. Start that period now.
+                    // Kafka expires the offsets of a group without members by their commit time. Use the current time,
+                    // so that the group gets a whole retention period.
                     let commit =
                         OffsetCommit { value, commit_timestamp: now.wall, expire_timestamp: None, topic_id: None };
                     let event = GroupEvent::OffsetCommit { group: group.clone(), partition, committed: Some(commit) };

@@ -1,8 +1,9 @@
 //! Copies a closed log into the directory of a new Kafka broker.
 //!
 //! Much of a partition's state is outside its directory: its settings, its leader epoch, the allocated producer ids and
-//! the coordinators' records. An export therefore also writes the metadata with which the Kafka cluster starts. The
-//! batches can then be copied unchanged, because Kafka continues above their producer ids and leader epochs.
+//! the coordinators' records. An export therefore also writes the metadata with which the Kafka cluster starts. That
+//! metadata makes Kafka assign only producer ids and leader epochs that are higher than any in the log, so the batches
+//! can be copied unchanged.
 //!
 //! 1. The log is locked and read completely. Everything that can reject the export happens in this step.
 //! 2. The target's `meta.properties` is renamed, so that Kafka cannot start on a partial copy.
@@ -201,7 +202,8 @@ impl<'a> Source<'a> {
         if file_exists(storage, &directory.join(REPAIR_MARKER_FILE))? {
             return Err(invalid(LogDirProblem::UnfinishedRepair));
         }
-        // Other readers ignore a corrupt checkpoint. Here, that would let Kafka serve deleted records.
+        // Read the log start offset checkpoint only to fail if it is corrupt. Other readers ignore a corrupt
+        // checkpoint, but an export that did so would let Kafka serve deleted records.
         OffsetCheckpoint::read(storage, &directory.join(CheckpointKind::LogStart.file_name()))?;
         if !log.is_cluster_node {
             return Ok(Self { log, image, node_id: None });
@@ -238,7 +240,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Returns whether this node is in the ISR of a partition or is an eligible leader. A standalone log always is.
+    /// Returns whether this node is in the ISR of a partition or is an eligible leader (KIP-966). Always returns `true`
+    /// for a log without a cluster.
     fn is_in_sync(&self, topic: &TopicImage, partition: u32) -> bool {
         let Some(id) = self.node_id else { return true };
         let Some(partition) = self.image.partition(topic.id, partition) else { return false };

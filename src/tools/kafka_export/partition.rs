@@ -24,7 +24,7 @@ use crate::util::collections::SortedMap;
 const COPY_CHUNK_BYTES: usize = 1 << 20;
 const MAX_CONTROL_BATCH_BYTES: usize = 1 << 20;
 
-/// The highest ids that the exported data mentions. Kafka must continue above them.
+/// The highest producer id and leader epoch in the exported data. Kafka must assign only higher ones.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Maxima {
     pub(super) producer_id: ProducerId,
@@ -136,8 +136,8 @@ impl ScannedPartition {
         })
     }
 
-    /// Copies the partition, and adds a segment that has only `markers`, in `epoch`. Reports the size of each write to
-    /// `on_copied`.
+    /// Copies the partition, and adds a segment that contains only the transaction markers `markers`, with the leader
+    /// epoch `epoch`. Reports the size of each write to `on_copied`.
     pub(super) fn copy(
         &self,
         target: &Target<'_>,

@@ -38,7 +38,8 @@ pub(super) fn check(topic: &TopicImage, replicas: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns the settings of `topic` on `replicas` brokers, and adds those that differ from the log's to `skipped`.
+/// Returns the settings of `topic` on `replicas` brokers. Adds an entry to `skipped` for each setting that has to be
+/// dropped or adjusted for Kafka.
 ///
 /// `index_entries` is the most entries that Kafka may need to index one of the topic's segments.
 pub(super) fn convert(
@@ -103,7 +104,8 @@ fn set_default_min_isr(settings: &mut Settings, replicas: usize) {
     }
 }
 
-/// Returns the values that Kafka allows, if it is stricter than a log. A broker does not start with any other value.
+/// Returns the values that Kafka allows, or `None` unless Kafka is stricter about this setting than this crate. A
+/// broker does not start with any other value.
 fn allowed_range(name: &str, index_entries: u64) -> Option<RangeInclusive<u64>> {
     match name {
         "segment.bytes" => Some(1 << 20..=MAX_INT),

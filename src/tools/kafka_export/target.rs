@@ -45,7 +45,8 @@ impl<'a> Target<'a> {
         let properties_path = directory.join(find_unused_meta_properties(storage, directory)?);
         let meta = properties::read(storage, &properties_path)?.ok_or_else(|| invalid(directory))?;
         let mut snapshot = None;
-        // An older Kafka version can have both files. The first then has only the voters.
+        // An older Kafka version can have both files. `SNAPSHOT_FILE` then lists only the voters, so the legacy file is
+        // used.
         for path in [directory.join(KAFKA_METADATA_DIR).join(SNAPSHOT_FILE), directory.join(LEGACY_SNAPSHOT_FILE)] {
             if !file_exists(storage, &path)? {
                 continue;
@@ -81,7 +82,8 @@ impl<'a> Target<'a> {
         Ok(lock)
     }
 
-    /// Creates a partition's directory, no more readable than its `source`, and returns its path.
+    /// Creates a partition's directory and returns its path. Its permissions grant no more access than those of
+    /// `source`.
     pub(super) fn create_partition(&self, name: &TopicPartition, topic_id: TopicId, source: &Path) -> Result<PathBuf> {
         let path = self.directory.join(name.to_string());
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;

@@ -206,6 +206,7 @@ impl Import<'_> {
         let metadata_log = MetadataLog::open(&self.target, &self.checkpoints, clock)?;
         let mut controller = QuorumController::open(metadata_log, node_id)?;
         let now = clock.now();
+        // Run the controller once without inputs, so that this node, the only voter, completes its election.
         controller.process(now, []);
         controller.call(now, Command::Format { cluster_id: cluster_id.clone() })?;
         controller.call(now, Command::AllocateProducerIds { min_id: self.source.next_producer_id })?;

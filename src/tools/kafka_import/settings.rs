@@ -91,6 +91,8 @@ fn effective_settings(metadata: &BrokerMetadata, broker: NodeId, topic: &str) ->
 fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, String> {
     let is_unlimited = value.parse() == Ok(i64::MAX);
     match (name, value) {
+        // These values need no change: `config` starts with unlimited retention, the imported log has one replica, and
+        // `topic_config` handles an empty cleanup policy.
         ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
         ("retention.ms" | "retention.bytes", _) if is_unlimited || value.starts_with('-') => return Ok(config),
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),

@@ -105,7 +105,7 @@ impl StoredLog {
             Some(only) => only == name,
             None => true,
         };
-        // A standalone log has every partition that its metadata lists. For a cluster node or a broker, only the
+        // A standalone log has every partition that its metadata lists. For a cluster node or a Kafka broker, only the
         // directory listing shows which partitions are present.
         let is_authoritative = !self.is_cluster_node && image.cluster_id().is_some();
         let mut topics = SortedMap::new();
@@ -148,7 +148,7 @@ impl StoredLog {
         let mut names = Vec::new();
         for entry in &entries {
             let Ok(Some(name)) = parse_partition_dir(entry) else { continue };
-            // The directory of a deleted partition stays if it is a link or has foreign files.
+            // The directory of a deleted partition stays if it is a link or has files of other programs.
             let listing = self.source.storage.list(&self.source.directory.join(name.to_string()));
             let is_deleted = listing.is_ok_and(|files| !is_partition_listing(&files));
             if !is_deleted {
@@ -180,7 +180,7 @@ impl StoredLog {
     }
 
     /// Replays the new records in one partition of the offsets topic, and then returns the group coordinator's reply to
-    /// `command`. Any events of the command are discarded.
+    /// `command`. Any state changes that the command would make are discarded.
     pub(crate) fn query_groups(
         &self,
         topic: &StoredTopic,

@@ -242,8 +242,8 @@ impl RecoveredMetadata {
         log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
     }
 
-    /// Creates and deletes each topic whose deletion was unfinished, so that the log removes its remaining files. Skips
-    /// a topic whose name is in use again.
+    /// Adds a creation event and a deletion event for each topic whose deletion was unfinished, so that the log removes
+    /// the topic's remaining files. Skips a topic whose name is in use again.
     fn add_pending_deletions(&self, partitions: &[VerifiedPartition], events: &mut Vec<Event>) {
         for (&id, deletion) in self.image.pending_deletions() {
             let name = deletion.name.clone();
@@ -258,7 +258,7 @@ impl RecoveredMetadata {
     /// Returns the event that creates a topic with `count` partitions.
     ///
     /// If the config is unknown or may be outdated, the topic gets unlimited retention and is added to `lost`. An
-    /// internal topic keeps any known config, and is never added.
+    /// internal topic keeps any known config, and is never added to `lost`.
     fn recreate_topic(&self, name: String, id: TopicId, count: u32, lost: &mut Vec<LostSettings>) -> Event {
         let known = self.configs.get(&id);
         if let Some(known) = known
@@ -275,7 +275,8 @@ impl RecoveredMetadata {
         Event::TopicCreated { name, id, config, imported: true }
     }
 
-    /// Chooses the id of a topic. An id that its partitions store comes first, preferably one with known settings.
+    /// Chooses the id of a topic. Prefers an id that is stored in the partition directories and, if those ids differ,
+    /// one whose settings are known.
     fn choose_topic_id(&self, name: &str, partitions: &[VerifiedPartition]) -> TopicId {
         let stored_ids = partitions.iter().filter_map(|partition| partition.topic_id);
         if let Some(id) = stored_ids.max_by_key(|id| self.configs.contains_key(id)) {

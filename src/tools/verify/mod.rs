@@ -85,7 +85,8 @@ impl<'a> Verifier<'a> {
         scanner.verify(&mut *self.on_progress)
     }
 
-    /// Makes a closed log or unmanaged partition usable again, with every intact batch at its original offset.
+    /// Makes a closed log or unmanaged partition (one that is not part of a log) usable again, with every intact batch
+    /// at its original offset.
     ///
     /// The affected files are first copied to [`RepairReport::originals`], so the disk needs space for the copies and
     /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make

@@ -144,9 +144,9 @@ impl Plan {
             && !partition.problems.is_empty()
         {
             if partition.problems.iter().all(is_repairable) {
-                // If entries were lost, there are two cases in which they must not be reconstructed. In a cluster, the
-                // other nodes depend on the original entries. If a partition is unreadable, the new metadata would omit
-                // that partition.
+                // If the metadata log has lost entries, it can be reconstructed from the partitions on disk, except in
+                // two cases. In a cluster, the other nodes depend on the original entries. If an unrepairable problem
+                // remains, such as an unreadable partition, the new metadata could omit a partition.
                 let may_reconstruct = layout != Layout::ClusterNode && plan.report.remaining.is_empty();
                 if let Some(log) = metadata.complete_log {
                     plan.new_metadata = Some((log, metadata.snapshot));

@@ -129,7 +129,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Checks each partition. One that cannot be checked is added to `problems` instead of the result. `root` is the
-    /// directory that contains the partitions, if it can be a log.
+    /// log directory that contains the partitions. It is `None` for a single partition that cannot belong to a log.
     fn check_partitions(
         &mut self,
         root: Option<&Path>,
@@ -154,8 +154,8 @@ impl<'a> Scanner<'a> {
             };
             let path = self.partition_path(&name);
             let topic_id = expected_topic_id(metadata, &name);
-            // After a power loss, some data may be only in the log's journal. Such a partition cannot be checked until
-            // the journal has been replayed into its segments.
+            // After a power loss, some data may be only in the journal, the write-ahead log that all partitions share.
+            // A partition with such data cannot be checked until the journal has been replayed into its segments.
             let journal_check = match root {
                 Some(root) => pending_replays.check(self.storage, root, &path),
                 None => Ok(()),
@@ -260,7 +260,8 @@ impl<'a> Scanner<'a> {
         {
             return Ok(None);
         }
-        // An interrupted repair may have left a partial metadata log, so check the original that it has saved instead.
+        // An interrupted repair may have left a partial metadata log. In that case, check the original metadata log,
+        // which the repair saved first.
         let unfinished = Originals::find_unfinished(storage, &self.path)?;
         let root = unfinished.as_ref().unwrap_or(&self.path);
         self.checkpoints = StoredCheckpoints::read(storage, root)?;

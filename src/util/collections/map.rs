@@ -101,7 +101,7 @@ impl<K, V> SortedMap<K, V> {
         self.retain_with(&mut keep);
     }
 
-    /// The body of [`Self::retain`], which all closures share.
+    /// The body of [`Self::retain`]. It takes a trait object, so that it is not compiled again for each closure.
     fn retain_with(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
         let mut position = Position::START;
         while let Some(chunk) = self.chunks.get_mut(position.chunk) {

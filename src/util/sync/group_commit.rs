@@ -21,7 +21,8 @@
 //!   *generation*. Targets and sync results from earlier generations stay valid only for the offsets that have not
 //!   been truncated since.
 //! - If a reset happens during a sync, the leader still publishes the offsets that remain valid, so repeated
-//!   truncations cannot stall syncing. While publishing, it holds the caller's lock that serializes resets.
+//!   truncations cannot stall syncing. The owner of the `GroupCommit` holds a lock of its own during every reset. The
+//!   leader takes that lock to publish these offsets.
 
 use std::collections::VecDeque;
 use std::io;
@@ -238,7 +239,8 @@ impl GroupCommit {
     }
 
     /// Records that a sync outside [`Self::sync_to`] has covered the offsets below `end`, which was read in
-    /// `generation`, and calls `publish` as that method does. Returns `false` if a reset or failure has invalidated it.
+    /// `generation`. Then calls `publish`, during which no reset can happen. Does nothing and returns `false` if there
+    /// has been a reset since `generation`, or if a failure is recorded.
     pub(crate) fn publish_synced(&self, end: u64, generation: u64, publish: impl FnOnce()) -> bool {
         let state = self.state.lock();
         let is_valid = state.error.is_none() && self.generation() == generation;

@@ -79,7 +79,8 @@ mod primitives {
     #[derive(Debug, Default)]
     pub(crate) struct RwLock<T>(loom::sync::RwLock<T>);
 
-    /// Loom's lock never makes a reader queue behind a waiting writer.
+    /// Loom's ordinary lock already allows recursive reads, because it never makes a reader queue behind a waiting
+    /// writer.
     pub(crate) type RecursiveRwLock<T> = RwLock<T>;
 
     impl<T> RwLock<T> {

@@ -49,7 +49,8 @@ impl Notify {
     }
 }
 
-/// The future of [`Notify::until`]. An `async fn` would compile a state machine for every caller.
+/// The future of [`Notify::until`]. It is written by hand, because an `async fn` would generate a state machine for
+/// every caller.
 #[must_use]
 pub(crate) struct Until<'a, F> {
     waiter: Waiter<'a>,

@@ -26,7 +26,8 @@ pub(in crate::wire) async fn list_groups(context: RequestContext, request: ListG
     let node = context.node();
     let groups = match node.groups().local_coordinator().for_clients().list(node.local_topics()).await {
         Ok(groups) => groups,
-        // The request is for this node, so the client must not look for another coordinator.
+        // `ListGroups` asks for this node's own groups, so the client must retry here instead of looking for another
+        // coordinator.
         Err(error) => {
             let is_loading = matches!(error, Error::Protocol(ProtocolError::NotCoordinator { .. }));
             let error = if is_loading { codes::COORDINATOR_LOAD_IN_PROGRESS } else { to_code(&error) };
@@ -146,7 +147,8 @@ pub(in crate::wire) async fn consumer_group_describe(
 async fn describe_consumer(context: &RequestContext, group: &str) -> Result<DescribedGroup> {
     check_group(context, Operation::Describe, group)?;
     let snapshot = execute(context, Command::Describe { group: group.to_owned() }).await?.into_description()?;
-    // On this error, clients describe the group as a classic one. A group at epoch 0 only has offsets.
+    // `GROUP_ID_NOT_FOUND` makes clients retry with the classic `DescribeGroups`. That also applies to a group at epoch
+    // 0, which has committed offsets but has never had a member.
     if snapshot.protocol != GroupProtocol::Consumer || snapshot.epoch == Epoch(0) {
         return Err(codes::GROUP_ID_NOT_FOUND);
     }

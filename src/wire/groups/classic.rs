@@ -181,7 +181,8 @@ async fn send(context: &RequestContext, group: &str, request: ClassicRequest) ->
     execute_classic(context, group, request).await
 }
 
-/// A negative generation becomes one that no group reaches.
+/// Builds a member's identity, with its generation as the epoch. A negative generation wraps to an epoch above
+/// `i32::MAX`, which matches no group.
 const fn identity(member_id: String, instance_id: Option<String>, generation: i32) -> MemberIdentity {
     MemberIdentity { member_id, instance_id, epoch: Epoch(generation.cast_unsigned()) }
 }

@@ -17,7 +17,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
 ) -> ConsumerGroupHeartbeatResponse {
     let member_epoch = request.member_epoch;
     let is_joining = member_epoch == 0;
-    // Since version 1, the client generates its id (KIP-1082).
+    // In version 0 of the request, the server generates the member id. In later versions, the client does (KIP-1082).
     if context.version == 0 && is_joining && request.member_id.is_empty() {
         request.member_id = new_member_id(&context, &context.client_id);
     }

@@ -36,7 +36,8 @@ struct Commit {
 }
 
 impl Commit {
-    /// Checks each partition. All of them fail if `access` is an error.
+    /// Checks each partition. `access` is the result of the checks on the whole request, such as authorization for the
+    /// group. If it is an error, all partitions fail.
     fn check(context: &RequestContext, access: &Result<()>, topics: Vec<OffsetCommitRequestTopic>) -> Self {
         let mut commit = Self::default();
         for OffsetCommitRequestTopic { name, partitions, .. } in topics {
@@ -222,7 +223,7 @@ async fn fetch_group(
         Err(Error::Group(GroupError::FencedMemberEpoch { .. })) => codes::STALE_MEMBER_EPOCH,
         Err(error) => to_code(&error),
     };
-    // Version 1 has no error for the group.
+    // Before version 2, the response has no error field for the group, so each partition reports the error.
     if context.version < 2 {
         let topics = topics.iter().flatten().map(|topic| failed_topic(topic, &error)).collect();
         return OffsetFetchResponseGroup { group_id, topics, error: None };
@@ -274,8 +275,8 @@ async fn read_offsets(
     partitions: Option<Vec<TopicPartition>>,
     require_stable: bool,
 ) -> Result<FetchedOffsets> {
-    // Ask for the pending offsets first. In the other order, a transaction could commit between the two commands, and
-    // the older offset would be returned as stable.
+    // Ask for the pending offsets (those in open transactions) first. In the other order, a transaction could commit
+    // between the two commands, and the older offset would be returned as stable.
     let mut pending = Vec::new();
     if require_stable {
         let reply = execute(context, Command::PendingOffsets { group: group.to_owned() }).await?;

@@ -177,6 +177,7 @@ fn scan_segment(
 ) -> Result<()> {
     let read_error = |error| io_error("read", &segment.path, error);
     let mut scan = FileScan::new(log, segment.base, &ReadBounds::default()).map_err(read_error)?;
+    // Old Kafka brokers could write offsets more than 2^31 − 1 above the segment's base offset.
     scan.allow_overflow();
     while let Some((bytes, region)) = scan.next_region().map_err(read_error)? {
         let position = bytes.start;

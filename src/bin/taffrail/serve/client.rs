@@ -74,7 +74,7 @@ pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Opt
             }
             // Taking an output from the connection allows its next request to start, so return to step 1 even if the
             // socket is full. If that request started only after the wait, it would renew the idle timeout of a client
-            // that does not read.
+            // that is not reading its responses.
             if is_sent || has_new_output {
                 continue;
             }

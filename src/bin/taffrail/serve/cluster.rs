@@ -41,7 +41,7 @@ pub(super) struct ClusterArguments {
     /// The rack or availability zone of this node
     #[arg(long, requires = "node_id")]
     rack: Option<String>,
-    /// Replace a node's leaderships after it has been silent for this long
+    /// Elect new leaders for a node's partitions after the node has been silent for this long
     #[arg(long, value_name = "TIME", default_value = "9s", value_parser = super::parse_timeout, requires = "node_id")]
     session_timeout: Duration,
     /// Use mutual TLS between nodes, with ca.pem, node-ID.pem and node-ID.key in this directory
@@ -74,7 +74,7 @@ impl ClusterArguments {
         let creates_cluster = self.format && is_new && voters.contains(&id);
         let config = ClusterConfig::new(&self.cluster_id, voters)
             .session_timeout(self.session_timeout)
-            // Keep the ratio of Kafka's defaults, which are 2 s and 9 s.
+            // Keep the ratio of Kafka's defaults: a heartbeat every 2 s, and a session timeout of 9 s.
             .heartbeat_interval(self.session_timeout * 2 / 9)
             .internal_topic_durability(durability);
         self.check_peers()?;
@@ -153,6 +153,7 @@ fn check_standalone_log(dir: &Path) -> Result<()> {
     if Log::open_read_only(dir)?.is_cluster_node() {
         return Err(format!("{} belongs to a cluster; add its --node-id and --peers", dir.display()).into());
     }
+    // This rejects a backup, and a directory without a metadata log.
     directory::preview(dir)?;
     Ok(())
 }

@@ -116,7 +116,8 @@ impl Engine {
         LogEnd { term: log.last_term(), index: log.last_index() }
     }
 
-    /// Describes this node's log, in response to a request of the given round.
+    /// Describes this node's log for another member. `round` is copied from that member's `StateRequest`, so that the
+    /// member can match the response to its request.
     pub(super) fn state(&self, round: u64) -> VoterState {
         let log_end = self.log_end();
         let committed = self.last_committed();
@@ -132,8 +133,8 @@ impl Engine {
         }
     }
 
-    /// Returns `true` if another member is a copy from when it was the only voter. Whatever it has committed since it
-    /// started is not part of this quorum's log.
+    /// Returns `true` if the other member was restored from an old copy of its directory, made when that member was the
+    /// only voter. Entries that it has committed on its own since then are not part of this quorum's log.
     pub(super) fn is_outdated_sole_voter(&self, other: &VoterState) -> bool {
         other.voters.len() == 1 && other.voter_set_index <= self.voter_set_position()
     }
@@ -239,8 +240,9 @@ impl Engine {
         if times_out {
             self.election_ticks = random_election_ticks(&mut self.random);
         }
-        // Step down in two cases that the `raft` crate ignores: a learner whose leader has timed out must forget that
-        // leader, and a resigning leader must stop leading even if the leadership transfer failed.
+        // Become a follower without a leader in two cases that the `raft` crate does not handle:
+        // - The election timeout has expired on a node that must not campaign, such as a learner.
+        // - A leadership transfer has failed. The resigning leader must stop leading anyway.
         let may_campaign = may_lead && self.can_campaign();
         let has_transfer_ended = was_resigning && self.node.raft.lead_transferee.is_none();
         if (times_out && !may_campaign) || has_transfer_ended {
@@ -310,7 +312,7 @@ impl Engine {
         !has_committed_entry
     }
 
-    /// Forgets what `member` has acknowledged, so that the leader finds the end of its log again.
+    /// Forgets what `member` has acknowledged, so that this leader searches for the end of the member's log again.
     pub(super) fn reset_progress(&mut self, member: ReplicaKey) {
         let next_index = self.node.raft.raft_log.last_index() + 1;
         if self.is_leader()
@@ -340,6 +342,7 @@ impl Engine {
         let entry = raft::eraftpb::Entry { context: encode_voter_set(Some(voter_set)).into(), ..Default::default() };
         let is_appended = self.node.raft.append_entry(&mut [entry]);
         require(is_appended, "failed to append the first voter set")?;
+        // This node's directory id becomes the id of the new quorum.
         self.flush(self.local.directory_id, outbox)?;
         self.node.campaign().map_err(|error| error.to_string())
     }

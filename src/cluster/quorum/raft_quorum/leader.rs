@@ -1,4 +1,6 @@
-//! The leader's decisions about members: which voter changes are safe, when to promote a learner, and who succeeds it.
+//! The Raft leader's decisions about members: which voter changes are safe, when to promote a learner (a member that
+//! replicates the log but does not vote yet), and which voter should lead next. A member is identified by its node id
+//! and directory id, so a node that has lost its disk returns as a different member.
 
 use std::time::Duration;
 
@@ -93,8 +95,9 @@ impl LeaderState {
         )))
     }
 
-    /// Returns the next voter set to propose for a learner that has caught up, if any. If the learner's node is still a
-    /// voter under an old directory id, the set removes that voter. Otherwise, it makes the learner a voter.
+    /// Returns the next voter set to propose for a learner that has reached `catch_up_target`, if any. If the learner's
+    /// node is still a voter under an old directory id, the set removes that voter. Otherwise, it makes the learner a
+    /// voter.
     pub(super) fn next_promotion(&self, engine: &Engine) -> Option<VoterSet> {
         let current = engine.voter_set();
         for &learner in &current.learners {

@@ -37,7 +37,7 @@ use crate::util::mutants;
 pub(super) struct Member {
     local: ReplicaKey,
     engine: Engine,
-    /// The outputs for the node, which wait there until the writes before them are synced.
+    /// Holds the outputs for the node, such as messages to send, until the log writes that precede them are synced.
     pub(super) outbox: Outbox,
     /// Collects the directory ids of the initial voters. Set only on such a voter, until its log belongs to a quorum.
     discovery: Option<Discovery>,
@@ -51,7 +51,7 @@ pub(super) struct Member {
     current_header: Option<Header>,
     /// The quorum id in the latest Raft message. It stands in for this node's own while the log is empty.
     offered_quorum_id: Option<[u8; 16]>,
-    /// Whether this node was the only voter when it last was the leader.
+    /// Whether this node was the only voter the last time that it was the leader.
     has_led_alone: bool,
     /// Whether a rival has shown that this node is an old copy.
     is_outdated: bool,
@@ -225,6 +225,8 @@ impl Member {
         if self.has_led_alone {
             self.on_rival_state(from, state);
         } else if self.engine.is_outdated_sole_voter(state) {
+            // The sender is an old copy from when it was the only voter, so its log must not restrict this node's
+            // votes.
             self.vote_guard.ignore(from);
         } else {
             let was_expected = self.vote_guard.on_response(from, state, self.now);

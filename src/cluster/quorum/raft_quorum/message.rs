@@ -101,7 +101,7 @@ pub(super) enum Body {
     /// A message of the `raft` crate. The `context` of a snapshot message is the snapshot's voter set.
     Raft(Box<Message>),
     DiscoveryRequest(DiscoveryRequest),
-    /// Confirms that the sender's log is empty. The header carries the requested directory id.
+    /// Confirms that the sender's log is empty. The sender's directory id is in the header.
     DiscoveryResponse {
         round: u64,
     },
@@ -113,7 +113,7 @@ pub(super) enum Body {
     /// The sender lacks entries that it has acknowledged.
     EntriesLost,
     Chunk(Chunk),
-    /// The sender has received the bytes before `position`.
+    /// Acknowledges chunks: the sender has received the bytes of the transfer that precede `position`.
     ChunkResponse {
         transfer_id: u64,
         position: usize,
@@ -148,7 +148,7 @@ pub(super) struct DiscoveryRequest {
     pub(super) round: u64,
     /// The CRC-32 of the initial voters' node ids.
     pub(super) voters_checksum: u32,
-    /// Whether the sender has entries from a single-node quorum.
+    /// Whether the sender's metadata log already has entries, from a time when it was a single-node quorum.
     pub(super) has_entries: bool,
 }
 

@@ -50,9 +50,9 @@ use crate::types::{LeaderEpoch, NodeId, Offset};
 /// - **Voter changes** happen one at a time, and a new voter first catches up as a learner (KIP-853). A removal is
 ///   rejected unless a majority of the remaining voters has responded within the election timeout.
 /// - **Rollbacks.** A voter that starts asks the others where their logs end, and elects no leader that lacks their
-///   entries. A directory that is an old copy therefore does no harm, provided that the other voters are reachable.
-///   A copy from when the node was the only voter stops with [`LogDirProblem::OutdatedVoter`] once the real leader
-///   contacts it.
+///   entries. Restoring a voter's directory from an old copy therefore does no harm, provided that the other voters are
+///   reachable. If the copy dates from when the node was the only voter, the node stops with
+///   [`LogDirProblem::OutdatedVoter`] once the real leader contacts it.
 /// - **Trust.** Malformed messages and messages from other quorums are rejected. Like any Raft implementation, this one
 ///   does not tolerate a member that sends well-formed but false messages.
 ///

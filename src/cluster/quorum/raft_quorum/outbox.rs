@@ -1,7 +1,7 @@
 //! Delays the quorum's outputs until the writes to the Raft log that precede them are synced.
 //!
 //! The `raft` crate is told that each write is durable as soon as it is requested. That is safe because no message,
-//! commit or leadership that follows from the write leaves the [`Outbox`] before the sync.
+//! commit or leadership change that follows from the write leaves the [`Outbox`] before the sync.
 
 use std::collections::VecDeque;
 
@@ -120,7 +120,8 @@ impl Outbox {
                 Waiting::Message(to, message) => return Some(Output::Send { to, message }),
                 Waiting::Announcement(Announcement { epoch, leader, high_watermark }) => {
                     if high_watermark > self.announced.high_watermark {
-                        // Report the commit first, and keep the announcement for any leadership change.
+                        // Report the commit first, and put the announcement back so that the next call reports any
+                        // leadership change in it.
                         self.waiting.push_front((seq, next));
                         let start = self.announced.high_watermark;
                         self.announced.high_watermark = high_watermark;

@@ -25,13 +25,14 @@ impl raft::Storage for LogStore {
         let stored = self.log.hard_state();
         let mut state = RaftState::default();
         state.hard_state.term = to_term(stored.epoch);
-        // The stored vote lacks the directory id, so the candidate's Raft id cannot be rebuilt. Use an even number as a
-        // placeholder. Real members have odd ids (see `to_raft_id`), so no candidate matches it, and this node grants
-        // no further vote in the stored term.
+        // A Raft id is made from a node id and a directory id (see `to_raft_id`), but the stored vote has only the node
+        // id. Use an even number as a placeholder. Real members have odd ids, so no candidate matches the placeholder,
+        // and this node grants no further vote in the stored term.
         state.hard_state.vote = match stored.vote {
             Some(node) => (u64::from(node.0) << 32) | 2,
             None => raft::INVALID_ID,
         };
+        // The commit index is not stored, so only the entries in the snapshot are known to be committed.
         state.hard_state.commit = self.log.start_index().0;
         Ok(state)
     }

@@ -53,9 +53,9 @@ impl OutgoingTransfers {
         chunk
     }
 
-    /// Records that the recipient has the bytes before `position`, and returns the next chunk if that is progress. A
-    /// recipient that has restarted reports a lower position. The transfer then resumes from there after a heartbeat
-    /// interval.
+    /// Records that the recipient has the bytes before `position`. Returns the next chunk if the position has advanced
+    /// and bytes remain. A recipient that has restarted reports a lower position. The transfer then resumes from there
+    /// after a heartbeat interval.
     pub(super) fn on_response(&mut self, from: ReplicaKey, id: u64, position: usize) -> Option<Chunk> {
         let transfer = self.transfers.get_mut(&from)?;
         if transfer.id != id {
@@ -113,6 +113,7 @@ impl IncomingTransfer {
         require(!chunk.data.is_empty() && end <= chunk.total_bytes, "the chunk is empty or out of range")?;
         let is_new_transfer = chunk.transfer_id != self.id || chunk.total_bytes != self.total_bytes;
         if is_new_transfer {
+            // This node lacks the start of the transfer, so ask the leader to begin again.
             if chunk.position > 0 {
                 return Ok(Receipt { position: 0, completed: None });
             }

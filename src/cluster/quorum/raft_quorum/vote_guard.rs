@@ -2,7 +2,7 @@
 //!
 //! Raft assumes that a voter remembers its votes and entries. A voter that has forgotten them could vote twice in one
 //! term, or elect a leader that lacks committed entries. A voter cannot tell from its own files whether they are an old
-//! copy, so `Member` uses a [`VoteGuard`] after every start:
+//! copy, so each voter uses a [`VoteGuard`] after every start:
 //!
 //! 1. The guard asks the other voters for their terms and the ends of their logs. The local list of voters may be
 //!    outdated, so it also asks the voters named in the responses, and any candidate.
@@ -41,7 +41,7 @@ pub(super) struct LogEnd {
 /// Restricts a voter's votes, based on the responses of the other voters since it started.
 pub(super) struct VoteGuard {
     node_id: NodeId,
-    /// Identifies this start, so that responses to an earlier one are ignored.
+    /// Identifies this run of the node, so that responses to requests from before a restart are ignored.
     round: u64,
     election_timeout: Duration,
     /// The voters that have not responded yet, or whose log is ahead of this node's.
@@ -81,7 +81,7 @@ impl VoteGuard {
         }
     }
 
-    /// Waits for a response from each of `voters` that has not been asked yet.
+    /// Adds those of `voters` that have not been asked yet to the peers whose responses the guard requires.
     pub(super) fn add_voters(&mut self, voters: &[ReplicaKey]) {
         for &key in voters {
             let is_new = key.node_id != self.node_id && !self.asked.contains(&key);

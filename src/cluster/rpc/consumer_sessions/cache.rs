@@ -2,7 +2,7 @@
 //!
 //! A session is evicted once it has been idle for [`MAX_IDLE_TIME`] or, in some cases, [`MAX_UNCONFIRMED_IDLE_TIME`].
 //! While the cache is full, new consumers are served without a session. Evicting an active session instead would only
-//! make its consumer evict another one.
+//! make its consumer open a new session, which would evict yet another.
 //!
 //! A *full* request lists all of its partitions, and can open a session. An *incremental* request continues a session,
 //! and lists only the changes (KIP-227).
@@ -32,11 +32,11 @@ pub(super) const MAX_SESSIONS: usize = 1000;
 /// The limit on the partitions of all sessions. Each takes about 400 bytes.
 pub(super) const MAX_PARTITIONS: usize = 250_000;
 pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(120);
-/// The limit for a session that has had only its first request, while the cache is more than half full. Its consumer may
-/// never have received the session's id, and then cannot close it.
+/// The idle time limit for a session that has had only its first request, while the cache is more than half full. Its
+/// consumer may never have received the session's id, and then cannot close it.
 pub(super) const MAX_UNCONFIRMED_IDLE_TIME: Duration = Duration::from_secs(10);
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
-/// No topic has a longer name, so a session need not store one.
+/// The maximum length of a topic name. A request with a longer name gets no session, which bounds a session's memory.
 const MAX_TOPIC_NAME_BYTES: usize = 249;
 
 /// Returns the epoch of the request that follows one with `epoch`.

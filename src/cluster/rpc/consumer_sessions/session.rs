@@ -70,7 +70,7 @@ pub(crate) struct SessionPartition {
     subscription: Option<NotifyGuard>,
 }
 
-/// The offsets whose changes a Kafka client learns even without records.
+/// The offsets that are sent to a Kafka client whenever they change, even if there are no new records.
 #[cfg(feature = "wire")]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReportedOffsets {
@@ -114,7 +114,8 @@ impl FetchSession {
         self.slots.len() == self.free_slots.len()
     }
 
-    /// Takes the listed and the forgotten partitions out of `request`.
+    /// Adds or updates the partitions that `request` lists, and removes those that it forgets. The lists are moved out
+    /// of `request`.
     pub(super) fn apply(&mut self, request: &mut FetchRequest) {
         if self.isolation != request.isolation_level {
             self.isolation = request.isolation_level;

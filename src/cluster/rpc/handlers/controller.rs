@@ -113,7 +113,8 @@ impl Handler {
         };
         let reply = self.service.execute(Command::Heartbeat(heartbeat)).await?;
         let Reply::Heartbeat { is_fenced, .. } = reply else { return Err(UNEXPECTED_REPLY) };
-        // A node epoch is a metadata version, so this checks that the node has applied its own registration.
+        // A node epoch (Kafka's broker epoch) is the metadata version at which the node registered, so this checks that
+        // the node has applied its own registration.
         let is_caught_up = heartbeat.metadata_version >= heartbeat.node_epoch;
         let should_shut_down = heartbeat.shutting_down;
         Ok(BrokerHeartbeatResponse { is_caught_up, is_fenced, should_shut_down, ..Default::default() })
@@ -180,6 +181,7 @@ impl Handler {
         Ok(ReportReplicasResponse { metadata_version })
     }
 
+    /// Elects leaders by comparing the state of the replicas' logs, as given in the request.
     async fn elect_by_logs(self, request: ElectByLogsRequest) -> Result<ElectByLogsResponse> {
         let mut logs_by_partition: SortedMap<_, Vec<ReplicaLog>> = SortedMap::new();
         for info in request.logs {

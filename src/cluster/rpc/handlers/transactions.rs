@@ -1,4 +1,7 @@
 //! Handles `InitProducerId`, `AddPartitionsToTxn`, `EndTxn`, `WriteTxnMarkers` and `ResolveTransaction`.
+//!
+//! These requests come from other nodes of the cluster. `ResolveTransaction` does not exist in Kafka. It asks a
+//! coordinator whether to commit or abort a transaction that was left open in a partition.
 
 use std::sync::Arc;
 
@@ -72,6 +75,8 @@ async fn add_partitions(
     } else {
         TxnRequest::AddPartitions { producer, partitions: &partitions }
     };
+    // This node must know the partitions first. One that is missing from its metadata would count as deleted, and get
+    // no transaction marker.
     markers.wait_for_partitions(request, context.deadline).await?;
     coordinator.handle(&transaction.transactional_id, request, None, context.deadline).await?;
     Ok(AddPartitionsToTxnResponse::default())

@@ -12,8 +12,9 @@
 //! u32  length of the cluster id, then the cluster id
 //! ```
 //!
-//! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The checksum also covers record batches,
-//! because their own CRC excludes the base offset and the leader epoch.
+//! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
+//! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
+//! their own CRC excludes the base offset and the leader epoch.
 
 use std::collections::VecDeque;
 use std::time::Duration;

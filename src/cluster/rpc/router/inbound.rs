@@ -1,4 +1,5 @@
-//! The callee's side of calls: sessions, deduplication and cached responses. Performs no I/O.
+//! The receiving side of RPCs between nodes. It runs each call at most once, although the transport can lose and
+//! duplicate frames, and caches the response for retransmission. Performs no I/O.
 //!
 //! A *session* holds the state of one caller's outstanding calls. Each request carries a [`Window`], which lists the
 //! calls that the caller still waits for. A *probe* asks for the state of one call.
@@ -28,7 +29,7 @@ pub(super) const SMALL_RESPONSE_BYTES: usize = 1024;
 /// The calls from all peers.
 pub(super) struct Inbound {
     last_session_id: u64,
-    /// The sessions by caller and its incarnation.
+    /// The sessions, keyed by the caller's node id and its *incarnation*, a random id that changes when it restarts.
     sessions: SortedMap<(NodeId, u64), Session>,
     /// The running handlers by API key.
     running: SortedMap<i16, Running>,
@@ -68,6 +69,8 @@ impl Inbound {
     /// Handles a frame from a caller. Returns what the router must do, or `None` if it must ignore the frame.
     pub(super) fn on_query(&mut self, from: NodeId, call: CallId, query: Query, now: MonotonicTime) -> Option<Action> {
         let key = (from, call.incarnation);
+        // A request runs only if it names the caller's current session, because it may already have run in an earlier
+        // one. Otherwise, tell the caller which session id to use.
         let Some(session) = self.sessions.get_mut(&key) else {
             let session_id = self.open_session(key, now);
             return Some(Action::Reply(Reply::NewSession(session_id)));

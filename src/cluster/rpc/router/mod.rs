@@ -422,8 +422,9 @@ impl NetworkPoller for Router {
 
     fn poll_until_idle(&self, timeout: Duration) {
         let mut first_frame = self.transport.recv(timeout);
-        // The standby thread reads `dispatch_sequence` to detect that this thread is stuck. Adding 1 makes it odd until
-        // the end of this call. Adding 2 in each round shows progress and keeps it odd.
+        // Another thread watches `dispatch_sequence` through `current_dispatch`, to detect that this thread is stuck.
+        // Adding 1 makes the value odd until the end of this call. Adding 2 in each round shows progress and keeps it
+        // odd.
         self.dispatch_sequence.fetch_add(1, Ordering::Relaxed);
         self.executor.poll_tasks_until_idle(&mut || {
             self.dispatch_sequence.fetch_add(2, Ordering::Relaxed);

@@ -29,7 +29,8 @@ pub(super) struct Outbound {
 struct Call {
     request: RawRequest,
     deadline: MonotonicTime,
-    /// The number of retransmissions. Replies to earlier probes are ignored, so one loss causes one retransmission.
+    /// The number of retransmissions. Each probe carries this number, and replies with an older number are ignored, so
+    /// one loss causes one retransmission.
     attempt: u32,
     /// Once this is set, nothing more is sent for the call.
     outcome: Option<Outcome>,
@@ -96,7 +97,8 @@ impl Outbound {
         Poll::Ready(call.outcome.unwrap_or(Outcome::Unknown))
     }
 
-    /// Forgets a call. The next request tells the peer not to start it.
+    /// Forgets a call. Each request lists the calls that are still outstanding, so the next one tells the peer not to
+    /// start this call.
     pub(super) fn abandon(&mut self, id: u64) {
         self.calls.remove(&id);
     }
@@ -118,12 +120,14 @@ impl Outbound {
                     effects.wake.push(waker);
                 }
             }
+            // The peer has not received the request.
             Reply::Missing { attempt } => {
                 let is_new_attempt = self.begin_attempt_after(id, attempt);
                 if is_new_attempt && let Some(request) = self.request(id, now) {
                     effects.send.push(request);
                 }
             }
+            // The peer has run the request, but the response has not arrived.
             Reply::Completed { attempt } => {
                 let is_new_attempt = self.begin_attempt_after(id, attempt);
                 if is_new_attempt {

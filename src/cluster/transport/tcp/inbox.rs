@@ -1,5 +1,5 @@
-//! The received frames that wait for `recv`. *Bulk* frames transfer records. All others, such as heartbeats, are
-//! *control* frames.
+//! Queues the messages (*frames*) from other nodes until the transport's `recv` returns them. *Bulk* frames transfer
+//! records. All others, such as heartbeats, are *control* frames.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,7 +43,8 @@ impl Inbox {
         Self { max_queued_bytes, state: Mutex::default(), changed: Condvar::new() }
     }
 
-    /// Returns `false` if the frame was dropped.
+    /// Queues a frame. Returns `false` if the frame was dropped, because the inbox is closed or the peer's queue is
+    /// full.
     pub(super) fn push(&self, from: NodeId, priority: Priority, frame: Frame) -> bool {
         let mut state = self.state.lock();
         if state.is_closed {

@@ -190,6 +190,7 @@ impl Shared {
             let frames = state.queue.pop_many(WRITE_BYTES);
             state.is_writing = true;
             drop(state);
+            // If the wait timed out, `frames` is empty, and this writes a keep-alive message.
             writer.write(&frames)?;
         }
     }

@@ -64,7 +64,8 @@ pub use tls::TlsConfig;
 pub struct TcpTransport {
     peers: Arc<Peers>,
     inbox: Arc<Inbox>,
-    /// Also holds the other two fields, so a forked child drops none of them.
+    /// A forked child process leaks a `ProcessLocal` instead of dropping it. The listener holds clones of `peers` and
+    /// `inbox`, so the child does not run their destructors either.
     listener: ProcessLocal<Listener>,
 }
 
@@ -123,6 +124,7 @@ impl Transport for TcpTransport {
 
 impl Drop for TcpTransport {
     fn drop(&mut self) {
+        // A forked child process must not close the sockets, which it shares with its parent.
         if !self.listener.is_inherited() {
             self.close();
         }

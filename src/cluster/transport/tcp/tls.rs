@@ -126,7 +126,8 @@ impl fmt::Debug for TlsConfig {
 pub(super) struct TlsStream {
     session: rustls::Connection,
     socket: Arc<TcpStream>,
-    /// The session reads only 4 KiB at a time, which would each take a system call.
+    /// Buffers the socket, because `session` reads only 4 KiB at a time, and each read would otherwise be a system
+    /// call.
     input: BufReader<SharedSocket>,
 }
 

@@ -154,7 +154,8 @@ impl ReadService {
         results
     }
 
-    /// Returns the statistics of each partition, or locates an offset in it if the query has a [`LocateSpec`].
+    /// Returns the statistics of each partition, or, if the query has a [`LocateSpec`], measures how far a group's
+    /// committed offset is from the end of the log.
     pub(crate) async fn stats(&self, queries: &[PartitionQuery<Option<LocateSpec>>]) -> Vec<Result<LeaderStats>> {
         let mut results = self.read_each(queries, |replica, spec| LeaderStats::read(replica.partition(), spec)).await;
         let now = self.executor.now();
@@ -242,8 +243,9 @@ impl ReadService {
 
 /// Returns how long a read waits for the confirmation of this node's leadership.
 ///
-/// A follower's fetch proves only that it still followed this node when the previous response was sent. An idle
-/// follower may therefore need two long polls to confirm the leadership at the time of a read.
+/// A follower's fetch proves only that the follower still accepted this node as its leader when this node sent the
+/// previous response. An idle follower may therefore need two long polls to confirm the leadership at the time of a
+/// read.
 fn confirmation_timeout(cluster: &ClusterConfig) -> Duration {
     let timeout = cluster.max_fetch_wait.saturating_mul(2).saturating_add(CONFIRMATION_MARGIN);
     timeout.min(cluster.request_timeout / 2)

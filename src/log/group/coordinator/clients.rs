@@ -60,8 +60,9 @@ impl ClientRequests<'_> {
 
     /// Runs a transactional offset commit once `verify` has confirmed that the transaction includes the group.
     ///
-    /// Before KIP-890, a marker does not bump the producer epoch, so it does not fence a commit that follows it. No
-    /// marker would ever end such a commit. It is therefore verified again if a marker arrived in the meantime.
+    /// Before KIP-890, a transaction marker does not bump the producer epoch, so it does not fence an offset commit
+    /// that arrives after it. The offsets of such a commit would stay pending forever. `verify` is therefore called
+    /// again if a marker arrived during the verification.
     pub(crate) async fn commit_in_transaction<F: Future<Output = Result<()>>>(
         self,
         producer: ProducerId,
@@ -103,7 +104,8 @@ impl ClientRequests<'_> {
         let context = self.coordinator.runtime.local_context(group)?;
         loop {
             let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
-            // If the command was queued behind a marker, it ran later, and the waiting members were not notified.
+            // Wake the members that wait for the rebalance. If the command was queued behind a transaction marker, it
+            // ran later, without notifying them.
             let now = self.coordinator.env.now();
             self.coordinator.unlock_and_notify(context.lock(), now);
             let Reply::Classic(reply) = reply? else {

@@ -2,7 +2,8 @@
 //! one partition of `__consumer_offsets`.
 //!
 //! Shards do not persist the group configuration or the topic metadata. Both are supplied after every load, and the
-//! topics again whenever they change.
+//! topics again whenever they change. A shard is *loaded* by replaying its partition. Its *load count* changes with
+//! each load, and is `None` while the shard is not loaded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl RecentMarkers {
         self.count
     }
 
-    /// Returns `true` if `producer` may have a marker after the first `count` markers.
+    /// Returns `true` if a marker for `producer` may have been submitted since the total number of markers was `count`.
     pub(super) fn has_since(&self, producer: ProducerId, count: u64) -> bool {
         let newer_count = usize::try_from(self.count - count).unwrap_or(usize::MAX);
         if newer_count > self.producers.len() {
@@ -172,8 +173,8 @@ impl GroupContext {
         self.inner.step(now, input);
     }
 
-    /// Returns `true` if the waiting joins and syncs of classic groups must be woken. That is the case if a rebalance
-    /// has progressed since the last call, or if the shard was loaded or unloaded.
+    /// Returns `true` if the waiting `JoinGroup` and `SyncGroup` requests of classic groups must be woken. That is the
+    /// case if a rebalance has progressed since the last call, or if the shard was loaded or unloaded.
     pub(super) fn take_wake_up(&mut self) -> bool {
         let load_count = self.inner.driver.load_count();
         let was_reloaded = self.seen_load_count != load_count;

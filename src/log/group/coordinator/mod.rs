@@ -3,9 +3,10 @@
 //! Each partition of `__consumer_offsets` has one state machine (a shard), kept in a mutex-protected `GroupContext`.
 //! Each request is submitted to the shard that owns the group, and its reply is released once it is committed.
 //!
-//! When a standalone log opens, all previous members leave: holding the directory lock proves that the local ones are gone.
-//! Kafka clients may still be running, and join again. Static members of KIP-848 groups leave temporarily, as if they
-//! had been closed. In a cluster, a new coordinator instead gives every member a full session timeout to reconnect.
+//! When a standalone log (one without a cluster) opens, the coordinator makes all members of the previous run leave.
+//! The members that ran inside the log's process must be gone, because this process now holds the directory lock. Kafka
+//! clients may still be running, and join again. Static members of KIP-848 groups leave temporarily, as if they had
+//! been closed. In a cluster, a new coordinator instead gives every member a full session timeout to reconnect.
 
 #[cfg(feature = "wire")]
 mod clients;
@@ -96,7 +97,7 @@ impl GroupCoordinator {
         clients::ClientRequests { coordinator: self }
     }
 
-    /// Releases the joins and syncs that are waiting. The log must be marked as closed.
+    /// Wakes the `JoinGroup` and `SyncGroup` requests that are waiting. The caller must have marked the log as closed.
     pub(crate) fn close(&self) {
         self.classic_progress.notify();
     }
@@ -248,7 +249,8 @@ impl GroupCoordinator {
         self.runtime.context_for(group)?.lock().inner.driver.partition().map(Partition::log_end_offset)
     }
 
-    /// Submits a request, and returns its responder and the context's next deadline.
+    /// Submits a request. Returns the responder, which will receive the reply, and the time at which the shard next has
+    /// work to do.
     ///
     /// The topic ids are checked under the context lock, against the metadata that the shard has. If a topic is being
     /// recreated, a commit for the old topic is therefore either rejected, or removed with that topic's other offsets.
@@ -385,8 +387,9 @@ pub(crate) struct GroupRequest {
     pub(crate) topic_ids: Vec<TopicId>,
     /// Set if the offsets are part of a transaction.
     pub(crate) transactional_id: Option<String>,
-    /// The leader epoch that the sender expects. Without this check, an abandoned attempt could arrive after this node
-    /// was elected again, and overwrite what another coordinator accepted in between.
+    /// The leader epoch that the sender expects the group's offsets partition to have. Without this check, a request
+    /// that the sender has abandoned could arrive after this node was elected again, and overwrite what another
+    /// coordinator accepted in between.
     pub(crate) coordinator_epoch: Option<LeaderEpoch>,
     /// Set for a Kafka client's transactional commit. The request fails with
     /// [`TransactionError::ConcurrentTransactions`] if a marker may have ended the transaction since its verification.

@@ -57,8 +57,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     // A client keeps its member id when it joins again, so its join is never treated as a duplicate.
     let (events, mut reply) =
         if is_join { add_member(state, now, request)? } else { heartbeat::decide(state, now, request)? };
-    // The response omits an assignment that equals `owned`. A client expects it anyway if it sent all fields, or if the
-    // heartbeat changed something.
+    // The `heartbeat` module leaves the assignment out of the response if it equals `owned`. A Kafka client expects the
+    // assignment anyway if it sent all fields, or if the heartbeat changed the group's state.
     let needs_assignment = is_full_request || !events.is_empty();
     if needs_assignment
         && let Reply::Heartbeat(response) = &mut reply
@@ -93,8 +93,8 @@ fn check_client_join(
     Ok(())
 }
 
-/// Returns the partitions that a Kafka client counts as owning. Without a report, it is assumed to own all that are
-/// assigned to it or pending revocation.
+/// Returns the partitions that a Kafka client counts as owning. If the heartbeat does not list them, the client is
+/// assumed to own all that are assigned to it or pending revocation.
 fn client_owned_partitions(
     reported: Option<PartitionSet>,
     intent: HeartbeatIntent,
@@ -105,7 +105,8 @@ fn client_owned_partitions(
     let Some(reported) = reported else { return held };
     let is_at_current_epoch = current.epoch().is_some_and(|epoch| intent == HeartbeatIntent::KeepAlive(epoch));
     if is_at_current_epoch {
-        // A client may report a partition that it was about to acquire when the coordinator took it back.
+        // A client may report a partition that it was about to acquire when the coordinator took it back. Ignore such a
+        // partition.
         reported.intersection(&held)
     } else {
         reported

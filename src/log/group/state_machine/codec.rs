@@ -1,10 +1,11 @@
 //! Encodes and decodes `__consumer_offsets` records in Kafka's format.
 //!
-//! A key starts with its type, and a value with its version. A null value is a tombstone.
+//! A key starts with its type, and a value with its version. A null value is a tombstone. Offset commits are read with
+//! key type 0 or 1, and always written with type 1.
 //!
 //! | Type | Key | Value |
 //! |---|---|---|
-//! | 0, 1 (written) | [`OffsetCommitKey`] | [`OffsetCommitValue`] |
+//! | 0, 1 | [`OffsetCommitKey`] | [`OffsetCommitValue`] |
 //! | 2 | [`GroupKey`] | [`ClassicGroupRecord`] |
 //! | 3 | [`GroupKey`] | [`EpochValue`] of the group |
 //! | 4 | [`GroupKey`] | subscribed topic metadata (skipped) |
@@ -16,9 +17,9 @@
 //! Records of unknown types are skipped and stay in the log. The coordinator does not use type 4, so it decodes only
 //! its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote the record.
 //!
-//! Decoded epochs and partition indexes are never negative. A negative offset decodes as a cleared one, an unknown
-//! assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and pending
-//! revocation.
+//! Decoded epochs and partition indexes are never negative. A negative offset decodes as a commit with `is_cleared`
+//! set, an unknown assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and
+//! pending revocation.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -62,6 +62,7 @@ pub(super) fn fetch(
     let mut fetched = Vec::new();
     for partition in partitions {
         let Some(committed) = offsets.get(&partition) else { continue };
+        // A Kafka client has committed a negative offset, which leaves the partition without a committed offset.
         if committed.value.is_cleared {
             continue;
         }
@@ -78,7 +79,8 @@ pub(super) fn fetch(
     Ok((Vec::new(), Reply::Offsets(fetched)))
 }
 
-/// Checks the member that fetches offsets. As in Kafka, only a group that uses KIP-848 does this.
+/// Checks the id and epoch of the member that fetches offsets. As in Kafka, the check applies only to a group that uses
+/// the consumer protocol (KIP-848). Only such a group has records in `consumer_group`.
 pub(super) fn check_fetcher(state: &GroupCoordinatorShard, group: &str, member: &MemberIdentity) -> CommandResult {
     if let Some(entry) = state.group(group)
         && !entry.consumer_group.has_no_records()
@@ -100,6 +102,7 @@ pub(super) fn delete_offsets(
         None if classic.is_some() => GroupEntry::default(),
         None => return Err(Error::UnknownGroup { group: group.to_owned() }),
     };
+    // If the subscriptions of a classic group's members are unknown, any offset may be in use, so reject the command.
     let subscribed = match classic {
         Some(classic) => classic
             .subscribed_topics()

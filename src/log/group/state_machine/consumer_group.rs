@@ -1,7 +1,8 @@
 //! A consumer group (KIP-848), as replayed from `__consumer_offsets`.
 //!
-//! Each member has three records: its details, the *target* assignment that the assignor computed for it, and its
-//! *current* assignment, which moves towards the target. They are applied one by one, so each of them is optional.
+//! Each member has three records: its metadata (the `details` field), the *target* assignment that the assignor
+//! computed for it, and its *current* assignment, which moves towards the target. The records are applied one by one,
+//! so a member may have only some of them.
 
 use std::sync::Arc;
 
@@ -159,7 +160,8 @@ impl ConsumerGroup {
         if is_reconciled { GroupState::Stable } else { GroupState::Reconciling }
     }
 
-    /// Returns the member's assignment after one reconciliation step, or `None` if nothing changes.
+    /// Returns the member's assignment after one step towards its target, or `None` if nothing changes. `owned` holds
+    /// the partitions that the member has reported as its own, if it sent that list.
     pub(super) fn next_assignment(&self, member_id: &str, owned: Option<&PartitionSet>) -> Option<CurrentAssignment> {
         let member = self.members.get(member_id)?;
         let current = member.current.as_ref()?;
@@ -180,7 +182,8 @@ impl ConsumerGroup {
         ]
     }
 
-    /// Returns the names of the topics that any member subscribes to.
+    /// Returns the names of the topics that any member subscribes to. Topics that match only a pattern are included if
+    /// `resolver` is given.
     pub(super) fn subscribed_topics(&self, resolver: Option<&mut TopicResolver>) -> SortedSet<String> {
         let mut names: SortedSet<String> = SortedSet::new();
         for (.., details) in self.assignable_members() {

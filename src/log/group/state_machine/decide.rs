@@ -45,7 +45,8 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
 }
 
 fn decide_heartbeat(state: &mut GroupCoordinatorShard, now: ClockReading, request: HeartbeatRequest) -> CommandResult {
-    // The node and administrators remove the members of either protocol with this command.
+    // Heartbeat commands belong to the KIP-848 protocol, but the node and administrators also use them to remove
+    // members of classic groups. Translate such a command into a classic leave.
     let is_leave = matches!(request.intent, HeartbeatIntent::Leave | HeartbeatIntent::LeaveTemporarily);
     if is_leave && state.transient.classic.get(&request.group).is_some() {
         let leave = ClassicRequest::Leave(vec![MemberName { member_id: request.member_id, instance_id: None }]);

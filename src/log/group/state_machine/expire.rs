@@ -50,7 +50,8 @@ impl ExpiryCheck {
 }
 
 pub(super) fn expire(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<Event> {
-    // Take the resolver out, because it updates its cache while the loop borrows `state`.
+    // The resolver maps subscriptions to topics. Take it out, because it updates its cache while the loop borrows
+    // `state`.
     let mut resolver = state.transient.resolver.take();
     let retention_ms = i64::try_from(state.transient.config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
     // The incarnation holds the time at which this coordinator was loaded.

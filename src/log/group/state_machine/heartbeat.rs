@@ -52,14 +52,15 @@ fn join(state: &mut GroupCoordinatorShard, now: ClockReading, request: Heartbeat
         let session_timeout = negotiate_session_timeout(details, &state.transient)?;
         return handle_duplicate_join(state, group, member_id, &member, report, session_timeout);
     }
-    // Member ids are never reused, so this join was delayed until after the member left.
+    // Member ids are never reused. If this member has already left, the join is a delayed request from before it left.
     if state.transient.has_left(group, member_id) {
         return Err(unknown_member_error(group, member_id));
     }
     add_member(state, now, request)
 }
 
-/// Adds a member that owns no partitions. If it is already in the group, it starts again with its target assignment.
+/// Adds a member that owns no partitions. A member that is already in the group keeps its target assignment, and its
+/// reconciliation starts over.
 pub(super) fn add_member(
     state: &mut GroupCoordinatorShard,
     now: ClockReading,
@@ -237,6 +238,7 @@ fn keep_alive(
     let (Some(old_details), Some(current)) = (&member.details, &member.current) else {
         return Err(fenced_epoch_error(&group, &member_id, epoch));
     };
+    // The resolver maps subscriptions to topics. It is missing until the coordinator has received the topic metadata.
     if state.transient.resolver.is_none() {
         return Err(Error::Group(GroupError::CoordinatorLoading { group }));
     }

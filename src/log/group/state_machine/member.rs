@@ -108,7 +108,7 @@ pub(crate) struct MemberStateMachine {
     has_pending_changes: bool,
     /// Lost partitions not yet reported to the consumer.
     lost: PartitionSet,
-    /// A deadline for the next heartbeat, requested while another was in flight.
+    /// The deadline for the next heartbeat, if `expedite_heartbeat` was called while a heartbeat was in flight.
     expedited_deadline: Option<MonotonicTime>,
     /// Reading must stop at this time unless a response renews the lease.
     lease_expiry: Option<MonotonicTime>,

@@ -62,7 +62,7 @@
 //!
 //! # Kafka clients
 //!
-//! Kafka's KIP-848 clients send a [`ClientHeartbeat`], and can share a group with this crate's members. Its other
+//! Kafka's KIP-848 clients send a [`ClientHeartbeat`], and can share a group with this crate's members. All other Kafka
 //! clients use the protocol in [`classic`]. A group can change its protocol only while it is empty, and keeps its
 //! offsets when it does.
 //!

@@ -17,8 +17,8 @@ pub(crate) struct OffsetAndMetadata {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Application metadata, at most [`MAX_OFFSET_METADATA_BYTES`](super::MAX_OFFSET_METADATA_BYTES) bytes.
     pub(crate) metadata: String,
-    /// Whether a Kafka client committed a negative offset, which leaves the partition without one. `offset` is then
-    /// zero. Unlike a tombstone, such a commit can be part of a transaction. Fetches omit it.
+    /// Whether a Kafka client committed a negative offset, which leaves the partition without a committed offset.
+    /// `offset` is then zero. Unlike a tombstone, such a commit can be part of a transaction. Offset fetches omit it.
     pub(crate) is_cleared: bool,
 }
 

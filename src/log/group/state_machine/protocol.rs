@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::types::{TopicId, TopicPartition, named_variants};
 use crate::util::collections::SortedSet;
 
-/// A group, target assignment or member epoch. The initial value is 0.
+/// A group epoch, a target assignment epoch or a member epoch (KIP-848). The initial value is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Epoch(pub(crate) u32);
 
@@ -159,7 +159,7 @@ pub(crate) struct HeartbeatResponse {
     /// The time for which the member may use its partitions without another response, measured from when the request
     /// was sent.
     pub(crate) session_timeout: Duration,
-    /// The member's assignment, or `None` if it equals the reported partitions.
+    /// The member's assignment, or `None` if it equals the partitions that the request reported as `owned`.
     pub(crate) assignment: Option<PartitionSet>,
     /// Time left to revoke partitions outside the assignment, measured from when the request was sent.
     pub(crate) revocation_timeout: Option<Duration>,
@@ -274,7 +274,7 @@ named_variants!(GroupState {
     CompletingRebalance = "CompletingRebalance"
 });
 
-/// The protocol that the members of a group use (Kafka's `group.protocol`). It can change only while the group is empty.
+/// The protocol that a group's members use (Kafka's `group.protocol`). It can change only while the group is empty.
 #[doc(alias = "group.protocol")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]

@@ -1,4 +1,5 @@
-//! Builds the events of one command against a copy of the group.
+//! Builds the events of one command against a copy of the group. A *command* is a request to the group coordinator, and
+//! an *event* is a state change that becomes a record in `__consumer_offsets`.
 
 use std::sync::Arc;
 

@@ -1,6 +1,8 @@
 //! The group coordinator's state. The groups are replayed from the log, and change only when this module applies an
 //! event or a transaction marker. Timers, topic metadata and configuration are transient, which means that they are not
 //! persisted.
+//!
+//! A group uses either the consumer protocol of KIP-848, or the *classic* protocol of `JoinGroup` and `SyncGroup`.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -50,8 +52,8 @@ impl GroupEntry {
         events
     }
 
-    /// Returns the classic record, unless the group also has members of the other protocol. A group has both if
-    /// the record's tombstone was in a corrupt batch that the load skipped.
+    /// Returns the group's classic record, unless the group also has KIP-848 members. A group has both if the classic
+    /// record's tombstone was in a corrupt batch that was skipped during replay.
     pub(super) fn current_classic(&self) -> Option<&ClassicGroupRecord> {
         if self.consumer_group.has_members() {
             return None;
@@ -138,6 +140,7 @@ impl TransientState {
         );
     }
 
+    /// Gives a static member that has left temporarily one session timeout to return.
     pub(super) fn record_temporary_leave(&mut self, group: &str, member_id: &str) {
         let elapsed = self.clock.elapsed();
         if let Some(timers) = self.member_timers_mut(group, member_id) {
@@ -201,7 +204,8 @@ impl GroupCoordinatorShard {
         self.groups.iter()
     }
 
-    /// Returns the group if it uses the classic protocol. Also works if the sessions have not been started.
+    /// Returns the group if it uses the classic protocol. Before `start_sessions` has run, the result is built from the
+    /// group's persisted record.
     pub(super) fn classic_group(&self, group: &str) -> Option<Cow<'_, ClassicGroup>> {
         if let Some(classic) = self.transient.classic.get(group) {
             return Some(Cow::Borrowed(classic));
@@ -216,7 +220,7 @@ impl GroupCoordinatorShard {
             || self.group(group).is_some_and(|entry| entry.consumer_group.has_members())
     }
 
-    /// Returns `true` while the request that returned `ticket` has to wait for other members.
+    /// Returns `true` while the classic join or sync that `ticket` identifies has to wait for other members.
     #[cfg_attr(not(feature = "wire"), allow(dead_code))]
     pub(crate) fn is_waiting(&self, group: &str, ticket: &Ticket) -> bool {
         self.transient.classic.is_waiting(group, ticket)

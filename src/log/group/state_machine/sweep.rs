@@ -95,7 +95,8 @@ pub(super) fn tick(state: &mut GroupCoordinatorShard, now: ClockReading) -> Vec<
     events
 }
 
-/// Returns the time of the clock's next step or of the next timer of a classic group, whichever is earlier.
+/// Returns when the next tick is due: at the next timer of a classic group, or earlier if the shard's clock must be
+/// advanced. That clock needs regular steps, because it discounts a long gap as a stall of the process.
 fn next_tick_time(state: &GroupCoordinatorShard, now: MonotonicTime) -> MonotonicTime {
     let next_step = state.transient.clock.next_step();
     let elapsed = state.transient.clock.elapsed();

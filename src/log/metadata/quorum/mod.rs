@@ -1,4 +1,4 @@
-//! The consensus interface through which the controller commits metadata, and the log that it stores.
+//! The consensus interface through which the controller commits metadata, and the Raft log that stores the entries.
 
 pub(crate) mod raft_log;
 pub(crate) mod record;
@@ -305,10 +305,10 @@ pub struct QuorumStatus {
     pub high_watermark: Offset,
     /// The voters, as of the latest change that this node knows to be committed.
     pub voters: Vec<ReplicaStatus>,
-    /// The members that become voters once they have caught up.
+    /// The members that become voters once they have caught up with the leader's log.
     pub learners: Vec<ReplicaStatus>,
-    /// The error that stopped the quorum, if any. The node then restores the quorum from its log. After
-    /// [`Error::InvalidLogDir`] it stops instead, and reports that error with the path of its directory.
+    /// The error that stopped the quorum, if any. The node then restores the quorum from its log. If the error is
+    /// [`Error::InvalidLogDir`], the node stops instead, and reports that error with the path of its directory.
     pub error: Option<Error>,
 }
 

@@ -11,10 +11,10 @@
 //! A *snapshot marker* is a record that names the last entry in a snapshot. A third kind of record stores the *hard
 //! state*: the current epoch (Raft's term) and this node's vote in it.
 //!
-//! Once a snapshot is durable, the whole Raft log is appended again ([`RaftLog::records`]) and the log start offset
-//! advances to that copy. After a crash, the log start offset can revert to the start of its segment, so a replay may
-//! begin at any record before the copy, and miss the first entries. [`RaftLogLoader::finish`] checks that a snapshot
-//! marker covers those entries.
+//! Once a snapshot is durable, the whole Raft log is appended to the partition again ([`RaftLog::records`]), and the
+//! partition's log start offset advances to that copy. After a crash, the log start offset can revert to the start of
+//! its segment. A replay may therefore begin at any record before the copy, and the first entry that it sees can have
+//! any index. [`RaftLogLoader::finish`] checks that a snapshot marker covers all entries that are missing at the start.
 //!
 //! Invariants:
 //!

@@ -1,4 +1,6 @@
-//! Connects the metadata state machine, the quorum and the metadata log.
+//! Connects the metadata state machine, the quorum and the metadata log. The *quorum* is this node's consensus state
+//! machine, which performs no I/O itself. An *image* is the whole cluster metadata at one point in the log, and the
+//! *feed* passes committed metadata to the rest of the node.
 //!
 //! ```text
 //!  command ─► leader's image ─► propose ─► quorum ─► Persist ─► metadata log ─► fsync ─┐
@@ -123,7 +125,7 @@ struct PreviousLeader {
 }
 
 impl QuorumController {
-    /// Loads the metadata log of the only voter.
+    /// Loads the metadata log of a node that is the only voter of its quorum.
     pub(crate) fn open(metadata_log: MetadataLog, node_id: NodeId) -> Result<Self> {
         let path = metadata_log.path().to_owned();
         let factory = move |log: &RaftLog, _| match SingleNodeQuorum::restore(node_id, log) {
@@ -227,7 +229,8 @@ impl QuorumController {
         responder.try_take().unwrap_or(Err(Error::Protocol(ProtocolError::NotController { node: self.node_id })))
     }
 
-    /// Processes the inputs and the expired timers, and syncs their writes together.
+    /// Processes the inputs and the expired timers, and syncs their writes together. Returns the messages to send to
+    /// other nodes.
     pub(crate) fn process(&mut self, now: ClockReading, inputs: impl IntoIterator<Item = Input>) -> Vec<Outbound> {
         self.quorum.tick(now.monotonic);
         self.sync_writes(now);
@@ -306,6 +309,7 @@ impl QuorumController {
             VoterChange::Remove(node) => node,
         };
         match self.quorum.change_voters(epoch, change) {
+            // `InProgress` is not a failure, because the requester retries until it sees the change committed.
             Ok(()) | Err(VoterChangeError::InProgress) => Ok(Reply::Done),
             Err(VoterChangeError::NotLeader(_)) => Err(self.not_leader_error()),
             Err(VoterChangeError::Rejected(reason)) => {
@@ -497,7 +501,8 @@ impl QuorumController {
         Ok(())
     }
 
-    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so the next round retries a failure.
+    /// Takes a snapshot if enough entries have accumulated. Snapshots are optional, so a failure does not stop the
+    /// quorum, and the next call to `process` tries again.
     fn maybe_snapshot(&mut self) {
         let is_due = self.committed_end >= self.raft_log.start_index().plus(self.feed.snapshot_interval());
         if !is_due {

@@ -552,7 +552,8 @@ pub(super) fn read_partition(reader: &mut FieldReader<'_>) -> DecodeResult<Parti
             suspect_replicas.push(node);
         }
     }
-    // Older snapshots have only the last known leader of a partition whose replicas may all have lost data.
+    // If all replicas may have lost data, a snapshot from an older version names only the last known leader. Mark that
+    // replica as untrusted and suspect, so that an election has a candidate.
     if isr.is_empty() && eligible_leaders.is_empty() && untrusted_replicas.is_empty() {
         untrusted_replicas.push(last_known_leader);
         suspect_replicas.push(last_known_leader);

@@ -1,4 +1,6 @@
 //! Requests to the controller, and their results.
+//!
+//! An *image* is the cluster's metadata at one version. The *node epoch* is Kafka's broker epoch.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -57,7 +59,7 @@ pub(crate) enum Command {
     /// epoch.
     ///
     /// Unless `previous_run` shows that the node's latest registration ended in a clean shutdown, its replicas become
-    /// untrusted.
+    /// *untrusted*: they may have lost data, so they are neither in the ISR nor among the eligible leader replicas.
     RegisterNode { registration: Registration, previous_run: PreviousRun },
     /// Extends a node's session.
     Heartbeat(Heartbeat),

@@ -166,8 +166,8 @@ fn check_single_replica(config: &TopicConfig) -> Result<()> {
     Ok(())
 }
 
-/// Adds a topic that was found on disk but is missing from the metadata. Unlike a new topic's name, its name is allowed
-/// to differ from another only in `.` and `_`, because Kafka also tolerates that for existing topics.
+/// Adds a topic that was found on disk but is missing from the metadata. Unlike `create_topic`, this accepts colliding
+/// names such as `a.b` and `a_b`, because Kafka also tolerates them for existing topics.
 fn import_topic(image: &MetadataImage, name: String, id: TopicId, partitions: u32) -> ControllerResult {
     if image.is_cluster() {
         // A cluster does not add topics that it finds on disk, because such a topic may have been deleted while the

@@ -5,13 +5,16 @@
 //!
 //! 1. The running replicas report their logs to the controller, which collects them in a [`LogComparison`].
 //! 2. The durability guarantee assumes that fewer than `min.insync.replicas` replicas lose data. Once that many
-//!    candidates have reported, or all if there are fewer, one of them is taken to be intact. The best of their logs
-//!    wins a clean election, unless they all show signs of a loss.
+//!    candidates have reported, or all if there are fewer, at least one of them is assumed to be intact. The best of
+//!    their logs wins a clean election, unless they all show signs of a loss. A log shows such signs if it ends below a
+//!    reported high watermark, or if its replica is marked as *suspect*, for example because its disk was replaced.
 //! 3. Otherwise the controller waits for more reports. If waiting cannot help, or the operator allows it, the best log
 //!    of any replica wins an unclean election, and the possible loss is reported.
 //!
-//! Logs are ranked by the latest leader epoch in which the replica caught up, and then by their end offset. A log that
-//! ranks at least as high as an intact one has all committed records too.
+//! A replica has *caught up in* a leader epoch once it has every record that was committed before that epoch. Logs that
+//! reach the highest reported high watermark rank above all others. Logs are then ranked by the latest epoch in which
+//! the replica caught up, and then by their end offset. A log that ranks at least as high as an intact one has all
+//! committed records too.
 //!
 //! Ranking by the epoch of the last record would be wrong. An old copy of a replica with one uncommitted record of
 //! epoch 2 would beat a log whose records of epoch 1 were committed in epoch 3.
@@ -76,7 +79,8 @@ fn choose(
     let has_enough_reports = candidate_logs.len() >= required_reports;
     let all_show_loss = candidate_logs.iter().all(shows_loss);
     if has_enough_reports && !all_show_loss {
-        // A corrupt range that only this replica has could never be repaired, so prefer a log that has none.
+        // Prefer a log without corruption. If the winner had a corrupt range that no other replica covers, that range
+        // could never be repaired.
         if candidate_logs.iter().any(|log| !log.is_corrupt && !shows_loss(log)) {
             candidate_logs.retain(|log| !log.is_corrupt);
         }

@@ -37,7 +37,8 @@ pub(crate) struct MetadataImage {
     /// The first unallocated producer id.
     next_producer_id: i64,
     version: u64,
-    /// The most recent registrations, which [`Self::includes`] uses to detect a rollback.
+    /// The most recent node registrations, which [`Self::includes`] uses to detect that the metadata log was *rolled
+    /// back*, for example to a backup. Such a log has different registrations at the same versions.
     pub(super) history: History,
     /// The heartbeat sessions of the nodes. This is the only field that is not persisted.
     pub(super) sessions: Sessions,
@@ -102,8 +103,8 @@ impl TopicImage {
         Some((latest_epoch, report))
     }
 
-    /// Returns the leader epoch of the latest unclean election or acknowledged loss. Records that were committed before
-    /// that epoch may have been given up.
+    /// Returns the leader epoch of the latest unclean election or acknowledged loss. The partition may permanently lack
+    /// records that were committed before that epoch.
     pub(crate) fn accepted_loss_epoch(&self, index: u32) -> Option<LeaderEpoch> {
         let unclean_epoch = self.partitions.get(index as usize)?.unclean_leader_epoch;
         unclean_epoch.max(self.loss_report(index).acknowledged_epoch)

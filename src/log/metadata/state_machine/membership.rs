@@ -10,8 +10,9 @@
 //! A node has caught up once it has applied the metadata that contains its own registration. Only active nodes lead
 //! partitions or are members of ISRs. A node whose disk has failed asks in its heartbeats to be fenced.
 //!
-//! A returning node is *trusted* only if the run that made its latest registration stopped cleanly (KIP-966). The node
-//! cannot judge that itself: a volume can drop unsynced writes without a reboot, and a directory can be an old copy.
+//! A restarted node is *trusted* to still have all its records only if the process that made its latest registration
+//! stopped cleanly (KIP-966). The controller decides this, because the node cannot tell whether it has lost data: a
+//! volume can drop unsynced writes without a reboot, and a directory can be an old copy.
 
 use std::time::Duration;
 
@@ -52,7 +53,8 @@ pub(super) fn register(
         return Ok((Vec::new(), Reply::Registered { node_epoch: previous.epoch }));
     }
     let is_new_directory = previous.is_some_and(|node| node.registration.directory_id != registration.directory_id);
-    // A directory that lacks a registration which the node had already stored must have been restored from a copy.
+    // `stored_epoch` is the metadata version of the latest registration that the node has reported as stored on its
+    // disk. A directory with older metadata than that must have been restored from a copy.
     let is_old_copy = previous.is_some_and(|node| previous_run.metadata_version < node.stored_epoch);
     let mut is_trusted = match previous {
         Some(previous) => previous_run.clean_node_epoch == Some(previous.epoch),
@@ -74,6 +76,8 @@ pub(super) fn register(
     let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
         change.set_offline(node, /* is_offline */ false);
         let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
+        // Both calls remove the replica from the ISR and the eligible leaders. `mark_suspect` also records that there
+        // is a concrete sign of data loss, which matters if an election has to compare logs.
         if has_other_directory || may_have_lost_records {
             change.mark_suspect(node);
         } else if !is_trusted {
@@ -89,8 +93,9 @@ fn check_previous_process_stopped(image: &MetadataImage, node: NodeId, now: Mono
     if !image.sessions.is_live(node, now) {
         return Ok(());
     }
-    // A new controller presumes that every active node is running. Until the previous process has really contacted it,
-    // the new one should retry. `DuplicateNodeId` would make it stop if the error persists.
+    // A new controller presumes that every active node is running, so a presumed session does not prove that the
+    // previous process is alive. Return an error that the new process retries. A persistent `DuplicateNodeId` would
+    // stop that process.
     if image.sessions.is_presumed(node) {
         return Err(Error::Protocol(ProtocolError::NodeUnavailable { node }));
     }
@@ -143,8 +148,8 @@ pub(super) fn heartbeat(image: &mut MetadataImage, now: MonotonicTime, heartbeat
     } else {
         image.sessions.renew(&node.registration, now);
     }
-    // A heartbeat that does not change the status serves as a periodic trigger for adding replicas to the internal
-    // topics.
+    // Internal topics that were created while the cluster had few nodes need more replicas later. Heartbeats that do
+    // not change the status serve as the periodic trigger for adding those replicas.
     let mut events = if status == node.status { grow_internal_topics(image) } else { set_status(image, &[id], status) };
     // A node epoch is the metadata version that first contains the registration, so the two are comparable.
     let has_stored_registration = heartbeat.stored_version >= node.epoch;
@@ -186,7 +191,7 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
     for &node in nodes {
         events.push(Event::NodeStatusChanged { node, status });
     }
-    // The partitions need no edit beyond adapting them to the active nodes.
+    // `change_partitions` itself adapts the ISRs and leaders to `active_nodes`, so the closure has nothing to do.
     events.extend(change_partitions(image, &active_nodes, &|_, _| {}));
     events
 }

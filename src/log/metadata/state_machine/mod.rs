@@ -112,7 +112,8 @@ pub(crate) enum Event {
         node: NodeId,
         status: NodeStatus,
     },
-    /// Records that a node's directory has its current registration. A directory without it is then an old copy.
+    /// Records that a node has stored metadata that includes its current registration. If the node later starts with
+    /// older metadata, its directory must have been restored from an old copy.
     RegistrationStored {
         node: NodeId,
     },

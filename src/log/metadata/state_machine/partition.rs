@@ -2,8 +2,8 @@
 //!
 //! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
 //! leaves the ISR enters the ELR only if the remaining ISR is smaller than `min.insync.replicas`. No record can then be
-//! committed without that replica. Until the leader learns of the ISR change, it still waits for the replica.
-//! Afterwards, its ISR is too small to advance the high watermark.
+//! committed without that replica: the leader waits for the replica until it learns of the ISR change, and from then on
+//! the ISR is too small to advance the high watermark.
 //!
 //! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
 //! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
@@ -45,7 +45,7 @@ pub(crate) struct PartitionImage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reassignment {
     pub(crate) target: Vec<NodeId>,
-    /// The new replicas, each with the version of the first image that lists it.
+    /// The new replicas, each with the version of the first metadata image that lists it.
     pub(crate) added: SortedMap<NodeId, u64>,
     /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
     pub(crate) throttle: Option<NonZeroU64>,
@@ -104,7 +104,7 @@ impl PartitionImage {
         self.suspect_replicas.contains(&node)
     }
 
-    /// Returns the replicas that have all committed records, unless they have lost data.
+    /// Returns the replicas that may be elected: the ISR, the ELR and the untrusted replicas.
     pub(crate) fn candidates(&self) -> Vec<NodeId> {
         self.filter_replicas(&|node| self.is_electable(*node))
     }
@@ -309,11 +309,11 @@ impl<'a> PartitionChange<'a> {
         self.next.state.leader = Some(successor);
     }
 
-    /// Removes a replica that cannot store records from the ISR, if the other members can commit records without it.
+    /// Removes `node`, whose writes are failing, from the ISR if the other members can commit records without it.
     ///
     /// Otherwise the replica stays. Removing it would not let any write succeed, and could hide committed records: a
     /// new leader cannot advance its high watermark while the ISR is too small. Keeping it also stops the leadership
-    /// from going round in circles when every replica's disk is full.
+    /// from moving endlessly between the replicas when every replica's disk is full.
     pub(super) fn remove_unwritable(&mut self, node: NodeId) {
         let others = self.next.subset_without(&self.next.state.isr, node);
         if others.len() >= self.min_isr.max(1) {

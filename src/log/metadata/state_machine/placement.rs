@@ -1,9 +1,9 @@
 //! Chooses the replicas of new partitions.
 //!
-//! Placement depends only on the image. Preferred leaders are spread evenly within the topic, and then across topics.
-//! Each follower goes to the rack with the fewest replicas of its partition, and within that rack to the node with the
-//! fewest replicas overall. As in Kafka, a fenced node is used only if it is needed to reach the replication factor or
-//! to spread the replicas over the racks.
+//! Placement is deterministic: it depends only on the metadata image. Preferred leaders are spread evenly within the
+//! topic, and then across topics. Each follower goes to the rack with the fewest replicas of its partition, and within
+//! that rack to the node with the fewest replicas overall. As in Kafka, a fenced node is used only if it is needed to
+//! reach the replication factor or to spread the replicas over the racks.
 
 use super::MetadataImage;
 use crate::types::{NodeId, TopicId};
@@ -48,7 +48,7 @@ struct Rack {
 
 /// Returns the replicas of `count` new partitions of `topic`, each starting with the preferred leader.
 ///
-/// `replication_factor` must not exceed the number of assignable nodes.
+/// `replication_factor` must not exceed the number of *assignable* nodes, which are neither client-only nor cordoned.
 pub(super) fn place(image: &MetadataImage, topic: TopicId, count: u32, replication_factor: u32) -> Vec<Vec<NodeId>> {
     let mut nodes = candidates(image, topic);
     let mut assignments = Vec::new();

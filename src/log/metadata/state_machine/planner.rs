@@ -264,6 +264,7 @@ impl<'a> Planner<'a> {
         for &from in nodes.iter().rev() {
             for &to in nodes {
                 let is_uneven = self.load(role, from) > self.load(role, to) + 1;
+                // With a difference of only one, a move would merely reverse the imbalance.
                 if is_uneven && !exhausted.contains(&(from, to)) {
                     return Some((from, to));
                 }

@@ -25,7 +25,8 @@ pub(super) fn enable_cluster(
     }
     check_capacity(image, 0)?;
     let initial = PartitionImage::new(node, /* followers */ &[], leader_epoch);
-    // No node is active yet, so this turns `node` from the leader into an eligible leader.
+    // No node is active yet, so this leaves the partition without a leader. It lists `node` as an eligible leader
+    // (KIP-966), which can be elected once it is active.
     let partition = PartitionChange::new(&initial, /* min_isr */ 1, /* active_nodes */ &[]).finish();
     let mut events = vec![Event::ClusterEnabled { log_id }];
     for topic in image.topics() {

@@ -28,7 +28,9 @@
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
 //!
-//! `string`, `config`, `partition` and `registration` are encoded as in the `codec` module.
+//! `string`, `config`, `partition` and `registration` are encoded as in the `codec` module. A topic is *imported* if
+//! its partitions were found on disk and it has not been configured since. It is *always synced* if its replicas have
+//! always synced records before committing them.
 
 use bytes::Bytes;
 
@@ -47,7 +49,8 @@ type DecodeResult<T> = Result<T, String>;
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
-/// The bit that is set in a node's encoded status if the node has not stored its current registration.
+/// The bit that is set in a node's encoded status if a stored epoch follows the status. That is the epoch of the latest
+/// registration that the node has saved in its directory. It is omitted if it equals the node's current epoch.
 const HAS_STORED_EPOCH: u8 = 0x80;
 
 pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {

@@ -4,8 +4,9 @@
 //! no marker if its topic was deleted, or if the partition has seen a later producer epoch. After a crash all markers
 //! are sent again, and partitions ignore duplicates.
 //!
-//! Before KIP-890, consecutive transactions share a producer epoch. If a power loss dropped such a marker, recovery could
-//! not tell which transaction the records belong to. These markers are therefore synced even under `Durability::Os`.
+//! Before KIP-890 (`TransactionVersion::V1`), consecutive transactions share a producer epoch. If a power loss dropped
+//! the marker between two of them, recovery could not tell which transaction the records belong to. These markers are
+//! therefore synced even under `Durability::Os`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +56,8 @@ impl LocalMarkers {
         }
     }
 
-    /// Returns the replica of a partition, or `None` if its topic is unavailable or deleted.
+    /// Returns the replica of a partition, or `None` if its topic is deleted or *unavailable*. An unavailable topic
+    /// still exists but could not be opened, so it still needs its marker.
     fn find_replica(&self, name: &TopicPartition) -> Option<Arc<Replica>> {
         let topics = self.targets.topics.snapshot();
         let replica = topics.get(name.topic.as_str())?.replica(name.partition).ok()?;
@@ -74,6 +76,7 @@ impl LocalMarkers {
     }
 
     fn poll_write(&mut self, mut write: MarkerWrite) {
+        // A marker for `__consumer_offsets` is *delegated*: the group coordinator appends it.
         let delegated = write.poll_delegated();
         let partition = write.replica.partition();
         if let Err(error) = delegated {

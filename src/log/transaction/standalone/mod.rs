@@ -48,8 +48,8 @@ impl StandaloneTransactions {
         Self { targets, startup_check }
     }
 
-    /// Loads a shard unless it is empty. Also prevents its producer ids from being allocated again, because the state
-    /// topic may have been imported from a broker.
+    /// Loads a shard unless it is empty. Also prevents its producer ids from being allocated again, because
+    /// `__transaction_state` may have been imported from a Kafka broker, which allocated those ids.
     fn load(&self, coordinator: &TransactionCoordinator, context: &mut TransactionContext) {
         context.inner.reload(self.targets.env.now());
         let Some(shard) = context.inner.driver.committed_shard() else { return };
@@ -59,7 +59,8 @@ impl StandaloneTransactions {
         }
     }
 
-    /// Writes and syncs the markers of the prepared transaction of `id`. Failed markers are retried later.
+    /// Writes and syncs the markers of the prepared transaction of the transactional id `id`. Failed markers are
+    /// retried later.
     ///
     /// The next command for `id` then completes the transaction, in the same append as its own events.
     fn sync_markers(&self, coordinator: &Arc<TransactionCoordinator>, context: &Mutex<TransactionContext>, id: &str) {
@@ -80,7 +81,7 @@ impl StandaloneTransactions {
         let writes = context.lock().unsynced_writes(id);
         for write in &writes {
             if let WriteState::Appended(ticket) = write.state {
-                // If the sync fails, the next poll sees the error and writes the marker again.
+                // If the sync fails, the next `LocalMarkers::poll` sees the error and writes the marker again.
                 let _ = write.replica.partition().wait_synced(ticket);
             }
         }
@@ -99,6 +100,8 @@ impl TransactionMode for StandaloneTransactions {
         for context in contexts {
             self.load(coordinator, &mut context.lock());
         }
+        // End the *hanging* transactions: those that are open in a partition, but that no shard still tracks. They
+        // occur if a power loss has dropped a marker.
         self.startup_check.list_open_transactions();
         self.startup_check.resolve(runtime);
         for context in contexts {

@@ -1,11 +1,11 @@
 //! Ends *hanging* transactions: those that are open in a partition at startup, but that the coordinator will not end.
 //!
-//! This happens when a power loss drops a marker from an unsynced topic after the coordinator has completed the
-//! transaction. A standalone log repairs it in three steps:
+//! This happens when a power loss drops a commit or abort marker from an unsynced topic after the coordinator has
+//! completed the transaction. A standalone log (one without a cluster) repairs this in three steps:
 //!
 //! 1. List the open transactions of all partitions.
-//! 2. Look up each producer in the *shards*, which hold the coordinator's state for one partition of
-//!    `__transaction_state` each.
+//! 2. Look up each producer in the *shards*, each of which holds the coordinator's state for one partition of
+//!    `__transaction_state`. Each shard is run by a *context* (`TransactionContext`), which also writes markers.
 //! 3. Unless a shard still tracks the transaction, write a marker. It carries the coordinator's decision if that is
 //!    still known, and otherwise aborts the transaction.
 
@@ -97,7 +97,7 @@ impl StartupCheck {
             return;
         }
         let known = KnownProducers::collect(contexts);
-        // A hanging transaction may belong to no shard, so the first context delivers all their markers.
+        // A hanging transaction may belong to no shard, so the first context writes the markers for all of them.
         let Some(context) = contexts.first() else { return };
         for (name, transaction) in std::mem::take(&mut *unchecked) {
             let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.epoch };

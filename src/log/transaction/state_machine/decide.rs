@@ -5,8 +5,8 @@
 //! and when a transaction ends (KIP-890). A request with the previous epoch may thus be a retry, or come from a
 //! producer that timed out or was replaced. The [`BumpReason`] tells these cases apart.
 //!
-//! The maximum epoch is *reserved* for markers, and is never given to a producer. One below it, the epochs are
-//! *exhausted*, and the producer needs a new producer id for its next transaction.
+//! The maximum epoch is *reserved* for markers, and is never given to a producer. Once a producer's epoch is one below
+//! the maximum, its epochs are *exhausted*, and the producer needs a new producer id for its next transaction.
 
 use std::time::Duration;
 
@@ -186,6 +186,8 @@ fn end_txn(
         TransactionState::Ongoing => {}
         TransactionState::Prepared(_) => return Err(Error::Transaction(TransactionError::ConcurrentTransactions)),
         TransactionState::Empty | TransactionState::Complete(_) => {
+            // An abort is accepted even without an ongoing transaction. It still bumps the epoch, which fences any
+            // delayed request.
             if outcome == TransactionResult::Committed {
                 return Err(Error::Transaction(TransactionError::InvalidTransactionState {
                     reason: "there is no ongoing transaction to commit",
@@ -220,6 +222,7 @@ fn end_txn_in_epoch(
     match metadata.state {
         TransactionState::Ongoing => {
             let state = TransactionState::Prepared(outcome);
+            // Transaction version 0 records that the markers have the same epoch as the transaction's records.
             let next = TransactionMetadata { state, version: 0, ..prepare_update(metadata, now) };
             Ok((vec![update_event(id, next, None)], Reply::Done))
         }
@@ -387,7 +390,7 @@ impl TransactionCoordinatorShard {
     /// Returns the next batch of expired transactional ids.
     fn expired_ids(&self, now: ClockReading) -> Vec<String> {
         // Use the earliest possible time, so that a jump of the wall clock expires no id early. This method cannot
-        // modify the detector, so it updates a copy. The resulting `Expire` command updates the original.
+        // modify `self.jump_detector`, so it updates a copy. The resulting `Expire` command updates the original.
         let mut jump_detector = self.jump_detector;
         let wall = jump_detector.observe(now).earliest;
         let expired = self.transactions().filter(|(_, entry)| is_expired(&entry.metadata, wall));
@@ -501,8 +504,8 @@ fn check_owner(id: &str, transaction: &TransactionEntry, producer: ProducerIdent
     if is_timed_out(transaction, producer) {
         return Err(timed_out_error(id, metadata));
     }
-    // The reason for the bump was lost in a reload, and no other producer has acquired the id since. Assume that the
-    // coordinator aborted the transaction.
+    // The reason for the bump is not persisted, so it was lost when the coordinator reloaded its state. No other
+    // producer has acquired the id since. Assume that the coordinator aborted the transaction.
     if transaction.bump_reason == BumpReason::Unknown && owns_last_ended_txn(metadata, producer) {
         return Err(Error::Transaction(TransactionError::TransactionAborted));
     }

@@ -10,8 +10,9 @@
 //!  Empty, Complete            ── unused for 7 days ────────►  (removed)
 //! ```
 //!
-//! Each shard is a [`StateMachine`] over one partition of `__transaction_state`, and owns the ids that hash to it.
-//! `decide` turns commands into events, `codec` stores events as Kafka records, and `state` applies them.
+//! The coordinator is divided into *shards*. Each is a [`StateMachine`] over one partition of `__transaction_state`,
+//! and owns the ids that hash to it. `decide` turns commands into events, `codec` stores events as Kafka records, and
+//! `state` applies them.
 //!
 //! **Epochs.** The epoch is bumped for each new producer instance and for each transaction (KIP-890, transaction
 //! version 2). Markers carry an epoch one above that of the transaction's records, and the producer continues with that

@@ -1,7 +1,7 @@
 //! The transaction coordinator's state, and the code that applies events to it.
 //!
-//! [`TransactionMetadata`] mirrors the latest record for an id. [`BumpReason`] is used to tell a producer why it was
-//! fenced. It is not persisted, so it is lost on reload.
+//! [`TransactionMetadata`] mirrors the latest `__transaction_state` record for a transactional id. [`BumpReason`] is
+//! used to tell a producer why it was fenced. The reason is not persisted, so it is lost when the coordinator reloads.
 
 use std::time::Duration;
 
@@ -48,8 +48,8 @@ pub(crate) type PartitionsByTopic = SortedMap<String, SortedSet<u32>>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionMetadata {
     pub(crate) producer_id: ProducerId,
-    /// In `Prepared`, this is the epoch of the markers. Under [`TRANSACTION_VERSION`], it is one above that of the
-    /// records.
+    /// In `Prepared`, this is the epoch of the markers. If the producer uses [`TRANSACTION_VERSION`], the markers'
+    /// epoch is one above the epoch of the transaction's records.
     pub(crate) producer_epoch: ProducerEpoch,
     /// The producer id that was just replaced because its epochs were exhausted.
     pub(crate) previous_producer_id: Option<ProducerId>,

@@ -3,11 +3,11 @@
 //! A batch is checked before the write and applied after it, so a failed write leaves the state unchanged. Recovery,
 //! truncation and follower appends apply batches without checking them.
 //!
-//! - A client batch that matches one of the producer's last five is a duplicate and gets the original offsets.
+//! - A client batch that matches one of the producer's last five batches is a duplicate and gets the original offsets.
 //! - Any other client batch must not have a stale epoch. Its sequence must follow the previous batch, wrapping to 0
 //!   after 2^31 − 1, or be 0 in a new epoch. An unknown producer can start at any sequence.
-//! - Coordinator batches skip the duplicate and sequence checks. Markers are checked for producer and coordinator
-//!   epoch.
+//! - Batches that a coordinator writes skip the duplicate and sequence checks. A transaction marker must have neither a
+//!   stale producer epoch nor a stale coordinator epoch.
 //! - While a transaction is open, its producer cannot append non-transactional batches or batches with a newer epoch.
 //!   This keeps the records of different transactions apart.
 //! - A transaction that the log coordinates can start only with a *verification guard*, a permission that is set for
@@ -288,8 +288,8 @@ impl ProducerState {
         if is_later { producer.txn_first_offset } else { None }
     }
 
-    /// Applies a batch like [`Self::apply`], but remembers its producer only while that has an open transaction. This
-    /// keeps the state small during a scan of a whole partition.
+    /// Applies a batch like [`Self::apply`], but remembers its producer only while the producer has an open
+    /// transaction. This keeps the state small during a scan of a whole partition.
     #[cfg(feature = "tools")]
     pub(crate) fn track_transactions(
         &mut self,
@@ -409,7 +409,7 @@ impl ProducerState {
         previous_len - self.entries.len()
     }
 
-    /// Prunes transactions whose marker is below `high_watermark`, and returns the last stable offset.
+    /// Stops tracking the transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(crate) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
         self.transactions.update_last_stable(high_watermark)
     }

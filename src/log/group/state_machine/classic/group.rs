@@ -1,7 +1,7 @@
 //! The members and the rebalances of one group that uses Kafka's classic protocol (`JoinGroup` and `SyncGroup`).
 //!
 //! A rebalance has two phases. In `Preparing`, the group waits for all members to join. In `Completing`, it waits for
-//! the leader's sync, which contains the assignment.
+//! the leader's *sync* (its `SyncGroup` request), which contains the assignment.
 //!
 //! No method blocks. A join or sync that must wait returns a [`Ticket`], which the caller later passes to
 //! [`ClassicGroup::resume`] to get the response. No method writes either: the group collects [`Effects`], which its
@@ -84,7 +84,7 @@ struct Member {
     is_waiting: bool,
 }
 
-/// The work that changes to a group leave for its coordinator.
+/// The work that the coordinator must do after the group has changed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Effects {
     /// The group's record must be written.
@@ -92,7 +92,7 @@ pub(super) struct Effects {
     /// A static member got a new id during a rebalance, which must be updated in the stored record. Otherwise a new
     /// coordinator would fence the member.
     pub(super) renamed: Option<MemberName>,
-    /// Some ticket may have stopped waiting.
+    /// A waiting join or sync may now have its response, so the waiting requests must be woken.
     pub(super) wakes_waiters: bool,
 }
 
@@ -312,7 +312,8 @@ impl ClassicGroup {
         if can_skip_assignment {
             response.skip_assignment = true;
         } else {
-            // A client that predates KIP-814 computes an assignment if it is the leader, so name its old id instead.
+            // A client that predates KIP-814 computes an assignment if it is the leader, so report its old member id as
+            // the leader. The client then acts as a follower.
             response.leader = previous_id;
             response.members = Vec::new();
         }

@@ -1,9 +1,10 @@
 //! Holds the classic groups of one coordinator in memory, passes requests to them, and limits their total size.
 //!
-//! A group without members or issued member ids is *idle*, and exists only as its record in `__consumer_offsets`. To
-//! change a group, [`ClassicGroups`] takes it out of the map or restores it from that record, and afterwards puts it
-//! back unless it is idle. This keeps the total size up to date. A [`Ticket`] stands for a join or sync that waits for
-//! other members.
+//! A classic group is one that uses Kafka's `JoinGroup` and `SyncGroup` protocol. A group that has no members, and no
+//! member ids issued to clients that have yet to join, is *idle*, and exists only as its record in
+//! `__consumer_offsets`. To change a group, [`ClassicGroups`] takes it out of the map or restores it from that record,
+//! and afterwards puts it back unless it is idle. This keeps the total size up to date. A [`Ticket`] stands for a join
+//! or sync that waits for other members.
 
 use std::time::Duration;
 
@@ -170,8 +171,8 @@ fn dispatch(
     }
 }
 
-/// Returns a copy of `stored` in which the member with the instance id of `name` also has its member id. Returns `None`
-/// if the record has no such member.
+/// Returns a copy of `stored` in which the static member `name.instance_id` has the new id `name.member_id`. Returns
+/// `None` if the record has no such member.
 fn rename_static_member(stored: &ClassicGroupRecord, name: MemberName) -> Option<ClassicGroupRecord> {
     let mut record = stored.clone();
     let member = record.members.iter_mut().find(|member| member.instance_id == name.instance_id)?;

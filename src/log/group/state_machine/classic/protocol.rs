@@ -14,9 +14,10 @@ pub(crate) enum ClassicRequest {
     Join(JoinRequest),
     /// Returns [`ClassicReply::Synced`] or [`ClassicReply::Waiting`].
     Sync(SyncRequest),
-    /// Continues the join or sync that returned the ticket, and has the same replies.
+    /// Continues a join or sync that returned `Waiting` with this ticket. The possible replies are those of that
+    /// request.
     Resume(Ticket),
-    /// Renews a member's session. The epoch is the generation.
+    /// Renews a member's session. The identity's `epoch` field holds the group's generation id.
     Heartbeat(MemberIdentity),
     /// Returns [`ClassicReply::Left`].
     Leave(Vec<MemberName>),
@@ -51,7 +52,7 @@ pub(crate) struct JoinRequest {
     pub(crate) protocols: Vec<Protocol>,
 }
 
-/// A protocol that a member supports. For consumers, these are an assignor and the subscription.
+/// A protocol that a member supports. For a consumer, `name` is an assignor and `metadata` is the subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Protocol {
     pub(crate) name: String,
@@ -61,9 +62,9 @@ pub(crate) struct Protocol {
 /// Kafka's `SyncGroupRequest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SyncRequest {
-    /// The epoch is the generation.
+    /// The sender. Its `epoch` field holds the group's generation id.
     pub(crate) member: MemberIdentity,
-    /// Must match the group's if set, as must `protocol` (KIP-559).
+    /// If set, this field and `protocol` must match the group's values (KIP-559).
     pub(crate) protocol_type: Option<String>,
     pub(crate) protocol: Option<String>,
     /// The assignment of each member id. Ignored unless the leader sends it.

@@ -1,7 +1,7 @@
 //! The record that stores a classic group (Kafka's `GroupMetadataValue`).
 //!
-//! A member's metadata and assignment are opaque, except that those of the protocol type `consumer` start with a
-//! [`ConsumerSubscription`] and a [`ConsumerAssignment`].
+//! A member's metadata and assignment are opaque bytes. If the protocol type is `consumer`, they start, respectively,
+//! with a [`ConsumerSubscription`] and a [`ConsumerAssignment`].
 
 use std::time::Duration;
 

@@ -5,9 +5,10 @@
 //!  propose ─► Persist(entries)   ─ synced ─► Committed(entries)
 //! ```
 //!
-//! A [`Persist`] asks the node to write to the Raft log atomically. With a single voter, every durable entry is
-//! committed. Each restart begins a new epoch. Proposals made between two polls share one write, and several writes may
-//! be in flight.
+//! The quorum performs no I/O. `Persist`, `Committed` and `Leadership` are outputs of `poll`. A [`Persist`] asks the
+//! caller to write to the Raft log atomically, and the caller reports the sync with `on_synced`. With a single voter,
+//! every durable entry is committed. Each restart begins a new epoch. Proposals made between two polls share one write,
+//! and several writes may be in flight.
 //!
 //! Invariant: `high_watermark <= synced_end <= next_index`.
 

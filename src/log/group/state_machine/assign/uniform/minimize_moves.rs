@@ -113,7 +113,7 @@ impl Plan {
                 edges.push(Edge { from: owner, to: previous_owner, cost: -1, partition: Some(index) });
             }
         }
-        // Member to class: releasing a partition is free if one of them has moved anyway.
+        // Member to class: releasing a partition is free if the member has an already moved partition in that class.
         for (member, assigned) in self.assigned.iter().enumerate() {
             for (class, partitions) in assigned {
                 let has_moved =
@@ -128,7 +128,7 @@ impl Plan {
                 edges.push(Edge { from: first_class_node + class, to: *member, cost: 0, partition: None });
             }
         }
-        // Member to load and load to member: two members whose loads differ by one can swap them.
+        // Member to load and load to member: two members whose loads differ by one can swap loads.
         for (member, load) in self.load.iter().enumerate() {
             edges.push(Edge { from: member, to: first_load_node + load, cost: 0, partition: None });
             if *load > 0 {

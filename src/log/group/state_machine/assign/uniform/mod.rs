@@ -7,7 +7,8 @@
 //!    the shortest such path are carried out. When no path is left, neither the maximum nor the minimum load can be
 //!    improved.
 //! 4. Unnecessary moves are undone ([`minimize_moves`]).
-//! 5. Pairs of moved partitions are swapped if that places more of them in a rack that has a replica.
+//! 5. Pairs of moved partitions are swapped if that gives more of them an owner in the same rack as one of their
+//!    replicas.
 //!
 //! A member's *load* is its partition count. Topics with the same subscribers form a *class*. A path search visits each
 //! member once, so a group with identical subscriptions costs O(members) per moved partition.
@@ -266,7 +267,8 @@ impl Plan {
         })
     }
 
-    /// Swaps the owners of moved partitions if that puts more of them in a rack that has a replica.
+    /// Swaps the owners of moved partitions if that gives more of them an owner in the same rack as one of their
+    /// replicas (step 5).
     pub(super) fn align_racks(&mut self) {
         let mut moved = Vec::new();
         let mut mismatched = Vec::new();
