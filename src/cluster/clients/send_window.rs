@@ -170,6 +170,7 @@ impl SendWindow {
         for batch in self.batches.iter_mut().take(MAX_IN_FLIGHT) {
             batch.poll(cx);
         }
+        // Handle the results first, because a change of leader below would put their batches in doubt.
         self.process_ready_batches(now);
         if self.batches.is_empty() {
             return;
@@ -192,6 +193,7 @@ impl SendWindow {
             if let Some(leader) = &leader {
                 self.send_queued(leader, cx);
             }
+            // A leader on this node can respond at once, which makes room for another round.
             let made_progress = self.process_head(now);
             if !made_progress {
                 return;
@@ -245,6 +247,7 @@ impl SendWindow {
                 Progress::InFlight { .. } => Progress::Queued,
                 // Only the previous leader acknowledged this batch, so the new leader may lack it.
                 Progress::Acknowledged(..) if self.context.options.acks != Acks::All => Progress::Queued,
+                // The other batches keep their progress, and do not become in doubt.
                 _ => continue,
             };
             batch.is_in_doubt = true;
@@ -273,6 +276,7 @@ impl SendWindow {
                 self.complete_head(Ok(acknowledgement));
             }
             Progress::Rejected(error) => self.on_rejection(error, now),
+            // The batch has become the head, so it can be sent again.
             Progress::AwaitingHead => {}
             Progress::Queued | Progress::InFlight { .. } => {
                 if now < head.deadline {

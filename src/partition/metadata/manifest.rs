@@ -124,7 +124,8 @@ impl Manifest {
         self.segments.last().map(|(base, _)| *base)
     }
 
-    /// Returns whether [`Self::unrecorded_segments`] covers the segments that were sealed after the file was written.
+    /// Returns whether the segments that were sealed after this manifest was written must have no offset gaps between
+    /// them. Only then does [`Self::unrecorded_segments`] include them.
     pub(crate) const fn has_contiguous_tail(&self) -> bool {
         self.has_contiguous_tail
     }
@@ -132,13 +133,14 @@ impl Manifest {
     /// Returns the base offsets of the sealed segments in `files` that are newer than this manifest, or have another
     /// size than it says. Compaction has not produced these files, so each must end at the base offset of the next one.
     ///
-    /// A segment in `findings` may have changed because it was restored, and is left out.
+    /// Another size does not count for a segment in `findings`, which may have been restored from a copy.
     pub(crate) fn unrecorded_segments(&self, files: &[(Offset, u64)], findings: &Findings) -> Vec<Offset> {
         let Some((_active, sealed)) = files.split_last() else { return Vec::new() };
         let mut unrecorded = Vec::new();
         for &(base, len) in sealed {
             let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
             let recorded_size = size_of_segment(&self.segments, base);
+            // Zero means that no size is recorded. Neither it nor the placeholder can be compared with the file.
             let has_other_size = recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len;
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
             if is_newer || (has_other_size && !was_corrupt) {
@@ -300,6 +302,7 @@ impl ManifestWriter {
         manifest.has_contiguous_tail = false;
         manifest.segments.retain(|(other, _)| !is_replaced(*other));
         if let Some((_, size)) = manifest.segments.iter_mut().find(|(other, _)| *other == base) {
+            // An empty segment gets size zero, because the placeholder would make it look truncated.
             *size = len.min(MERGED_SEGMENT_SIZE);
         }
         self.write_and_sync(&manifest).map_err(|error| Error::io("write", self.path(), error))
@@ -324,7 +327,8 @@ impl ManifestWriter {
         }
     }
 
-    /// Opens the file for overwriting in place. Returns `None` if that fails.
+    /// Opens the file for overwriting in place, after separating it from any other hard links. Returns `None` if that
+    /// fails.
     fn open_unshared(&self) -> Option<Arc<dyn StorageFile>> {
         let file = self.storage.open(&self.path(), 0).ok()?;
         file.unshare().ok()?;

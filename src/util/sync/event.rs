@@ -92,6 +92,8 @@ impl Signal {
         let handshakes = self.retry_handshakes();
         let mut raised = self.raised.lock();
         let may_block = !*raised && !timeout.is_zero();
+        // During a handshake a notification can be missed, so do not sleep for the whole timeout. Return at once if the
+        // handshakes have just completed, and otherwise after a short pause.
         if handshakes != HandshakeProgress::NonePending {
             if may_block && handshakes == HandshakeProgress::StillPending {
                 back_off(&self.changed, &mut raised, timeout.min(HANDSHAKE_BACKOFF));
@@ -117,7 +119,7 @@ impl Signal {
         }
     }
 
-    /// Retries the pending handshakes, and removes those that succeed.
+    /// Retries the pending handshakes, and removes those that succeed. Also adds the tokens of all their events.
     fn retry_handshakes(&self) -> HandshakeProgress {
         let mut handshakes = self.pending_handshakes.lock();
         if handshakes.is_empty() {

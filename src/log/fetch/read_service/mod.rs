@@ -223,6 +223,7 @@ impl ReadService {
         };
 
         // Wait until the followers have confirmed every leader, or this node has the controller's latest metadata.
+        // The wait returns `true` in the second case.
         let deadline = read_at.after(timeout);
         let all_confirmed = || leaders.iter().all(is_confirmed);
         let is_metadata_current = self.controller.wait_for_confirmation(&self.executor, deadline, &all_confirmed).await;

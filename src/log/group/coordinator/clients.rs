@@ -104,8 +104,8 @@ impl ClientRequests<'_> {
         let context = self.coordinator.runtime.local_context(group)?;
         loop {
             let reply = self.execute(Command::Classic { group: group.to_owned(), request: Box::new(request) }).await;
-            // Wake the members that wait for the rebalance. If the command was queued behind a transaction marker, it
-            // ran later, without notifying them.
+            // Wake the members that wait for the rebalance. If the command was queued behind a transaction marker, the
+            // shard ran it after that marker, and nobody has notified them.
             let now = self.coordinator.env.now();
             self.coordinator.unlock_and_notify(context.lock(), now);
             let Reply::Classic(reply) = reply? else {
