@@ -225,7 +225,7 @@ impl World {
 
     /// Checks that a newly assigned partition starts at the committed offset, or at the configured start offset if
     /// there is none.
-    fn check_initial_position(
+    pub(super) fn check_initial_position(
         &mut self,
         group_index: usize,
         member_index: usize,

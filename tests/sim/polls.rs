@@ -70,6 +70,13 @@ impl World {
             self.clear_cached_commits(group_index, member_index);
         }
         self.check_assignment(group_index, member_index);
+        // If a fault kept the position from loading before the poll, this error is the first to reveal it.
+        if let Err(Error::OffsetOutOfRange { partition, requested, .. }) = &result {
+            let assigned = self.assigned_partition(group_index, member_index, partition);
+            if matches!(assigned.position, ExpectedPosition::Unknown) {
+                self.check_initial_position(group_index, member_index, partition, Some(requested.0));
+            }
+        }
         let states = self.member_fetch_states(group_index, member_index);
         match result {
             Ok(records) if records.is_empty() => {
