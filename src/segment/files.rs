@@ -154,7 +154,7 @@ impl SegmentFiles {
         capacity: u64,
         max_index_bytes: u64,
     ) -> Result<Self> {
-        let path = SegmentFileName::new(base_offset, PENDING_LOG_SUFFIX).path_in(directory);
+        let path = directory.join(file_name_in_state(base_offset, FileKind::Log, FileState::Pending));
         let log = storage.create(&path, capacity).map_err(|e| Error::io("create", path, e))?;
         Ok(Self::from_log(storage, directory, base_offset, log, max_index_bytes, FileState::Pending))
     }

@@ -38,6 +38,7 @@ use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
+use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::sort::sort_by_key;
@@ -232,7 +233,7 @@ impl ClusterReplica {
             self.changed.notify();
         }
 
-        let deadline = [role_deadline, next_probe].into_iter().flatten().min()?;
+        let deadline = earlier(role_deadline, next_probe)?;
         if deadline > now { Some(deadline) } else { Some(now.after(OVERDUE_POLL_DELAY)) }
     }
 

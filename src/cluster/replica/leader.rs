@@ -21,6 +21,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{ClusterError, Error, Result};
+use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState};
@@ -242,7 +243,7 @@ impl LeaderReplica {
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
             return Some(now);
         }
-        [output.deadline, self.retry_catch_up_at].into_iter().flatten().min()
+        earlier(output.deadline, self.retry_catch_up_at)
     }
 
     /// Queues `change` for the controller. Returns the previous change if that was never sent, and so counts as

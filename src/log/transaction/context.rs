@@ -15,6 +15,7 @@ use crate::log::coordinator::runtime::{CoordinatorContext, CoordinatorKind};
 use crate::log::coordinator::shard_driver::Responder;
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::ProducerIdentity;
 use crate::record::control::TransactionVersion;
 use crate::types::TopicPartition;
@@ -175,7 +176,7 @@ impl CoordinatorKind for TransactionContext {
         let prepared_markers = self.prepared.values().map(|transaction| &transaction.markers);
         let all_markers = prepared_markers.chain(&self.hanging_markers);
         let next_marker_poll = all_markers.filter_map(|markers| markers.deadline()).min();
-        [next_marker_poll, self.inner.deadline(now)].into_iter().flatten().min()
+        earlier(next_marker_poll, self.inner.deadline(now))
     }
 
     fn inner_mut(&mut self) -> &mut CoordinatorContext<TransactionCoordinatorShard, Reply> {

@@ -196,7 +196,7 @@ impl Flusher {
         Ok(())
     }
 
-    /// Completes any segment roll in progress, and returns the writer lock. Fails if the partition is not writable.
+    /// Returns the writer lock at a time when no segment is pending. Fails if the partition is not writable.
     ///
     /// During a roll, appends go to a *pending* segment, which has a temporary file name. If there is one, this method
     /// syncs the earlier segments outside the lock, and then gives the pending segment its final name.

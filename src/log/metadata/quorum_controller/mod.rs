@@ -36,6 +36,7 @@ use crate::log::metadata::quorum::{
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::runtime::background_errors::BackgroundErrors;
 use crate::log::runtime::completion::Completion;
+use crate::log::runtime::next_deadline::earlier;
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{AppendTicket, Partition};
 use crate::types::{LeaderEpoch, NodeId, Offset};
@@ -214,7 +215,7 @@ impl QuorumController {
 
     /// Returns the time at which [`Self::process`] must be called even without inputs.
     pub(crate) fn deadline(&self) -> Option<MonotonicTime> {
-        [self.quorum.deadline(), self.session_deadline()].into_iter().flatten().min()
+        earlier(self.quorum.deadline(), self.session_deadline())
     }
 
     fn session_deadline(&self) -> Option<MonotonicTime> {
