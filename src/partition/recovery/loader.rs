@@ -49,7 +49,7 @@ use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
 use crate::partition::metadata::store::LogMetadata;
 use crate::partition::metadata::timestamp_cache;
-use crate::partition::producers::snapshot_files::SnapshotFiles;
+use crate::partition::producers::snapshot_files::{self, SnapshotFiles};
 use crate::partition::producers::state::ProducerState;
 use crate::partition::producers::state_manager::ProducerFiles;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
@@ -795,6 +795,13 @@ impl LogLoader<'_> {
         }
         if !requires_sync {
             return Ok(state.recovery_point.min(end));
+        }
+        // No later recovery would replace a snapshot below the recovery point that a power loss has torn.
+        for offset in state.snapshots.unsynced() {
+            match snapshot_files::sync(self.dir, offset) {
+                Ok(_) => state.snapshots.mark_synced(&[offset]),
+                Err(error) => snapshot_files::record_failure(self.dir, &error),
+            }
         }
         self.dir.sync_directory()?;
         let result = self.dir.stage_checkpoint(CheckpointKind::RecoveryPoint, end);

@@ -244,3 +244,23 @@ fn failed_snapshot_write_prevents_segment_deletion() {
     assert_sequences_known(&open(&storage.kill()));
     assert!(matches!(result, Err(Error::Io { .. })), "{result:?}");
 }
+
+#[test]
+fn snapshots_that_recovery_writes_survive_a_power_loss() {
+    let storage = MemoryStorage::new(1);
+    let partition = open(&storage);
+    for sequence in 0..40 {
+        send(&partition, 7, sequence).unwrap();
+    }
+    let storage = storage.kill();
+    // With the default durability, recovery advances the recovery point past all snapshots.
+    let _recovered = Partition::builder(DIRECTORY).storage(storage.shared()).open().unwrap();
+    let paths = snapshots(&storage);
+    assert!(paths.len() > 2, "{paths:?}");
+    for seed in 0..4 {
+        let crashed = storage.snapshot().crash(seed);
+        for path in &paths {
+            assert_eq!(crashed.contents(path), storage.contents(path), "seed {seed}: {}", path.display());
+        }
+    }
+}
