@@ -163,7 +163,7 @@ impl ExportSource {
         }
         // The manifest, which lists the segments, and the checksums of the transaction indexes let recovery detect that
         // the copy has lost one of those files.
-        let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.log_start, self.end);
+        let (name, manifest) = manifest_for_copy(self.view.segments.sizes(), self.view.local_log_start, self.end);
         target.write_file(name, &manifest)?;
         if self.flags.has_transactions {
             TxnIndexChecksums::default().record_missing(target, &self.view.segments, self.end);
@@ -175,7 +175,7 @@ impl ExportSource {
             target.require_findings_file()?;
         }
         target.write_epochs(&self.epochs)?;
-        target.write_checkpoint(CheckpointKind::LogStart, self.view.log_start)?;
+        target.write_checkpoint(CheckpointKind::LogStart, self.view.local_log_start)?;
         target.write_checkpoint(CheckpointKind::HighWatermark, self.high_watermark)?;
         target.write_checkpoint(CheckpointKind::RecoveryPoint, self.end)?;
         if let Some(id) = dir.read_topic_id_if_valid()? {

@@ -217,7 +217,7 @@ impl Partition {
     /// Returns the first readable offset.
     #[must_use]
     pub fn log_start_offset(&self) -> Offset {
-        self.inner.published.view().log_start
+        self.inner.published.view().local_log_start
     }
 
     /// Returns the offset that the next record will get.

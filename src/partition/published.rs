@@ -28,8 +28,8 @@ use crate::util::sync::{self, ArcCell, Event, Mutex};
 pub(crate) struct LogSegments {
     /// Ascending by base offset; empty only if a roll has deleted the sole, empty segment and not yet replaced it.
     pub(super) segments: SegmentList,
-    /// The first offset that may be read.
-    pub(super) log_start: Offset,
+    /// The first offset that may be read from the segments.
+    pub(super) local_log_start: Offset,
     /// Start offset of each leader epoch, in ascending order.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     /// Whether the log is known to have no offset gaps between batches.
@@ -44,11 +44,11 @@ impl LogSegments {
 
     /// Fails if `offset` is below the log start offset.
     pub(super) fn check_not_deleted(&self, partition: &TopicPartition, offset: Offset, log_end: Offset) -> Result<()> {
-        if offset < self.log_start {
+        if offset < self.local_log_start {
             return Err(Error::OffsetOutOfRange {
                 partition: partition.clone(),
                 requested: offset,
-                log_start_offset: self.log_start,
+                log_start_offset: self.local_log_start,
                 log_end_offset: log_end,
             });
         }

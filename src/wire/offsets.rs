@@ -83,9 +83,9 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
 fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
     let state = partition.log_state();
     let offset = match timestamp {
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => state.log_start,
-        LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.log_start),
-        LATEST_TIMESTAMP => state.high_watermark.max(state.log_start),
+        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => state.local_log_start,
+        LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.local_log_start),
+        LATEST_TIMESTAMP => state.high_watermark.max(state.local_log_start),
         MAX_TIMESTAMP => return find_max_timestamp(partition, isolation),
         LATEST_TIERED_TIMESTAMP => return Ok(None),
         ..0 => return Err(codes::UNSUPPORTED_VERSION),

@@ -222,7 +222,7 @@ impl ClusterReplica {
 
         let log = self.partition.log_state();
         let offsets = WatchedOffsets {
-            log_start: log.log_start,
+            log_start: log.local_log_start,
             high_watermark: log.high_watermark,
             last_stable: log.last_stable,
         };

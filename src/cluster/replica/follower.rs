@@ -257,7 +257,7 @@ impl Follower {
         }
         let offsets = log.partition.log_state();
         let rank = log.partition.caught_up_epoch(&offsets, offsets.log_end);
-        let removes_all_epochs = offset <= offsets.log_start;
+        let removes_all_epochs = offset <= offsets.local_log_start;
         if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
             keep_rank(&log.partition, offset)?;
         }
@@ -319,7 +319,7 @@ impl Follower {
     }
 
     fn can_advance_log_start(&self, offsets: &LogState) -> bool {
-        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.log_start
+        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.local_log_start
     }
 
     /// Applies the response to `fetch`, unless the epoch or the log has changed since.

@@ -360,7 +360,7 @@ impl LeaderReplica {
         }
         let summary = FetchResponse {
             decision: entry.decision?,
-            log_start_offset: offsets.log_start,
+            log_start_offset: offsets.local_log_start,
             log_end_offset: offsets.log_end,
             high_watermark: offsets.high_watermark,
         };
@@ -395,7 +395,7 @@ impl LeaderReplica {
 
     const fn announcement(&self, offsets: &LogState) -> Announcement {
         Announcement {
-            log_start: offsets.log_start,
+            log_start: offsets.local_log_start,
             high_watermark: offsets.high_watermark,
             fully_replicated: self.fully_replicated_offset,
         }

@@ -99,7 +99,7 @@ impl PartitionResponse {
 /// Converts the offsets of a partition to the form that the [`Replication`] protocol takes.
 pub(super) fn view(log: &LogState) -> LogView<'_> {
     LogView {
-        log_start_offset: log.log_start,
+        log_start_offset: log.local_log_start,
         log_end_offset: log.log_end,
         durable_offset: log.durable,
         high_watermark: log.high_watermark,

@@ -459,7 +459,8 @@ impl Cleaner {
     }
 
     fn empty_report(&self) -> CompactionReport {
-        let cleaned_offset = self.writer.lock().metadata().cleaned_offset.unwrap_or(self.published.view().log_start);
+        let cleaned_offset =
+            self.writer.lock().metadata().cleaned_offset.unwrap_or(self.published.view().local_log_start);
         CompactionReport { cleaned_offset, ..CompactionReport::default() }
     }
 

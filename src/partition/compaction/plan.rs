@@ -144,7 +144,7 @@ impl Planner {
         // abort below those offsets.
         let (view, offsets) = published.load();
         let state = CleanerOffsets {
-            log_start: view.log_start,
+            log_start: view.local_log_start,
             cleaned_offset: writer.metadata().cleaned_offset,
             last_stable: offsets.last_stable,
             pinned: pins.min_offset(),

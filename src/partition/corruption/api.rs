@@ -77,8 +77,8 @@ impl Partition {
         let end = self.log_end_offset();
         let mut found = Findings::default();
         while offset < end {
-            let result =
-                self.with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.log_start), end));
+            let result = self
+                .with_consistent_view(|view, offsets| read_chunk(view, offsets, offset.max(view.local_log_start), end));
             match result {
                 Ok(read) if read.next_offset > offset => offset = read.next_offset,
                 Ok(_) => break,
@@ -279,7 +279,7 @@ impl Partition {
         let requested = wanted.offsets.start;
         let result = self.with_consistent_view(|view, offsets| {
             let end = matching_end_offset(view, offsets, wanted);
-            let log_start_offset = view.log_start;
+            let log_start_offset = view.local_log_start;
             let log_end_offset = end.min(offsets.log_end);
             if (log_start_offset..log_end_offset).contains(&requested) {
                 let read = read_chunk(view, offsets, requested, end.min(wanted.offsets.end))?;
@@ -320,7 +320,7 @@ fn matching_end_offset(view: &LogSegments, offsets: LogOffsets, wanted: &WantedR
     let Some(wanted_epoch) = wanted.leader_epoch else { return offsets.high_watermark };
     let requested = wanted.offsets.start;
     let local_epoch = view.epoch_before(requested.min(offsets.log_end).plus(1));
-    if local_epoch == Some(wanted_epoch) { view.epoch_end(requested) } else { view.log_start }
+    if local_epoch == Some(wanted_epoch) { view.epoch_end(requested) } else { view.local_log_start }
 }
 
 /// Reads batches below `up_to` from the segment that contains `offset`, without decoding their records.

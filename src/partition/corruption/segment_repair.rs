@@ -69,7 +69,8 @@ impl WantedRange {
     pub(crate) fn is_still_wanted(&self, partition: &Partition) -> bool {
         let (view, offsets) = partition.inner.published.load();
         let start = self.offsets.start;
-        (view.log_start..offsets.log_end).contains(&start) && view.epoch_before(start.plus(1)) == self.leader_epoch
+        (view.local_log_start..offsets.log_end).contains(&start)
+            && view.epoch_before(start.plus(1)) == self.leader_epoch
     }
 }
 
@@ -139,7 +140,7 @@ impl SegmentRepair {
             return Ok(RepairStep::Complete);
         }
         // Unreadable offsets below the log start offset are not needed.
-        let obsolete_end = self.unreadable_end.min(view.log_start);
+        let obsolete_end = self.unreadable_end.min(view.local_log_start);
         if start < obsolete_end {
             self.skip_to(obsolete_end);
             return Ok(RepairStep::Copied);

@@ -226,7 +226,7 @@ impl MetadataStore {
         if active.size() > 0 {
             return Ok(end);
         }
-        Ok(previous.end_offset_before(end)?.max(view.log_start))
+        Ok(previous.end_offset_before(end)?.max(view.local_log_start))
     }
 
     /// Persists and applies the result of [`Self::epochs_after_append`].
@@ -303,7 +303,7 @@ impl MetadataStore {
     pub(crate) fn epochs_after_truncation(&self, new_end: Offset) -> LeaderEpochCache {
         let mut epochs = self.current.epochs.clone();
         epochs.truncate_from_end(new_end);
-        let truncates_committed = new_end.max(self.published.view().log_start) < self.published.high_watermark();
+        let truncates_committed = new_end.max(self.published.view().local_log_start) < self.published.high_watermark();
         if truncates_committed { self.with_next_epoch(epochs, new_end) } else { epochs }
     }
 

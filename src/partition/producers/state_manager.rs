@@ -192,7 +192,7 @@ impl ProducerStateManager {
         let last_stable = producers.update_last_stable(high_watermark);
         *self.producers.lock() = producers;
         if flags.has_transactions {
-            let new_start = self.published.view().log_start.min(new_end);
+            let new_start = self.published.view().local_log_start.min(new_end);
             self.published.lower_last_stable(last_stable.max(new_start));
         }
         Ok(())
@@ -211,7 +211,7 @@ impl ProducerStateManager {
     /// replaying.
     pub(crate) fn write_first_snapshot(&mut self) {
         let end = self.published.log_end();
-        if self.published.view().log_start < end {
+        if self.published.view().local_log_start < end {
             self.files.snapshots.write(&self.dir, end, &ProducerState::default());
         }
     }

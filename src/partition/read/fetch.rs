@@ -496,7 +496,7 @@ impl Partition {
                 leader_epoch: fetched.leader_epoch,
                 high_watermark: offsets.high_watermark,
                 last_stable_offset: offsets.last_stable,
-                log_start_offset: view.log_start,
+                log_start_offset: view.local_log_start,
             })
         })
     }
@@ -591,7 +591,7 @@ impl Partition {
     /// Returns whether a read at `offset` would make progress or fail.
     fn is_ready_to_read(&self, offset: Offset, options: ReadOptions) -> bool {
         let (view, offsets) = self.inner.published.load();
-        let in_range = view.log_start <= offset && offset <= offsets.log_end;
+        let in_range = view.local_log_start <= offset && offset <= offsets.log_end;
         let has_stopped = self.inner.health.status() == Status::Closed || self.inner.health.has_log_failed();
         options.max_offset(offsets) > offset || !in_range || has_stopped
     }
@@ -628,7 +628,7 @@ fn read_segments(
         fetch_offset: offset,
         next_offset: offset,
         high_watermark: offsets.high_watermark,
-        log_start_offset: view.log_start,
+        log_start_offset: view.local_log_start,
         ..FetchData::default()
     };
     let mut index = view.segment_index(offset);
@@ -695,11 +695,11 @@ pub(crate) fn find_truncation(
 }
 
 fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {
-    if offset < view.log_start || offset > offsets.log_end {
+    if offset < view.local_log_start || offset > offsets.log_end {
         return Err(Error::OffsetOutOfRange {
             partition: partition.clone(),
             requested: offset,
-            log_start_offset: view.log_start,
+            log_start_offset: view.local_log_start,
             log_end_offset: offsets.log_end,
         });
     }
@@ -789,11 +789,11 @@ fn search_by_timestamp(
         let limits = ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, max_offset) };
         if segment.largest_timestamp()?.is_some_and(|largest| largest >= timestamp)
             && let Some((timestamp, offset, leader_epoch)) =
-                segment.offset_for_timestamp(timestamp, view.log_start, &limits)?
+                segment.offset_for_timestamp(timestamp, view.local_log_start, &limits)?
         {
             return Ok(Some(OffsetAndTimestamp { timestamp, offset, leader_epoch }));
         }
-        segment.check_complete(view.log_start, &limits)?;
+        segment.check_complete(view.local_log_start, &limits)?;
         index = view.segments.skip_older(index + 1, timestamp)?;
     }
     Ok(None)

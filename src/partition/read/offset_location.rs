@@ -81,15 +81,15 @@ impl Partition {
         self.with_consistent_view(|view, offsets| {
             let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
             let location = OffsetLocation {
-                log_start_offset: view.log_start,
+                log_start_offset: view.local_log_start,
                 last_stable_offset: offsets.last_stable,
                 high_watermark: offsets.high_watermark,
                 log_end_offset: offsets.log_end,
                 truncated_at,
                 ..OffsetLocation::default()
             };
-            let max_offset = offsets.last_stable.max(view.log_start);
-            let offset = truncated_at.unwrap_or(offset).clamp(view.log_start, max_offset);
+            let max_offset = offsets.last_stable.max(view.local_log_start);
+            let offset = truncated_at.unwrap_or(offset).clamp(view.local_log_start, max_offset);
             let index = view.segment_index(offset);
             let Some(segment) = view.segments.get(index) else { return Ok(location) };
             let last_stable_position = byte_position(view, offsets.last_stable, offsets.log_end)?;

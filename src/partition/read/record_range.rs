@@ -51,7 +51,7 @@ impl Partition {
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
         self.with_view(|view, offsets| {
             // During `reset_to`, the log end offset can be below the log start offset.
-            let is_beyond_log = offset >= offsets.log_end.max(view.log_start);
+            let is_beyond_log = offset >= offsets.log_end.max(view.local_log_start);
             if is_beyond_log {
                 return Ok(None);
             }
@@ -277,7 +277,7 @@ impl RecordRange<'_> {
 
     /// Reads batches at one side of the remaining offsets. Returns `None` if nothing remains.
     fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RecordRun>> {
-        let start = self.start.unwrap_or(view.log_start);
+        let start = self.start.unwrap_or(view.local_log_start);
         let end = self.end.min(offsets.log_end);
         view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
         if start >= end {

@@ -899,7 +899,12 @@ impl LogLoader<'_> {
         let active = segments.pop().ok_or(Error::Internal { reason: "recovery left no active segment" })?;
         let high_watermark = high_watermark.min(log_end);
         let last_stable = producers.update_last_stable(high_watermark).max(log_start);
-        let view = LogSegments { segments: readers, log_start, epochs: epochs.entries().to_vec(), contiguous };
+        let view = LogSegments {
+            segments: readers,
+            local_log_start: log_start,
+            epochs: epochs.entries().to_vec(),
+            contiguous,
+        };
         let offsets = LogOffsets { log_end, high_watermark, last_stable };
         let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
         trace::info(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));

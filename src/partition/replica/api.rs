@@ -19,7 +19,7 @@ use crate::util::sync::Arc;
 /// files of deleted segments on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
-    pub(crate) log_start: Offset,
+    pub(crate) local_log_start: Offset,
     pub(crate) log_end: Offset,
     /// See [`Partition::durable_offset`].
     pub(crate) durable: Offset,
@@ -174,7 +174,7 @@ impl Partition {
         // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
         let log_end = offsets.log_end;
         LogState {
-            log_start: view.log_start.min(log_end),
+            local_log_start: view.local_log_start.min(log_end),
             log_end,
             durable: self.durable_offset().min(log_end),
             high_watermark: offsets.high_watermark.min(log_end),
@@ -210,7 +210,7 @@ impl Partition {
     /// epoch.
     pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
         // The epoch at the log start offset counts even without records, because retention may have deleted them.
-        let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);
+        let is_reached = |start: Offset| start < end || (start == log.local_log_start && start > Offset::ZERO);
         let record_epoch = log.epochs().iter().rfind(|(_, start)| is_reached(*start)).map(|(epoch, _)| *epoch);
         match self.inner.published.replica_history().caught_up {
             Some(point) if point.offset <= end => record_epoch.max(Some(point.epoch)),

@@ -129,7 +129,7 @@ impl HighWatermark {
         let last_stable = if self.has_transactions() {
             let mut producers = self.producers.lock();
             let last_stable = producers.update_last_stable(high_watermark);
-            last_stable.max(self.published.view().log_start)
+            last_stable.max(self.published.view().local_log_start)
         } else {
             high_watermark
         };

@@ -60,7 +60,7 @@ impl PartitionRetention {
     /// Pins the whole log. The caller must hold the removal lock and the writer lock.
     #[cfg(feature = "tools")]
     pub(crate) fn pin_log_start(&self) -> RetentionPin {
-        self.pins.add(self.published.view().log_start)
+        self.pins.add(self.published.view().local_log_start)
     }
 
     /// Implements [`crate::Partition::pin`].
@@ -81,7 +81,7 @@ impl PartitionRetention {
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
         self.check_deletable(offset)?;
         self.advance_log_start(writer, offset.min(pinned))?;
-        Ok(self.published.view().log_start)
+        Ok(self.published.view().local_log_start)
     }
 
     /// Implements [`crate::Partition::follow_log_start_offset`].
@@ -113,7 +113,7 @@ impl PartitionRetention {
             return Err(Error::Request(RequestError::OffsetPinned { pinned, requested }));
         }
         self.advance_log_start(writer, requested)?;
-        Ok(self.published.view().log_start)
+        Ok(self.published.view().local_log_start)
     }
 
     /// Implements [`crate::Partition::delete_segments_while`].
@@ -146,7 +146,7 @@ impl PartitionRetention {
         }
         drop((old_view, view)); // lets each deletion free its space at once
 
-        let start = self.published.view().log_start;
+        let start = self.published.view().local_log_start;
         self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
     }
 
@@ -170,7 +170,7 @@ impl PartitionRetention {
             plan = self.deletion_plan(&writer, now, progress)?;
             plan.truncate(count);
         }
-        let start = self.published.view().log_start;
+        let start = self.published.view().local_log_start;
         let deleted = self.delete_oldest_segments(writer, &plan, start)?;
         for segment in deleted.iter().filter(|segment| segment.is_unread()) {
             let DeletedSegment { base_offset, end_offset, bytes, .. } = segment;
@@ -216,14 +216,14 @@ impl PartitionRetention {
             }
             reasons.push(DeletionReason::Quota);
         }
-        let start = self.published.view().log_start;
+        let start = self.published.view().local_log_start;
         self.delete_oldest_segments(writer, &reasons, start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
     /// accepted.
     fn check_deletable(&self, requested: Offset) -> Result<()> {
-        let requested = requested.max(self.published.view().log_start);
+        let requested = requested.max(self.published.view().local_log_start);
         self.check_offset_in_range(requested)?;
         let high_watermark = self.published.high_watermark();
         if requested > high_watermark {
@@ -238,7 +238,7 @@ impl PartitionRetention {
 
     fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
         let log_end_offset = self.published.log_end();
-        let log_start_offset = self.published.view().log_start;
+        let log_start_offset = self.published.view().local_log_start;
         if requested < log_start_offset || requested > log_end_offset {
             return Err(Error::OffsetOutOfRange {
                 partition: self.dir.name.clone(),
@@ -280,7 +280,7 @@ impl PartitionRetention {
 
     fn deletion_limits(&self) -> DeletionLimits {
         let mut limits = DeletionLimits {
-            log_start: self.published.view().log_start,
+            log_start: self.published.view().local_log_start,
             high_watermark: self.published.high_watermark(),
             pinned: self.pins.min_offset(),
             group_hold: None,
@@ -291,7 +291,7 @@ impl PartitionRetention {
 
     /// Advances the log start offset to `start` and deletes the segments below it.
     fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
-        if start <= self.published.view().log_start {
+        if start <= self.published.view().local_log_start {
             return Ok(());
         }
         let mut count = 0;
@@ -331,7 +331,7 @@ impl PartitionRetention {
             deleted.push(DeletedSegment { base_offset, end_offset, bytes, reason });
         }
         // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
-        let has_made_progress = !deleted.is_empty() && view.log_start >= start;
+        let has_made_progress = !deleted.is_empty() && view.local_log_start >= start;
         match result {
             Ok(()) => {}
             Err(error) if has_made_progress && error.is_disk_full() => {}
@@ -370,7 +370,7 @@ impl PartitionRetention {
     /// 3. Publish a view without those segments.
     /// 4. Rename their files, oldest first. Each is unlinked when its last reader is dropped.
     fn checkpoint_and_delete(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
-        let previous_start = self.published.view().log_start;
+        let previous_start = self.published.view().local_log_start;
         if planned.is_empty() && start <= previous_start {
             return Ok(());
         }

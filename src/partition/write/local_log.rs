@@ -441,7 +441,7 @@ impl LocalLog {
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
-                let lower_bound = view.log_start.min(offset);
+                let lower_bound = view.local_log_start.min(offset);
                 Ok(valid_end.max(lower_bound))
             }
             Err(error) => Err(error),

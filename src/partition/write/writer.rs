@@ -393,7 +393,7 @@ impl Writer {
     fn prepare_for_spanning_batch(&mut self, first: &BatchHeader) -> Result<bool> {
         let view = self.published.view();
         let end = self.published.log_end();
-        let is_empty = view.log_start == end && view.segments.len() == 1 && self.active_size() == 0;
+        let is_empty = view.local_log_start == end && view.segments.len() == 1 && self.active_size() == 0;
         if !is_empty || first.last_offset() < end {
             return Ok(false);
         }
@@ -686,7 +686,7 @@ impl Writer {
             return;
         }
         let view = self.published.view();
-        manifest.record_segments(view.segments.sizes(), view.log_start, self.flush.recovery_point(), None);
+        manifest.record_segments(view.segments.sizes(), view.local_log_start, self.flush.recovery_point(), None);
     }
 
     /// Makes the whole log durable under the writer lock.
@@ -925,9 +925,9 @@ impl Writer {
         let _suspended = self.high_watermark.suspend_requests();
         let view = self.published.view();
         let boundary = self.log.truncation_point(&view, offset)?;
-        let new_end = if keeps_log_start { boundary.max(view.log_start.min(offset)) } else { boundary };
+        let new_end = if keeps_log_start { boundary.max(view.local_log_start.min(offset)) } else { boundary };
         self.check_truncation(new_end, mode)?;
-        let removes_all = keeps_log_start && boundary < view.log_start;
+        let removes_all = keeps_log_start && boundary < view.local_log_start;
         let result = if removes_all { self.restart(&view, new_end) } else { self.truncate(&view, new_end, None) };
         result.map_err(|error| self.health.poison(error))?;
         trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
@@ -966,14 +966,14 @@ impl Writer {
     fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.begin_truncation()?;
         let obsolete_count = count_obsolete_segments(view)?;
-        let lowest = view.log_start.min(start);
+        let lowest = view.local_log_start.min(start);
         self.flush_flags()?;
         self.metadata.persist_highest_epoch(&LeaderEpochCache::new())?;
         self.flush.truncate(lowest);
         self.retract_from(Offset::ZERO)?;
         self.high_watermark.lower_requested(lowest);
         self.published.lower_all(lowest);
-        self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start)?;
+        self.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start)?;
         self.dir.write_checkpoint(CheckpointKind::RecoveryPoint, self.flush.recovery_point())?;
         self.dir.write_checkpoint(CheckpointKind::HighWatermark, lowest)?;
         self.metadata.truncate_cleaner_checkpoint(view, lowest)?;
@@ -993,7 +993,7 @@ impl Writer {
         self.log.create_first_segment(start)?;
         let segments = vec![Arc::clone(self.log.active())].into();
         let epochs = self.metadata().epochs.entries().to_vec();
-        let view = LogSegments { segments, log_start: start, epochs, contiguous: view.contiguous };
+        let view = LogSegments { segments, local_log_start: start, epochs, contiguous: view.contiguous };
         self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
         self.producers.record_txn_index_checksum(self.metadata.flags());
         self.sync_after_truncation(start)
@@ -1026,7 +1026,7 @@ impl Writer {
         let epochs = self.metadata.epochs_after_truncation(new_end);
         self.metadata.persist_highest_epoch(&epochs)?;
         let mut recovery_point = self.flush.recovery_point().min(unchanged_end);
-        if !view.contiguous && recovery_point > view.log_start {
+        if !view.contiguous && recovery_point > view.local_log_start {
             // If the recovery point were inside an offset gap, recovery would mistake the gap for a corrupt base
             // offset. Move the recovery point back to the end of a batch.
             recovery_point = self.log.truncation_point(view, recovery_point)?;
@@ -1042,7 +1042,7 @@ impl Writer {
             self.dir.write_checkpoint(CheckpointKind::HighWatermark, self.published.high_watermark().min(new_end))?;
         }
         // The checkpoint can be ahead of the view if an earlier segment deletion failed partway.
-        self.dir.write_checkpoint(CheckpointKind::LogStart, view.log_start.min(new_end))?;
+        self.dir.write_checkpoint(CheckpointKind::LogStart, view.local_log_start.min(new_end))?;
         let mut segments = self.log.truncate(view, new_end, boundary, &bounds)?;
         if let Some(split) = split {
             self.published.update_view(|view| view.segments = segments);
@@ -1060,7 +1060,7 @@ impl Writer {
         self.published.update_view(|view| {
             view.segments = segments;
             view.epochs = self.metadata().epochs.entries().to_vec();
-            view.log_start = view.log_start.min(new_end);
+            view.local_log_start = view.local_log_start.min(new_end);
         });
         self.producers.record_txn_index_checksum(self.metadata.flags());
         self.sync_after_truncation(new_end)
@@ -1129,7 +1129,7 @@ impl Writer {
         // Remove earlier segments whose deletion failed. Recovery would otherwise load them and find a gap after them.
         self.log.remove_stray_segments(&view)?;
         self.log.delete_newest_first(std::slice::from_ref(first)).map_err(|error| self.health.poison(error))?;
-        let start = next.base_offset().max(view.log_start);
+        let start = next.base_offset().max(view.local_log_start);
         self.metadata.forget_epochs_below(start);
         self.publish_log_start(1, start);
         drop(view); // unlinks the files
@@ -1193,7 +1193,7 @@ impl Writer {
         let epochs = self.metadata().epochs.entries().to_vec();
         self.published.update_view(|view| {
             view.segments.remove_first(count);
-            view.log_start = start;
+            view.local_log_start = start;
             view.epochs = epochs;
         });
         self.high_watermark.refresh_last_stable();
@@ -1335,7 +1335,7 @@ impl Writer {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;
         self.write_checkpoints(self.clock.monotonic())?;
-        self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().log_start)?;
+        self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().local_log_start)?;
         self.dir.write_clean_shutdown_file()
     }
 
@@ -1398,11 +1398,11 @@ const MAX_RELATIVE_OFFSET: u64 = i32::MAX.unsigned_abs() as u64;
 
 /// Returns the number of leading segments that lie entirely below the log start offset.
 fn count_obsolete_segments(view: &LogSegments) -> Result<usize> {
-    let index = view.segment_index(view.log_start);
+    let index = view.segment_index(view.local_log_start);
     let Some(segment) = view.segments.get(index) else { return Ok(index) };
     let is_sealed = index + 1 < view.segments.len();
     // An offset gap at the end of a sealed segment can contain the log start offset.
-    if !view.contiguous && is_sealed && segment.end_offset_before(Offset::MAX)? < view.log_start {
+    if !view.contiguous && is_sealed && segment.end_offset_before(Offset::MAX)? < view.local_log_start {
         return Ok(index + 1);
     }
     Ok(index)
