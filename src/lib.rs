@@ -61,6 +61,7 @@
 //! - `tracing` (default): events for recovery, truncation, corruption, failed syncs and lag alerts.
 //! - `gzip`, `snappy`, `lz4`, `zstd` (default): compression codecs.
 //! - `tools`: read-only logs, backups, verification and repair, and moving to or from Kafka.
+//! - `tiering`: keeps old records in an object store, and restores a log from it. `cloud` adds S3, GCS and Azure.
 //! - `async`: [futures and streams][guide::async_services] for producers and consumers, which work on any executor.
 //! - `raft`: several voters, so that a cluster survives the loss of its controller.
 //! - `tcp`: `TcpTransport`, which connects nodes in different processes. `tls` adds mutual TLS to it.
@@ -150,6 +151,8 @@ pub mod producer;
 mod protocol;
 #[cfg(feature = "testkit")]
 pub mod testkit;
+#[cfg(feature = "tiering")]
+pub mod tiering;
 #[cfg(feature = "tools")]
 pub mod tools;
 #[cfg(feature = "wire")]

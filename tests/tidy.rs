@@ -17,7 +17,7 @@ const LAYERS: &[&[&str]] = &[
     &["config", "clock"],
     &["record", "storage"],
     &["cluster::transport", "protocol", "segment", "partition::metadata::leader_epochs", "log::state_machine"],
-    &["partition::journal"],
+    &["partition::journal", "tiering"],
     &[
         "partition",
         "log::group::state_machine",
@@ -31,7 +31,7 @@ const LAYERS: &[&[&str]] = &[
     &["producer", "consumer", "lag"],
     &["log::admin::groups", "log::admin::stats"],
     &["log::handle"],
-    &["cluster", "tools"],
+    &["cluster", "tools", "log::tier::api"],
     &["cluster::admin"],
     &["cluster::builder"],
     &["wire"],

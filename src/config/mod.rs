@@ -40,6 +40,8 @@ mod journal;
 mod retention;
 #[cfg(feature = "log")]
 pub(crate) mod settings;
+#[cfg(feature = "tiering")]
+mod tiering;
 #[cfg(feature = "log")]
 mod topic;
 
@@ -63,6 +65,10 @@ pub use retention::Retention;
 pub use settings::ConfigDifference;
 #[cfg(all(feature = "log", feature = "serde"))]
 pub use settings::Settings;
+#[cfg(feature = "tiering")]
+pub use tiering::TieringConfig;
+#[cfg(feature = "tiering")]
+pub(crate) use tiering::{BucketAccess, PartitionTiering, TopicTiering};
 #[cfg(feature = "log")]
 pub(crate) use topic::MAX_PARTITIONS;
 #[cfg(feature = "log")]
@@ -204,6 +210,9 @@ pub struct PartitionConfig {
     pub(crate) min_compaction_lag: Duration,
     pub(crate) max_compaction_lag: Option<Duration>,
     pub(crate) delete_retention: Duration,
+    /// Set by the log once the topic has a tier id.
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<PartitionTiering>,
 }
 
 impl Default for PartitionConfig {
@@ -237,6 +246,8 @@ impl PartitionConfig {
             min_compaction_lag: Duration::ZERO,
             max_compaction_lag: None,
             delete_retention: Duration::from_secs(24 * 60 * 60),
+            #[cfg(feature = "tiering")]
+            tier: None,
         }
     }
 

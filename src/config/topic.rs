@@ -51,6 +51,8 @@ pub struct TopicConfig {
     /// Kafka's `file.delete.delay.ms`. It is stored but has no effect, because a deleted segment stays readable until
     /// its last reader is done.
     pub(super) file_delete_delay_ms: u64,
+    #[cfg(feature = "tiering")]
+    pub(crate) tiering: super::TopicTiering,
 }
 
 impl Default for TopicConfig {
@@ -75,6 +77,8 @@ impl TopicConfig {
             max_unsynced_age: None,
             max_unsynced_records: None,
             file_delete_delay_ms: 60_000,
+            #[cfg(feature = "tiering")]
+            tiering: super::TopicTiering::DEFAULT,
         }
     }
 
@@ -299,6 +303,64 @@ impl TopicConfig {
             ("delete_retention", Some(config.delete_retention)),
         ]
         .into_iter()
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl TopicConfig {
+    /// Sets whether records are uploaded to the log's object store (Kafka: `remote.storage.enable`). Default: `false`.
+    #[doc(alias = "remote.storage.enable")]
+    pub const fn remote_storage(mut self, enabled: bool) -> Self {
+        self.tiering.is_enabled = enabled;
+        self
+    }
+
+    /// Returns the value of [`Self::remote_storage()`].
+    #[must_use]
+    pub const fn get_remote_storage(&self) -> bool {
+        self.tiering.is_enabled
+    }
+
+    /// Sets the age at which uploaded segments leave the disk (Kafka: `local.retention.ms`). Default: `None`, which
+    /// applies only the topic's [retention](Self::retention). A compacted topic stays whole on the disk.
+    #[doc(alias = "local.retention.ms")]
+    pub const fn local_retention_age(mut self, age: Option<Duration>) -> Self {
+        self.tiering.local_age = age;
+        self
+    }
+
+    /// Returns the value of [`Self::local_retention_age()`].
+    #[must_use]
+    pub const fn get_local_retention_age(&self) -> Option<Duration> {
+        self.tiering.local_age
+    }
+
+    /// Sets the size per replica beyond which uploaded segments leave the disk (Kafka: `local.retention.bytes`).
+    /// Default: `None`, which applies only the topic's [retention](Self::retention).
+    #[doc(alias = "local.retention.bytes")]
+    pub const fn local_retention_bytes(mut self, bytes: Option<u64>) -> Self {
+        self.tiering.local_bytes = bytes;
+        self
+    }
+
+    /// Returns the value of [`Self::local_retention_bytes()`].
+    #[must_use]
+    pub const fn get_local_retention_bytes(&self) -> Option<u64> {
+        self.tiering.local_bytes
+    }
+
+    /// Sets how long records wait for their object to fill before they are uploaded (`remote.upload.interval.ms`).
+    /// Default: 10 minutes. Kafka has no equivalent, and uploads only sealed segments.
+    #[doc(alias = "remote.upload.interval.ms")]
+    pub const fn upload_interval(mut self, interval: Duration) -> Self {
+        self.tiering.upload_interval = interval;
+        self
+    }
+
+    /// Returns the value of [`Self::upload_interval()`].
+    #[must_use]
+    pub const fn get_upload_interval(&self) -> Duration {
+        self.tiering.upload_interval
     }
 }
 

@@ -8,6 +8,7 @@ mod data;
 mod group;
 mod protocol;
 mod request;
+mod tier;
 mod transaction;
 
 use std::fmt;
@@ -23,6 +24,7 @@ pub use data::DataError;
 pub use group::{GroupError, MembershipProblem};
 pub(crate) use protocol::ProtocolError;
 pub use request::RequestError;
+pub use tier::TierProblem;
 pub use transaction::TransactionError;
 
 /// A result whose error type is [`Error`].
@@ -712,6 +714,17 @@ pub enum Error {
         /// The error of the sync, or of one batch.
         cause: Arc<Error>,
     },
+    /// Tiered storage failed or is misconfigured. The message ends with the remedy.
+    #[error("{location}: {detail}; {}", problem.remedy())]
+    #[non_exhaustive]
+    Tier {
+        /// The store and the key, such as `s3://bucket/prefix/metadata`, or else the affected directory or topic.
+        location: String,
+        /// The kind of problem.
+        problem: TierProblem,
+        /// A description of what happened.
+        detail: String,
+    },
     /// Stored data cannot be used, because it is incomplete, has an unsupported format or belongs elsewhere.
     #[error(transparent)]
     Data(DataError),
@@ -829,6 +842,9 @@ impl Clone for Error {
             Self::Data(error) => Self::Data(error.clone()),
             Self::Request(error) => Self::Request(error.clone()),
             Self::Group(error) => Self::Group(error.clone()),
+            Self::Tier { location, problem, detail } => {
+                Self::Tier { location: location.clone(), problem: *problem, detail: detail.clone() }
+            }
             Self::Transaction(error) => Self::Transaction(error.clone()),
             Self::Cluster(error) => Self::Cluster(error.clone()),
             Self::Protocol(error) => Self::Protocol(error.clone()),
@@ -1046,6 +1062,7 @@ impl Error {
             Self::Data(error) => error.kind(),
             Self::Request(error) => error.kind(),
             Self::Group(error) => error.kind(),
+            Self::Tier { problem, .. } => problem.kind(),
             Self::Transaction(error) => error.kind(),
             Self::Cluster(error) => error.kind(),
             Self::Protocol(error) => error.kind(),

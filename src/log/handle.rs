@@ -119,6 +119,8 @@ pub struct LogBuilder {
     journal: JournalConfig,
     groups: GroupConfig,
     seed: Option<u64>,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: super::tier::remote::TierOptions,
     /// `None` until a setting for clusters is changed.
     pub(crate) opener: Option<Box<dyn NodeOpener>>,
     client_address: Option<(String, u16)>,
@@ -290,6 +292,8 @@ impl LogBuilder {
             journal: self.journal,
             groups: self.groups,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
+            #[cfg(feature = "tiering")]
+            tier: self.tier,
         }
     }
 }
@@ -319,6 +323,8 @@ impl Log {
             journal: JournalConfig::new(),
             groups: GroupConfig::new(),
             seed: None,
+            #[cfg(feature = "tiering")]
+            tier: super::tier::remote::TierOptions::default(),
             opener: None,
             client_address: None,
         }

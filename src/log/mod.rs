@@ -18,4 +18,6 @@ pub(crate) mod replica;
 pub(crate) mod runtime;
 pub(crate) mod startup;
 pub(crate) mod state_machine;
+#[cfg(feature = "tiering")]
+pub(crate) mod tier;
 pub(crate) mod transaction;

@@ -509,6 +509,8 @@ impl Node {
             corruption_policy: crate::config::CorruptionPolicy::default(),
             groups,
             seed: 7,
+            #[cfg(feature = "tiering")]
+            tier: crate::log::tier::remote::TierOptions::default(),
         };
         Self::open(options).expect("the test node should open")
     }
@@ -547,6 +549,8 @@ mod tests {
                 corruption_policy: crate::config::CorruptionPolicy::default(),
                 groups: GroupConfig::new(),
                 seed: 7,
+                #[cfg(feature = "tiering")]
+                tier: crate::log::tier::remote::TierOptions::default(),
             };
             let node = Node::open(options).unwrap();
             node.groups().ensure_offsets_topic().unwrap();

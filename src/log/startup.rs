@@ -24,6 +24,11 @@ use crate::clock::Clock;
 use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig};
 use crate::error::{DataError, Error, LogDirProblem, Result};
 use crate::log::metadata::state_machine::check_cluster_id;
+#[cfg(feature = "tiering")]
+use crate::log::tier::{
+    catalog_gate::CatalogGate,
+    remote::{Remote, TierOptions},
+};
 use crate::partition::{OffsetCheckpoints, Partition};
 use crate::storage::Storage;
 use crate::storage::checkpoint::properties::MetaProperties;
@@ -45,6 +50,8 @@ pub(crate) struct NodeOptions {
     pub(crate) journal: JournalConfig,
     pub(crate) groups: GroupConfig,
     pub(crate) seed: u64,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: TierOptions,
 }
 
 impl NodeOptions {
@@ -52,6 +59,8 @@ impl NodeOptions {
         self.cleaner.validate()?;
         self.groups.validate()?;
         self.journal.validate()?;
+        #[cfg(feature = "tiering")]
+        self.tier.config.validate()?;
         if let Some(quota) = &self.disk_quota {
             quota.validate()?;
         }
@@ -117,6 +126,9 @@ impl<'a> Startup<'a> {
         reserve: Arc<DiskReserve>,
     ) -> BaseComponents {
         let Self { options, checkpoints, log_dir, meta, was_clean } = self;
+        let metadata = Arc::new(MetadataCache::new());
+        #[cfg(feature = "tiering")]
+        let remote = Remote::new(&scheduler, &options.tier);
         let log_manager = LogManager::new(
             Arc::clone(&env),
             Arc::clone(&scheduler),
@@ -129,10 +141,11 @@ impl<'a> Startup<'a> {
                 journal: options.journal,
                 quota: options.disk_quota,
                 reserve,
+                #[cfg(feature = "tiering")]
+                tier: remote.map(|remote| Arc::new(CatalogGate::new(remote, Arc::clone(&metadata)))),
             },
         );
         log_manager.start_journal();
-        let metadata = Arc::new(MetadataCache::new());
         BaseComponents { env, scheduler, metadata, log_manager: Arc::new(log_manager), meta, was_clean }
     }
 

@@ -39,6 +39,8 @@ mod replica;
 mod retention;
 mod segment_list;
 mod settings;
+#[cfg(feature = "tiering")]
+mod tier;
 #[cfg(feature = "tools")]
 pub(crate) mod verify;
 mod write;
@@ -93,6 +95,8 @@ pub use write::writer::TruncateMode;
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
 pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
+#[cfg(feature = "tiering")]
+pub(crate) use tier::upload::{Upload, UploadReader};
 pub(crate) use write::quota::DiskFullHandler;
 
 #[cfg(feature = "cluster")]
@@ -217,7 +221,7 @@ impl Partition {
     /// Returns the first readable offset.
     #[must_use]
     pub fn log_start_offset(&self) -> Offset {
-        self.inner.published.view().local_log_start
+        self.inner.published.view().log_start()
     }
 
     /// Returns the offset that the next record will get.

@@ -37,6 +37,11 @@ pub(crate) struct LogSegments {
 }
 
 impl LogSegments {
+    /// Returns the first offset that may be read, from the segments or from the object store.
+    pub(super) fn log_start(&self) -> Offset {
+        self.local_log_start
+    }
+
     /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
     pub(super) fn segment_index(&self, offset: Offset) -> usize {
         self.segments.count_starting_up_to(offset).saturating_sub(1)

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::{Corruption, ErrorKind, LogDirProblem, MembershipProblem, classify_io_error};
+use crate::error::{Corruption, ErrorKind, LogDirProblem, MembershipProblem, TierProblem, classify_io_error};
 use crate::record::varint;
 use crate::types::{
     LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId, TopicPartition,
@@ -121,6 +121,23 @@ macro_rules! variants {
     };
 }
 pub(super) use variants;
+
+variants! {
+    TierProblem {
+        Unavailable = 100,
+        AccessDenied = 101,
+        Missing = 102,
+        Corrupt = 103,
+        NewerFormat = 104,
+        Unsupported = 105,
+        OtherLog = 106,
+        Fenced = 107,
+        Diverged = 108,
+        NotOwner = 109,
+        NoStore = 110,
+        FeatureDisabled = 111,
+    }
+}
 
 variants! {
     ErrorKind {

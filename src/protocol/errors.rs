@@ -280,6 +280,7 @@ error_codes! {
     KAFKA_STORAGE_ERROR = 56:
         Io { operation, path, source } = 173,
         CorruptFile { path, reason } = 174,
+        Tier { location, problem, detail } = 207,
         PartitionOffline { partition, cause } = 175,
         UnacknowledgedLoss { partition, reason } in Data(DataError) = 176,
         UnsupportedVersion { path, found, supported } in Data(DataError) = 177,

@@ -61,6 +61,9 @@ mod storage;
 mod transport;
 
 #[doc(hidden)]
+#[cfg(feature = "tiering")]
+pub mod bucket;
+#[doc(hidden)]
 #[cfg(feature = "internals")]
 pub mod fuzzing;
 #[doc(hidden)]

@@ -87,6 +87,18 @@ pub(crate) const CLUSTER_TRUSTS_STALE_EPOCH: &str = "cluster-trusts-stale-epoch"
 pub(crate) const CLUSTER_ELECTS_FIRST_REPORT: &str = "cluster-elects-first-report";
 /// A follower truncates committed records to match a leader that has lost them.
 pub(crate) const CLUSTER_TRUNCATES_COMMITTED: &str = "cluster-truncates-committed";
+/// A leader replaces a manifest without checking that it still holds the claim.
+#[cfg(feature = "tiering")]
+pub(crate) const CLUSTER_TIER_UNCONDITIONAL_COMMIT: &str = "cluster-tier-unconditional-commit";
+/// The keys of objects do not depend on the claim, so a late write can replace the object of a later leader.
+#[cfg(feature = "tiering")]
+pub(crate) const TIER_REUSED_KEY: &str = "tier-reused-key";
+/// Expired objects are deleted while the manifest still lists them.
+#[cfg(feature = "tiering")]
+pub(crate) const TIER_DELETES_BEFORE_COMMIT: &str = "tier-deletes-before-commit";
+/// A stale leader deletes the objects of later claims, because its manifest does not list them.
+#[cfg(feature = "tiering")]
+pub(crate) const CLUSTER_TIER_SWEEPS_LATER_CLAIM: &str = "cluster-tier-sweeps-later-claim";
 
 /// A fail point: runs `$bug` if the mutant is enabled. The surrounding code is correct as if this line were absent.
 ///
@@ -169,4 +181,12 @@ const ALL: &[&str] = &[
     CLUSTER_TRUSTS_STALE_EPOCH,
     CLUSTER_ELECTS_FIRST_REPORT,
     CLUSTER_TRUNCATES_COMMITTED,
+    #[cfg(feature = "tiering")]
+    CLUSTER_TIER_UNCONDITIONAL_COMMIT,
+    #[cfg(feature = "tiering")]
+    TIER_REUSED_KEY,
+    #[cfg(feature = "tiering")]
+    TIER_DELETES_BEFORE_COMMIT,
+    #[cfg(feature = "tiering")]
+    CLUSTER_TIER_SWEEPS_LATER_CLAIM,
 ];

@@ -49,6 +49,20 @@ impl PartitionHandle {
         self.partition.log_start_offset()
     }
 
+    /// Returns the first offset that is on this node's disk. See [`Partition::local_log_start_offset`].
+    #[cfg(feature = "tiering")]
+    #[must_use]
+    pub fn local_log_start_offset(&self) -> Offset {
+        self.partition.local_log_start_offset()
+    }
+
+    /// Returns the offset below which records are in the object store. See [`Partition::tiered_offset`].
+    #[cfg(feature = "tiering")]
+    #[must_use]
+    pub fn tiered_offset(&self) -> Option<Offset> {
+        self.partition.tiered_offset()
+    }
+
     /// Returns the offset that the next record will get.
     #[must_use]
     pub fn log_end_offset(&self) -> Offset {

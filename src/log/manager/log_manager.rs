@@ -28,6 +28,8 @@ use crate::error::{CloseReason, Error, LogDirProblem, Result};
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
+#[cfg(feature = "tiering")]
+use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -64,6 +66,8 @@ pub(crate) struct LogManager {
     reserve: Arc<DiskReserve>,
     reclaimer: Arc<SpaceReclaimer>,
     metrics: LogMetrics,
+    #[cfg(feature = "tiering")]
+    tier: Option<Arc<CatalogGate>>,
 }
 
 /// The settings and resources that apply to all partitions.
@@ -73,6 +77,8 @@ pub(crate) struct LogManagerOptions {
     pub(crate) journal: JournalConfig,
     pub(crate) quota: Option<DiskQuota>,
     pub(crate) reserve: Arc<DiskReserve>,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<Arc<CatalogGate>>,
 }
 
 /// The next step for a partition directory that is not open.
@@ -92,7 +98,7 @@ impl LogManager {
         metadata_partition: Option<Partition>,
         options: LogManagerOptions,
     ) -> Self {
-        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve } = options;
+        let LogManagerOptions { cleaner, corruption_policy, journal, quota, reserve, .. } = options;
         let topics = Arc::new(LocalTopics::new(Arc::clone(&env), Arc::clone(&scheduler)));
         let flush_queue = Arc::new(FlushQueue::new());
         let journal = Arc::new_cyclic(|weak| {
@@ -120,7 +126,15 @@ impl LogManager {
             reserve,
             reclaimer: Arc::new(reclaimer),
             metrics,
+            #[cfg(feature = "tiering")]
+            tier: options.tier,
         }
+    }
+
+    /// Returns the access to the object store, if the node has one.
+    #[cfg(feature = "tiering")]
+    pub(crate) const fn tier(&self) -> Option<&Arc<CatalogGate>> {
+        self.tier.as_ref()
     }
 
     pub(crate) const fn log_dir(&self) -> &LogDir {

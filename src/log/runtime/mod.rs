@@ -26,6 +26,7 @@
 //! | slow `ScheduledTask` | callbacks | lag monitors, each on its own thread |
 //! | `Worker` | the disk | maintenance and compaction, each on its own thread |
 //! | `FlushQueue` entry | an fsync | syncs that no caller waits for |
+//! | `RequestPool` job | the object store | uploads, downloads and manifests. Closing the log does not wait for it |
 //! | `ClientThread` job | anything | one client's callbacks, and the blocking calls behind its futures |
 
 pub(crate) mod background_errors;
@@ -36,6 +37,8 @@ pub(crate) mod completion;
 pub(crate) mod environment;
 pub(crate) mod executor;
 pub(crate) mod next_deadline;
+#[cfg(feature = "tiering")]
+pub(crate) mod request_pool;
 pub(crate) mod scheduled_task;
 pub(crate) mod scheduler;
 pub(crate) mod thread_wait;

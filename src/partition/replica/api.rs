@@ -19,6 +19,8 @@ use crate::util::sync::Arc;
 /// files of deleted segments on disk.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
+    pub(crate) log_start: Offset,
+    /// The first offset on this node's disk. It is above `log_start` only in a tiered partition.
     pub(crate) local_log_start: Offset,
     pub(crate) log_end: Offset,
     /// See [`Partition::durable_offset`].
@@ -174,6 +176,7 @@ impl Partition {
         // A concurrent truncation lowers the offsets one by one, so clamp them to keep them consistent.
         let log_end = offsets.log_end;
         LogState {
+            log_start: view.log_start().min(log_end),
             local_log_start: view.local_log_start.min(log_end),
             log_end,
             durable: self.durable_offset().min(log_end),

@@ -1,0 +1,208 @@
+//! The settings of tiered storage, for a node and for a topic.
+
+use std::time::Duration;
+
+use crate::error::{Error, Result};
+use crate::types::TierId;
+
+const DEFAULT_OBJECT_BYTES: u64 = 64 << 20;
+const MAX_THREADS: usize = 1024;
+
+/// The threads, memory and bandwidth that a node uses for tiered storage.
+///
+/// ```
+/// use taffrail::config::TieringConfig;
+/// let config = TieringConfig::new().cache_bytes(1 << 30).reader_threads(32);
+/// assert_eq!(config.get_object_bytes(), 64 << 20);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[must_use]
+pub struct TieringConfig {
+    pub(crate) reader_threads: usize,
+    pub(crate) copier_threads: usize,
+    pub(crate) max_copy_bytes_per_second: Option<u64>,
+    pub(crate) max_fetch_bytes_per_second: Option<u64>,
+    pub(crate) cache_bytes: u64,
+    pub(crate) object_bytes: u64,
+}
+
+impl Default for TieringConfig {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl TieringConfig {
+    /// Creates the default configuration.
+    pub const fn new() -> Self {
+        Self {
+            reader_threads: 10,
+            copier_threads: 4,
+            max_copy_bytes_per_second: None,
+            max_fetch_bytes_per_second: None,
+            cache_bytes: 256 << 20,
+            object_bytes: DEFAULT_OBJECT_BYTES,
+        }
+    }
+
+    /// Sets the number of concurrent downloads, up to 1,024 (Kafka: `remote.log.reader.threads`).
+    ///
+    /// Default: 10. Threads start on demand.
+    #[doc(alias = "remote.log.reader.threads")]
+    pub const fn reader_threads(mut self, threads: usize) -> Self {
+        self.reader_threads = threads;
+        self
+    }
+
+    /// Sets the number of concurrent uploads, up to 1,024 (Kafka: `remote.log.manager.copier.thread.pool.size`).
+    ///
+    /// Default: 4. Threads start on demand, and as many again serve manifests and deletions.
+    #[doc(alias = "remote.log.manager.copier.thread.pool.size")]
+    pub const fn copier_threads(mut self, threads: usize) -> Self {
+        self.copier_threads = threads;
+        self
+    }
+
+    /// Sets the limit for uploads (Kafka: `remote.log.manager.copy.max.bytes.per.second`).
+    ///
+    /// Default: `None` (unlimited).
+    #[doc(alias = "remote.log.manager.copy.max.bytes.per.second")]
+    pub const fn max_copy_bytes_per_second(mut self, limit: Option<u64>) -> Self {
+        self.max_copy_bytes_per_second = limit;
+        self
+    }
+
+    /// Sets the limit for downloads (Kafka: `remote.log.manager.fetch.max.bytes.per.second`).
+    ///
+    /// Default: `None` (unlimited).
+    #[doc(alias = "remote.log.manager.fetch.max.bytes.per.second")]
+    pub const fn max_fetch_bytes_per_second(mut self, limit: Option<u64>) -> Self {
+        self.max_fetch_bytes_per_second = limit;
+        self
+    }
+
+    /// Sets the memory for downloaded records, in bytes. Kafka has no equivalent.
+    ///
+    /// Default: 256 MiB. One chunk is always allowed, even if it is larger.
+    #[doc(alias = "remote.cache.bytes")]
+    pub const fn cache_bytes(mut self, bytes: u64) -> Self {
+        self.cache_bytes = bytes;
+        self
+    }
+
+    /// Sets the size in bytes at which an object is full, up to 1 GiB. Kafka has no equivalent.
+    ///
+    /// Default: 64 MiB. Readers download chunks of a sixteenth of this size, up to 4 MiB.
+    #[doc(alias = "remote.object.bytes")]
+    pub const fn object_bytes(mut self, bytes: u64) -> Self {
+        self.object_bytes = bytes;
+        self
+    }
+
+    /// Returns the value of [`Self::reader_threads()`].
+    #[must_use]
+    pub const fn get_reader_threads(&self) -> usize {
+        self.reader_threads
+    }
+
+    /// Returns the value of [`Self::copier_threads()`].
+    #[must_use]
+    pub const fn get_copier_threads(&self) -> usize {
+        self.copier_threads
+    }
+
+    /// Returns the value of [`Self::max_copy_bytes_per_second()`].
+    #[must_use]
+    pub const fn get_max_copy_bytes_per_second(&self) -> Option<u64> {
+        self.max_copy_bytes_per_second
+    }
+
+    /// Returns the value of [`Self::max_fetch_bytes_per_second()`].
+    #[must_use]
+    pub const fn get_max_fetch_bytes_per_second(&self) -> Option<u64> {
+        self.max_fetch_bytes_per_second
+    }
+
+    /// Returns the value of [`Self::cache_bytes()`].
+    #[must_use]
+    pub const fn get_cache_bytes(&self) -> u64 {
+        self.cache_bytes
+    }
+
+    /// Returns the value of [`Self::object_bytes()`].
+    #[must_use]
+    pub const fn get_object_bytes(&self) -> u64 {
+        self.object_bytes
+    }
+
+    /// Returns the size at which a chunk ends, which is 4 MiB unless objects are smaller than by default.
+    pub(crate) fn chunk_bytes(&self) -> u64 {
+        self.object_bytes.min(DEFAULT_OBJECT_BYTES).div_ceil(16)
+    }
+
+    /// Returns the number of entries in a page, which is 1,024 unless that would make a page larger than an object.
+    pub(crate) fn page_entries(&self) -> usize {
+        (self.object_bytes / 256).clamp(2, 1024) as usize
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        let limits = [
+            ("reader_threads", self.reader_threads as u64, MAX_THREADS as u64),
+            ("copier_threads", self.copier_threads as u64, MAX_THREADS as u64),
+            ("max_copy_bytes_per_second", self.max_copy_bytes_per_second.unwrap_or(1), u64::MAX),
+            ("max_fetch_bytes_per_second", self.max_fetch_bytes_per_second.unwrap_or(1), u64::MAX),
+            ("cache_bytes", self.cache_bytes, u64::MAX),
+            ("object_bytes", self.object_bytes, 1 << 30),
+        ];
+        for (setting, value, max) in limits {
+            if !(1..=max).contains(&value) {
+                let reason = format!("must be between 1 and {max}, got {value}");
+                return Err(Error::InvalidConfig { setting, reason });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A topic's settings for tiered storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct TopicTiering {
+    pub(crate) is_enabled: bool,
+    pub(crate) is_copy_disabled: bool,
+    pub(crate) deletes_on_disable: bool,
+    /// `None` applies only the topic's retention.
+    pub(crate) local_age: Option<Duration>,
+    /// `None` applies only the topic's retention.
+    pub(crate) local_bytes: Option<u64>,
+    pub(crate) upload_interval: Duration,
+}
+
+impl TopicTiering {
+    pub(crate) const DEFAULT: Self = Self {
+        is_enabled: false,
+        is_copy_disabled: false,
+        deletes_on_disable: false,
+        local_age: None,
+        local_bytes: None,
+        upload_interval: Duration::from_secs(600),
+    };
+}
+
+/// The tier of a partition, which the log derives from its metadata.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PartitionTiering {
+    pub(crate) id: TierId,
+    pub(crate) access: BucketAccess,
+    pub(crate) settings: TopicTiering,
+}
+
+/// What a log does with its bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum BucketAccess {
+    /// It uploads and deletes.
+    Owner,
+    /// It reads the records that were uploaded before it was restored, and keeps new ones only on its disk.
+    Rehearsal,
+    /// It follows the owner's uploads, and accepts no records for the owner's topics.
+    ReadReplica,
+}

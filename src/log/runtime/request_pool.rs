@@ -1,0 +1,160 @@
+//! Threads for requests to an object store.
+//!
+//! A request can hang for a long time, so these threads are never joined: closing the log does not wait for them. They
+//! start on demand, and exit when they are idle. Without background threads, each tick runs the jobs that were queued
+//! before it.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::completion::Completion;
+use super::executor::BlockingJob;
+use super::scheduled_task::ScheduledTask;
+use super::scheduler::Scheduler;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::Error;
+use crate::util::sync::{Condvar, Mutex, wait_for};
+
+const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
+const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs blocking jobs in the order of their submission, on a bounded number of threads.
+pub(crate) struct RequestPool {
+    this: Weak<Self>,
+    scheduler: Arc<Scheduler>,
+    thread_name: &'static str,
+    max_threads: usize,
+    state: Mutex<State>,
+    job_queued: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: VecDeque<BlockingJob>,
+    threads: usize,
+    idle_threads: usize,
+    /// Set if a thread has failed to start.
+    retry_spawn_at: Option<MonotonicTime>,
+    is_closed: bool,
+}
+
+impl RequestPool {
+    pub(crate) fn new(scheduler: &Arc<Scheduler>, thread_name: &'static str, max_threads: usize) -> Arc<Self> {
+        let pool = Arc::new_cyclic(|this| Self {
+            this: Weak::clone(this),
+            scheduler: Arc::clone(scheduler),
+            thread_name,
+            max_threads,
+            state: Mutex::default(),
+            job_queued: Condvar::new(),
+        });
+        scheduler.register(Arc::downgrade(&pool) as _);
+        pool
+    }
+
+    /// Runs `work`, unless the future is dropped before its turn. The future never finishes if the log closes first.
+    pub(crate) async fn call<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let output = Arc::new(Completion::new());
+        let receiver = Arc::downgrade(&output);
+        self.submit(Box::new(move || {
+            if let Some(receiver) = receiver.upgrade() {
+                receiver.complete(work());
+            }
+        }));
+        output.wait_async().await
+    }
+
+    /// Queues a job. It is dropped if the log closes first.
+    pub(crate) fn submit(&self, job: BlockingJob) {
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return;
+        }
+        state.jobs.push_back(job);
+        drop(state);
+        if self.scheduler.has_background_threads() {
+            self.job_queued.notify_one();
+            self.start_thread_if_needed();
+        } else {
+            self.scheduler.wake();
+        }
+    }
+
+    /// Runs the queued jobs on the calling thread, which must hold no locks.
+    pub(crate) fn run_queued_jobs(&self) {
+        let jobs = std::mem::take(&mut self.state.lock().jobs);
+        for job in jobs {
+            job();
+        }
+    }
+
+    fn start_thread_if_needed(&self) {
+        let Some(pool) = self.this.upgrade() else { return };
+        let mut state = self.state.lock();
+        state.retry_spawn_at = None;
+        if state.jobs.len() <= state.idle_threads || state.threads == self.max_threads {
+            return;
+        }
+        let spawned = std::thread::Builder::new().name(self.thread_name.to_owned()).spawn(move || {
+            while let Some(job) = pool.next_job() {
+                pool.scheduler.executor().catch_panic(job);
+            }
+        });
+        let Err(error) = spawned else {
+            state.threads += 1;
+            return;
+        };
+        let env = self.scheduler.env();
+        state.retry_spawn_at = Some(env.clock().monotonic().after(SPAWN_RETRY_DELAY));
+        drop(state);
+        let error = Error::io("start a thread for", env.directory(), error);
+        env.background_errors().report("send a request to the object store", &error);
+        self.scheduler.wake();
+    }
+
+    /// Waits for a job. Returns `None` if the calling thread must exit.
+    fn next_job(&self) -> Option<BlockingJob> {
+        let mut state = self.state.lock();
+        if state.jobs.is_empty() && !state.is_closed {
+            state.idle_threads += 1;
+            wait_for(&self.job_queued, &mut state, MAX_IDLE_TIME);
+            state.idle_threads -= 1;
+        }
+        let job = state.jobs.pop_front();
+        if job.is_none() {
+            state.threads -= 1;
+        }
+        job
+    }
+}
+
+impl ScheduledTask for RequestPool {
+    fn deadline(&self) -> Option<MonotonicTime> {
+        let state = self.state.lock();
+        if state.jobs.is_empty() {
+            None
+        } else if self.scheduler.has_background_threads() {
+            state.retry_spawn_at
+        } else {
+            Some(MonotonicTime::default())
+        }
+    }
+
+    fn run(&self, _now: ClockReading) {
+        if self.scheduler.has_background_threads() {
+            self.start_thread_if_needed();
+        } else {
+            self.run_queued_jobs();
+        }
+    }
+
+    fn close(&self) {
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        let jobs = std::mem::take(&mut state.jobs);
+        drop(state);
+        drop(jobs);
+        self.job_queued.notify_all();
+    }
+}

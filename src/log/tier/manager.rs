@@ -1,0 +1,1 @@
+//! Runs an uploader for each tiered partition that this node leads.

@@ -1,0 +1,8 @@
+//! The part of a node that works with the object store.
+
+pub(crate) mod api;
+pub(crate) mod catalog_gate;
+pub(crate) mod manager;
+pub(crate) mod rate_limit;
+pub(crate) mod remote;
+pub(crate) mod restart;

@@ -1,0 +1,4 @@
+//! A partition's side of tiered storage.
+
+pub(super) mod api;
+pub(super) mod upload;

@@ -1,0 +1,96 @@
+//! Decodes the objects of a tiered log, so that tests can check them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::error::Result;
+use crate::tiering::ObjectStore;
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::types::{Offset, TopicId, TopicPartition};
+
+/// What the catalog and the manifests of a bucket list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BucketListing {
+    /// The partitions that have a manifest.
+    pub partitions: Vec<ListedPartition>,
+    /// The keys that are in use, in ascending order. Any other object is an orphan.
+    pub keys: Vec<String>,
+    /// The number of deleted tiers that the controller still sweeps.
+    pub deleted_tiers: usize,
+}
+
+/// The manifest of a partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedPartition {
+    /// The partition.
+    pub name: TopicPartition,
+    /// The id of its topic.
+    pub topic_id: TopicId,
+    /// The key of the manifest.
+    pub key: String,
+    /// The number of claims.
+    pub claim: u64,
+    /// The number of changes.
+    pub sequence: u64,
+    /// From the log start offset to the tiered offset.
+    pub offsets: Range<Offset>,
+    /// The data objects, which cover those offsets without gaps or overlaps.
+    pub objects: Vec<ListedObject>,
+}
+
+/// An entry of a manifest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ListedObject {
+    /// The key of the data object.
+    pub key: String,
+    /// The offsets that it covers.
+    pub offsets: Range<Offset>,
+    /// The size of the batches at its start.
+    pub bytes: u64,
+}
+
+/// Reads the catalog, the manifests and the pages, but no data object.
+///
+/// # Errors
+///
+/// Fails if a request fails, or one of those objects is invalid.
+pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
+    let bucket = Bucket::new(store);
+    let mut listing = BucketListing::default();
+    let Some(catalog) = bucket.catalog()? else { return Ok(listing) };
+    listing.keys.push(CATALOG_KEY.to_owned());
+    listing.deleted_tiers = catalog.value.deleted.len();
+    for topic in &catalog.value.topics {
+        let Some(tier) = topic.tier else { continue };
+        for partition in 0..topic.config.partitions {
+            let prefix = PartitionPrefix { tier, partition };
+            let Some(stored) = bucket.manifest(prefix)? else { continue };
+            let manifest = stored.value;
+            listing.keys.push(prefix.manifest_key());
+            for page in &manifest.pages {
+                listing.keys.push(prefix.page_key(page.id));
+            }
+            let mut objects = Vec::new();
+            for object in bucket.listed_objects(prefix, &manifest)? {
+                let key = prefix.data_key(object.id);
+                listing.keys.push(key.clone());
+                objects.push(ListedObject { key, offsets: object.id.start..object.end, bytes: object.bytes });
+            }
+            listing.partitions.push(ListedPartition {
+                name: (topic.name.as_str(), partition).into(),
+                topic_id: topic.id,
+                key: prefix.manifest_key(),
+                claim: manifest.claim,
+                sequence: manifest.sequence,
+                offsets: manifest.log_start..manifest.end,
+                objects,
+            });
+        }
+    }
+    listing.keys.sort();
+    Ok(listing)
+}

@@ -1,0 +1,264 @@
+//! Reads and writes the objects of a tiered log, and turns failures into errors that name the store and the key.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+
+use super::format::{
+    AbortedTransaction, CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectIndex, Page, PageEntry,
+    PartitionPrefix, ProducerSnapshot,
+};
+use super::store::{ObjectStore, ObjectVersion, PutCondition, PutOutcome};
+use crate::error::{Error, Result, TierProblem};
+use crate::storage::checkpoint::ParseError;
+use crate::util::random::Random;
+
+const MAX_KEYS_PER_DELETE: usize = 1000;
+/// The total backoff after which a caller that waits for the store gets an error.
+pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
+
+/// An object store that holds a tiered log. All methods block. Everything that they return has been verified.
+#[derive(Clone, Debug)]
+pub(crate) struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    retry_time: Duration,
+}
+
+/// The catalog or a manifest, with the version that a conditional write must name to replace it.
+#[derive(Clone, Debug)]
+pub(crate) struct Stored<T> {
+    pub(crate) value: T,
+    pub(crate) version: ObjectVersion,
+}
+
+/// The result of [`Bucket::replace`].
+#[derive(Debug)]
+pub(crate) enum Replacement<T> {
+    Written(ObjectVersion),
+    /// Somebody else has changed or deleted the object. This is its current content.
+    Conflict(Option<Stored<T>>),
+}
+
+/// What an empty replica needs to continue at the end of a manifest.
+#[derive(Clone, Debug)]
+pub(crate) struct RestartPoint {
+    pub(crate) prefix: PartitionPrefix,
+    pub(crate) manifest: Arc<Manifest>,
+    /// `None` if the manifest lists no objects.
+    pub(crate) producers: Option<ProducerSnapshot>,
+    /// The aborted transactions of the last object. Any other transaction that is open in `producers` was committed.
+    pub(crate) aborted: Vec<AbortedTransaction>,
+}
+
+impl Bucket {
+    /// Creates a bucket that attempts each request once.
+    pub(crate) fn new(store: Arc<dyn ObjectStore>) -> Self {
+        Self { store, retry_time: Duration::ZERO }
+    }
+
+    /// Returns a bucket that sleeps and retries while the store is unavailable, for up to [`RETRY_TIME`] per request.
+    /// Only an application's thread may use it.
+    pub(crate) fn retrying(&self) -> Self {
+        Self { store: Arc::clone(&self.store), retry_time: RETRY_TIME }
+    }
+
+    /// Returns the store's name followed by `key`.
+    pub(crate) fn location(&self, key: &str) -> String {
+        format!("{}/{key}", self.store.to_string().trim_end_matches('/'))
+    }
+
+    pub(crate) fn error(&self, key: &str, problem: TierProblem, detail: impl fmt::Display) -> Error {
+        Error::Tier { location: self.location(key), problem, detail: detail.to_string() }
+    }
+
+    pub(crate) fn catalog(&self) -> Result<Option<Stored<Catalog>>> {
+        self.load(CATALOG_KEY)
+    }
+
+    pub(crate) fn manifest(&self, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
+        self.load(&prefix.manifest_key())
+    }
+
+    /// Replaces the version `expected` of an object, or creates the object if `expected` is `None`.
+    ///
+    /// After an error, the write may still take effect at any time. Repeat the call with the same arguments until it
+    /// has a result.
+    pub(crate) fn replace<T: Encoded>(
+        &self,
+        key: &str,
+        value: &T,
+        expected: Option<&ObjectVersion>,
+    ) -> Result<Replacement<T>> {
+        let bytes = value.encode(key);
+        let condition = match expected {
+            Some(version) => PutCondition::IfVersion(version.clone()),
+            None => PutCondition::IfAbsent,
+        };
+        if let PutOutcome::Written(version) = self.put(key, std::slice::from_ref(&bytes), &condition)? {
+            return Ok(Replacement::Written(version));
+        }
+        let current = self.load::<T>(key)?;
+        if current.as_ref().map(|current| &current.version) == expected {
+            return Err(self.error(key, TierProblem::Unavailable, "another write is in progress"));
+        }
+        match current {
+            // An earlier attempt has succeeded, although its reply was lost.
+            Some(current) if current.value.encode(key) == bytes => Ok(Replacement::Written(current.version)),
+            current => Ok(Replacement::Conflict(current)),
+        }
+    }
+
+    pub(crate) fn page(&self, prefix: PartitionPrefix, entry: &PageEntry) -> Result<Page> {
+        let key = prefix.page_key(entry.id);
+        let page: Page = self.load(&key)?.ok_or_else(|| self.missing(&key))?.value;
+        let start = page.objects.first().map(|object| object.id.start);
+        let end = page.objects.last().map(|object| object.end);
+        if start != Some(entry.id.start) || end != Some(entry.end) {
+            return Err(self.error(&key, TierProblem::Corrupt, "the page does not match the manifest"));
+        }
+        Ok(page)
+    }
+
+    /// Returns all objects that `manifest` lists, oldest first. Reads each of its pages.
+    pub(crate) fn listed_objects(&self, prefix: PartitionPrefix, manifest: &Manifest) -> Result<Vec<ObjectEntry>> {
+        let mut objects = Vec::new();
+        for entry in &manifest.pages {
+            let page = self.page(prefix, entry)?;
+            objects.extend_from_slice(page.listed(manifest.log_start));
+        }
+        objects.extend_from_slice(&manifest.objects);
+        Ok(objects)
+    }
+
+    pub(crate) fn index(&self, prefix: PartitionPrefix, object: &ObjectEntry) -> Result<ObjectIndex> {
+        let key = prefix.data_key(object.id);
+        let bytes = self.get_range(&key, object.bytes..object.bytes + u64::from(object.index_bytes))?;
+        let index: ObjectIndex = self.decode(&key, &bytes)?;
+        if index.offsets() != Some(object.id.start..object.end) || index.bytes() != object.bytes {
+            return Err(self.error(&key, TierProblem::Corrupt, "the index does not match the manifest"));
+        }
+        Ok(index)
+    }
+
+    /// Returns the batches of a chunk. Verifies the chunk's checksum, but does not parse them.
+    pub(crate) fn chunk(&self, prefix: PartitionPrefix, object: &ObjectEntry, chunk: &Chunk) -> Result<Bytes> {
+        let key = prefix.data_key(object.id);
+        let bytes = self.get_range(&key, chunk.bytes.clone())?;
+        if crc_fast::crc32_iscsi(&bytes) != chunk.checksum {
+            let detail = format!("the bytes {:?} do not match their checksum", chunk.bytes);
+            return Err(self.error(&key, TierProblem::Corrupt, detail));
+        }
+        Ok(bytes)
+    }
+
+    pub(crate) fn producers(&self, prefix: PartitionPrefix, object: &ObjectEntry) -> Result<ProducerSnapshot> {
+        let key = prefix.data_key(object.id);
+        let start = object.bytes + u64::from(object.index_bytes);
+        let bytes = self.get_range(&key, start..start + u64::from(object.snapshot_bytes))?;
+        self.decode(&key, &bytes)
+    }
+
+    pub(crate) fn restart_point(&self, prefix: PartitionPrefix, manifest: Arc<Manifest>) -> Result<RestartPoint> {
+        let mut point = RestartPoint { prefix, manifest, producers: None, aborted: Vec::new() };
+        if let Some(last) = point.manifest.objects.last() {
+            point.producers = Some(self.producers(prefix, last)?);
+            point.aborted = self.index(prefix, last)?.aborted;
+        }
+        Ok(point)
+    }
+
+    pub(crate) fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> Result<PutOutcome> {
+        self.request("write", key, &|| self.store.put(key, parts, condition))
+    }
+
+    /// Returns one page of keys, like [`ObjectStore::list`].
+    pub(crate) fn list(&self, prefix: &str, after: Option<&str>) -> Result<Vec<String>> {
+        let keys = self.request("list", prefix, &|| self.store.list(prefix, after))?;
+        // Callers delete the keys or continue after the last one, so do not trust them.
+        if !keys.iter().all(|key| key.starts_with(prefix) && Some(key.as_str()) > after) {
+            return Err(self.error(prefix, TierProblem::Unsupported, "the store listed keys that were not requested"));
+        }
+        Ok(keys)
+    }
+
+    pub(crate) fn delete(&self, keys: &[String]) -> Result<()> {
+        for keys in keys.chunks(MAX_KEYS_PER_DELETE) {
+            self.request("delete", &keys[0], &|| self.store.delete(keys))?;
+        }
+        Ok(())
+    }
+
+    fn load<T: Encoded>(&self, key: &str) -> Result<Option<Stored<T>>> {
+        let Some(object) = self.request("read", key, &|| self.store.get(key, None))? else { return Ok(None) };
+        let value = self.decode(key, &object.bytes)?;
+        Ok(Some(Stored { value, version: object.version }))
+    }
+
+    fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes> {
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let object = self.request("read", key, &|| self.store.get(key, Some(range.clone())))?;
+        let bytes = object.ok_or_else(|| self.missing(key))?.bytes;
+        if bytes.len() as u64 != range.end - range.start {
+            return Err(self.error(key, TierProblem::Corrupt, format!("the object lacks some of the bytes {range:?}")));
+        }
+        Ok(bytes)
+    }
+
+    fn missing(&self, key: &str) -> Error {
+        self.error(key, TierProblem::Missing, "the manifest lists this object, but it does not exist")
+    }
+
+    fn decode<T: Encoded>(&self, key: &str, bytes: &Bytes) -> Result<T> {
+        T::decode(key, bytes).map_err(|error| match error {
+            ParseError::Malformed(reason) => {
+                self.error(key, TierProblem::Corrupt, format!("the object is corrupt: {reason}"))
+            }
+            ParseError::UnsupportedVersion { found, known } => {
+                self.error(key, TierProblem::NewerFormat, format!("the object has version {found}, not {known}"))
+            }
+        })
+    }
+
+    fn request<T>(&self, action: &str, key: &str, attempt: &dyn Fn() -> io::Result<T>) -> Result<T> {
+        let mut backoff = StoreBackoff::default();
+        let mut waited = Duration::ZERO;
+        loop {
+            let error = match attempt() {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            let problem = match error.kind() {
+                io::ErrorKind::PermissionDenied => TierProblem::AccessDenied,
+                io::ErrorKind::NotFound => TierProblem::Missing,
+                io::ErrorKind::Unsupported => TierProblem::Unsupported,
+                _ => TierProblem::Unavailable,
+            };
+            if problem != TierProblem::Unavailable || waited >= self.retry_time {
+                return Err(self.error(key, problem, format!("failed to {action}: {error}")));
+            }
+            let delay = backoff.next_delay(Random::from_system().below(u64::MAX));
+            std::thread::sleep(delay);
+            // An attempt that has timed out has used up much of the time by itself.
+            waited += if error.kind() == io::ErrorKind::TimedOut { delay + RETRY_TIME / 2 } else { delay };
+        }
+    }
+}
+
+/// Exponential backoff from 100 ms to 5 s, with jitter so that many partitions do not retry at once.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StoreBackoff {
+    limit_millis: u64,
+}
+
+impl StoreBackoff {
+    /// Returns the time to wait before the next attempt. `random` selects it from the upper half of the current limit.
+    pub(crate) fn next_delay(&mut self, random: u64) -> Duration {
+        self.limit_millis = (self.limit_millis * 2).clamp(100, 5000);
+        Duration::from_millis(self.limit_millis - random % (self.limit_millis / 2))
+    }
+}

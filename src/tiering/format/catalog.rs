@@ -1,0 +1,120 @@
+//! The catalog: the object `metadata`, from which a restore learns the topics.
+
+use bytes::BufMut;
+
+use super::codec::{Encoded, put_count, read_bounded};
+use crate::config::TopicConfig;
+use crate::types::{TierId, Timestamp, TopicId};
+use crate::util::field_reader::{FieldReader, put_string};
+
+/// Identifies the log that owns the bucket, and lists its topics. Only that log's controller writes it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Catalog {
+    /// A random id. Unlike the cluster id, it survives a restore and a conversion to a cluster.
+    pub(crate) log_id: [u8; 16],
+    /// The number of restores that have taken over the bucket.
+    pub(crate) generation: u64,
+    /// The version of the metadata that this describes. It never decreases within a generation.
+    pub(crate) metadata_version: u64,
+    /// A random value for each write, so that no two versions have the same bytes.
+    pub(crate) write_id: u64,
+    pub(crate) topics: Vec<CatalogTopic>,
+    pub(crate) deleted: Vec<DeletedTier>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CatalogTopic {
+    pub(crate) name: String,
+    pub(crate) id: TopicId,
+    /// `None` if the bucket has only the topic's settings.
+    pub(crate) tier: Option<TierId>,
+    pub(crate) config: TopicConfig,
+}
+
+/// The tier of a topic that was deleted, or whose remote storage was disabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DeletedTier {
+    pub(crate) id: TierId,
+    /// The time since which every sweep has found no objects.
+    pub(crate) empty_since: Option<Timestamp>,
+}
+
+impl Encoded for Catalog {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_slice(&self.log_id);
+        out.put_u64(self.generation);
+        out.put_u64(self.metadata_version);
+        out.put_u64(self.write_id);
+        put_count(self.topics.len(), out);
+        for topic in &self.topics {
+            put_topic(topic, out);
+        }
+        put_count(self.deleted.len(), out);
+        for tier in &self.deleted {
+            out.put_slice(&tier.id.0);
+            out.put_u8(tier.empty_since.is_some().into());
+            if let Some(time) = tier.empty_since {
+                out.put_i64(time.0);
+            }
+        }
+    }
+
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let mut catalog = Self {
+            log_id: reader.array("the log id")?,
+            generation: read_bounded(reader, "the generation")?,
+            metadata_version: reader.u64("the metadata version")?,
+            write_id: reader.u64("the write id")?,
+            topics: Vec::new(),
+            deleted: Vec::new(),
+        };
+        for _ in 0..reader.u32("the topic count")? {
+            catalog.topics.push(read_topic(reader)?);
+        }
+        for _ in 0..reader.u32("the count of deleted tiers")? {
+            let mut tier = DeletedTier { id: TierId(reader.array("a deleted tier id")?), empty_since: None };
+            if reader.flag("the flag of an empty tier")? {
+                tier.empty_since = Some(Timestamp(reader.i64("the time of a sweep")?));
+            }
+            catalog.deleted.push(tier);
+        }
+        Ok(catalog)
+    }
+}
+
+fn put_topic(topic: &CatalogTopic, out: &mut Vec<u8>) {
+    put_string(&topic.name, out);
+    out.put_slice(&topic.id.0);
+    out.put_u8(topic.tier.is_some().into());
+    if let Some(tier) = topic.tier {
+        out.put_slice(&tier.0);
+    }
+    let mut settings = topic.config.settings();
+    settings.push(("num.partitions", topic.config.partitions.to_string()));
+    if let Some(replicas) = topic.config.replication_factor {
+        settings.push(("replication.factor", replicas.to_string()));
+    }
+    put_count(settings.len(), out);
+    for (key, value) in &settings {
+        put_string(key, out);
+        put_string(value, out);
+    }
+}
+
+fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
+    let name = reader.string("a topic name")?.to_owned();
+    let id = TopicId(reader.array("a topic id")?);
+    let mut tier = None;
+    if reader.flag("the flag of a tiered topic")? {
+        tier = Some(TierId(reader.array("a tier id")?));
+    }
+    let describe = |error| format!("topic {name:?} is invalid: {error}");
+    let mut config = TopicConfig::new();
+    for _ in 0..reader.u32("the count of settings")? {
+        let key = reader.string("the key of a setting")?;
+        let value = reader.string("the value of a setting")?;
+        config = config.set(key, value).map_err(describe)?;
+    }
+    config.validate().map_err(describe)?;
+    Ok(CatalogTopic { name, id, tier, config })
+}

@@ -1,0 +1,58 @@
+//! The frame and the fields that all objects share. Integers are big-endian.
+
+use bytes::{BufMut, Bytes};
+
+use crate::storage::checkpoint::{ParseError, framed};
+use crate::types::Offset;
+use crate::util::field_reader::{FieldReader, put_string};
+
+const VERSION: u16 = 1;
+
+/// An object, or a part of one, that is stored with a version and a checksum. Its key is stored too, so that an object
+/// that was copied to another key is not mistaken for the one that belongs there.
+pub(crate) trait Encoded: Sized {
+    fn write(&self, out: &mut Vec<u8>);
+
+    /// Reads and validates the fields. An error describes what is wrong.
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String>;
+
+    fn encode(&self, key: &str) -> Bytes {
+        let mut content = Vec::new();
+        put_string(key, &mut content);
+        self.write(&mut content);
+        framed::frame(VERSION, &content).into()
+    }
+
+    fn decode(key: &str, bytes: &Bytes) -> Result<Self, ParseError> {
+        let content = framed::unframe(bytes, VERSION)?;
+        let mut reader = FieldReader::new(&content);
+        let stored_key = reader.string("the key").map_err(ParseError::Malformed)?;
+        if stored_key != key {
+            return Err(ParseError::Malformed(format!("it was written as {stored_key:?}")));
+        }
+        let value = Self::read(&mut reader).map_err(ParseError::Malformed)?;
+        reader.finish().map_err(ParseError::Malformed)?;
+        Ok(value)
+    }
+}
+
+pub(super) fn put_count(count: usize, out: &mut Vec<u8>) {
+    out.put_u32(u32::try_from(count).expect("a list in an object has fewer than 2^32 entries"));
+}
+
+pub(super) fn read_offset(reader: &mut FieldReader<'_>, field: &str) -> Result<Offset, String> {
+    let offset = Offset(reader.u64(field)?);
+    if offset > Offset::MAX {
+        return Err(format!("{field} is out of range"));
+    }
+    Ok(offset)
+}
+
+/// Reads a size or a counter. Its limit keeps sums and increments from overflowing.
+pub(super) fn read_bounded(reader: &mut FieldReader<'_>, field: &str) -> Result<u64, String> {
+    let value = reader.u64(field)?;
+    if value > 1 << 48 {
+        return Err(format!("{field} is out of range"));
+    }
+    Ok(value)
+}

@@ -1,0 +1,154 @@
+//! A data object: unchanged batches, followed by their index and by a producer snapshot.
+
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use super::codec::{Encoded, put_count, read_bounded, read_offset};
+use super::keys::{ObjectId, PartitionPrefix};
+use super::manifest::ObjectEntry;
+use crate::types::{Offset, ProducerId, Timestamp};
+use crate::util::field_reader::FieldReader;
+
+/// The content of a data object that is about to be uploaded.
+#[derive(Debug)]
+pub(crate) struct DataObject {
+    /// The first batch starts below these offsets only if the log does. Compaction can leave gaps anywhere in them.
+    pub(crate) offsets: Range<Offset>,
+    pub(crate) batches: Vec<Bytes>,
+    pub(crate) index: ObjectIndex,
+    pub(crate) producers: ProducerSnapshot,
+}
+
+impl DataObject {
+    /// Returns the object's manifest entry and its bytes.
+    pub(crate) fn encode(self, prefix: PartitionPrefix, id: ObjectId, now: Timestamp) -> (ObjectEntry, Vec<Bytes>) {
+        let key = prefix.data_key(id);
+        let index = self.index.encode(&key);
+        let snapshot = self.producers.encode(&key);
+        let max_timestamp = match self.index.chunks.iter().map(|chunk| chunk.max_timestamp).max() {
+            Some(timestamp) if timestamp != Chunk::NO_TIMESTAMP => timestamp,
+            _ => now,
+        };
+        let entry = ObjectEntry {
+            id,
+            end: self.offsets.end,
+            bytes: self.index.bytes(),
+            index_bytes: u32::try_from(index.len()).expect("an index is smaller than 4 GiB"),
+            snapshot_bytes: u32::try_from(snapshot.len()).expect("a producer snapshot is smaller than 4 GiB"),
+            max_timestamp,
+        };
+        let mut parts = self.batches;
+        parts.push(index);
+        parts.push(snapshot);
+        (entry, parts)
+    }
+}
+
+/// Everything that a reader needs besides the batches.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ObjectIndex {
+    /// These cover the object's offsets and batches without gaps.
+    pub(crate) chunks: Vec<Chunk>,
+    /// Every aborted transaction that overlaps the object, even if its marker is in a later one. Only stable records
+    /// are uploaded, so all other transactions in the object were committed.
+    pub(crate) aborted: Vec<AbortedTransaction>,
+}
+
+/// Consecutive batches that are downloaded together. It has none if compaction has removed all of its offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Chunk {
+    pub(crate) offsets: Range<Offset>,
+    /// The position of the batches in the object.
+    pub(crate) bytes: Range<u64>,
+    pub(crate) max_timestamp: Timestamp,
+    /// The CRC-32C of the bytes. Unlike the checksums of the batches, it covers their offsets and lengths.
+    pub(crate) checksum: u32,
+}
+
+impl Chunk {
+    /// The value of `max_timestamp` if no batch has a timestamp.
+    pub(crate) const NO_TIMESTAMP: Timestamp = Timestamp(i64::MIN);
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AbortedTransaction {
+    pub(crate) producer_id: ProducerId,
+    pub(crate) first_offset: Offset,
+    /// The offset of the abort marker.
+    pub(crate) last_offset: Offset,
+}
+
+impl ObjectIndex {
+    /// Returns the size of the batches.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.chunks.last().map_or(0, |chunk| chunk.bytes.end)
+    }
+
+    pub(crate) fn offsets(&self) -> Option<Range<Offset>> {
+        Some(self.chunks.first()?.offsets.start..self.chunks.last()?.offsets.end)
+    }
+}
+
+impl Encoded for ObjectIndex {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.offsets().unwrap_or_default().start.0);
+        put_count(self.chunks.len(), out);
+        for chunk in &self.chunks {
+            out.put_u64(chunk.offsets.end.0);
+            out.put_u64(chunk.bytes.end);
+            out.put_i64(chunk.max_timestamp.0);
+            out.put_u32(chunk.checksum);
+        }
+        put_count(self.aborted.len(), out);
+        for transaction in &self.aborted {
+            out.put_i64(transaction.producer_id.0);
+            out.put_u64(transaction.first_offset.0);
+            out.put_u64(transaction.last_offset.0);
+        }
+    }
+
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let mut index = Self::default();
+        let mut start = read_offset(reader, "the first offset")?;
+        for _ in 0..reader.u32("the chunk count")? {
+            let chunk = Chunk {
+                offsets: start..read_offset(reader, "the end offset of a chunk")?,
+                bytes: index.bytes()..read_bounded(reader, "the end position of a chunk")?,
+                max_timestamp: Timestamp(reader.i64("the timestamp of a chunk")?),
+                checksum: reader.u32("the checksum of a chunk")?,
+            };
+            if chunk.offsets.is_empty() || chunk.bytes.end < chunk.bytes.start {
+                return Err("its chunks are out of order".to_owned());
+            }
+            start = chunk.offsets.end;
+            index.chunks.push(chunk);
+        }
+        if index.chunks.is_empty() {
+            return Err("it has no chunks".to_owned());
+        }
+        for _ in 0..reader.u32("the transaction count")? {
+            index.aborted.push(AbortedTransaction {
+                producer_id: ProducerId(reader.i64("a producer id")?),
+                first_offset: read_offset(reader, "the first offset of a transaction")?,
+                last_offset: read_offset(reader, "the last offset of a transaction")?,
+            });
+        }
+        Ok(index)
+    }
+}
+
+/// The state of the producers at the end of an object, in the format of Kafka's `.snapshot` files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ProducerSnapshot(pub(crate) Vec<u8>);
+
+impl Encoded for ProducerSnapshot {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_slice(&self.0);
+    }
+
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let rest = std::mem::replace(reader, FieldReader::new(&[]));
+        Ok(Self(rest.remaining().to_vec()))
+    }
+}

@@ -1,0 +1,67 @@
+//! The keys of the objects.
+
+use std::fmt;
+
+use crate::types::{Offset, TierId};
+
+pub(crate) const CATALOG_KEY: &str = "metadata";
+
+/// Returns the prefix of all objects of a tier.
+pub(crate) fn tier_prefix(tier: TierId) -> String {
+    format!("{tier}/")
+}
+
+/// The prefix of a partition's objects. It is displayed as `<tier id>/<partition>/`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PartitionPrefix {
+    pub(crate) tier: TierId,
+    pub(crate) partition: u32,
+}
+
+impl PartitionPrefix {
+    pub(crate) fn manifest_key(self) -> String {
+        format!("{self}manifest")
+    }
+
+    pub(crate) fn page_key(self, id: ObjectId) -> String {
+        format!("{self}{id}.page")
+    }
+
+    pub(crate) fn data_key(self, id: ObjectId) -> String {
+        format!("{self}{id}.data")
+    }
+
+    /// Returns the id in the key of a page or a data object, or `None` for any other key.
+    pub(crate) fn parse_key(self, key: &str) -> Option<ObjectId> {
+        let (_, name) = key.rsplit_once('/')?;
+        let mut fields = name.split(['-', '.']);
+        let start = Offset(fields.next()?.parse().ok()?);
+        let claim = fields.next()?.parse().ok()?;
+        let number = fields.next()?.parse().ok()?;
+        let id = ObjectId { start, claim, number };
+        if key == self.data_key(id) || key == self.page_key(id) { Some(id) } else { None }
+    }
+}
+
+impl fmt::Display for PartitionPrefix {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/", self.tier, self.partition)
+    }
+}
+
+/// Identifies a page or a data object within its partition. An id is never used for different bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ObjectId {
+    /// The first offset that the object covers.
+    pub(crate) start: Offset,
+    /// The claim under which the object was written.
+    pub(crate) claim: u64,
+    /// Counts the pages and data objects of that claim.
+    pub(crate) number: u64,
+}
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:020}-{}-{}", self.start.0, self.claim, self.number)
+    }
+}

@@ -1,0 +1,275 @@
+//! The manifest, which lists the data objects of a partition, and the pages that hold its older entries.
+
+use bytes::BufMut;
+
+use super::codec::{Encoded, put_count, read_bounded, read_offset};
+use super::keys::ObjectId;
+use crate::types::{LeaderEpoch, Offset, Timestamp};
+use crate::util::field_reader::FieldReader;
+
+/// The uploaded part of a partition. An object is in use exactly if the manifest lists it.
+///
+/// The pages, followed by the objects, cover `log_start..end` without gaps or overlaps. The first of them can start
+/// below `log_start`. Entries of the first page that end at or below `log_start` do not count as listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Manifest {
+    /// The holder of the latest claim, which alone may change the manifest.
+    pub(crate) writer: Writer,
+    /// Counts the claims.
+    pub(crate) claim: u64,
+    /// Counts all changes, so that no two versions have the same bytes.
+    pub(crate) sequence: u64,
+    pub(crate) log_start: Offset,
+    /// The tiered offset.
+    pub(crate) end: Offset,
+    /// The checksum of the batch that ends at `end`, unless it was not uploaded or compaction had changed it. This
+    /// distinguishes two copies of a log that have received different records in the same leader epoch.
+    pub(crate) last_batch_checksum: Option<u32>,
+    /// The start offset of each leader epoch that starts below `end`, in ascending order.
+    pub(crate) epochs: Vec<(LeaderEpoch, Offset)>,
+    pub(crate) pages: Vec<PageEntry>,
+    /// The newest objects. This is empty only if `pages` is.
+    pub(crate) objects: Vec<ObjectEntry>,
+}
+
+/// One term of one leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Writer {
+    /// The number of restores that have taken over the bucket.
+    pub(crate) generation: u64,
+    /// The leader epoch in the cluster's metadata. It is always 0 in a standalone log.
+    pub(crate) leader_epoch: LeaderEpoch,
+    /// A random id, by which a writer recognizes its own claim after a lost reply.
+    pub(crate) id: u64,
+}
+
+impl Writer {
+    pub(crate) fn is_fenced_by(self, other: Self) -> bool {
+        (other.generation, other.leader_epoch) > (self.generation, self.leader_epoch)
+    }
+}
+
+/// A data object, which covers the offsets `id.start..end`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ObjectEntry {
+    pub(crate) id: ObjectId,
+    pub(crate) end: Offset,
+    /// The size of the batches, which is also the position of the index.
+    pub(crate) bytes: u64,
+    pub(crate) index_bytes: u32,
+    /// The size of the producer snapshot, which follows the index and ends the object.
+    pub(crate) snapshot_bytes: u32,
+    /// The largest timestamp, or the time of the upload if no record has one.
+    pub(crate) max_timestamp: Timestamp,
+}
+
+/// A page, which covers the offsets `id.start..end`. The size and the timestamp describe its listed objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PageEntry {
+    pub(crate) id: ObjectId,
+    pub(crate) end: Offset,
+    pub(crate) bytes: u64,
+    pub(crate) max_timestamp: Timestamp,
+}
+
+/// Consecutive entries that were moved out of the manifest to keep it small.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Page {
+    pub(crate) objects: Vec<ObjectEntry>,
+}
+
+impl Manifest {
+    /// Returns the version by which `writer` claims this manifest.
+    pub(crate) fn claimed_by(&self, writer: Writer) -> Self {
+        Self { writer, claim: self.claim + 1, sequence: self.sequence + 1, ..self.clone() }
+    }
+
+    /// Returns the size of the batches in all listed objects.
+    pub(crate) fn bytes(&self) -> u64 {
+        let mut bytes = 0_u64;
+        for page in &self.pages {
+            bytes = bytes.saturating_add(page.bytes);
+        }
+        for object in &self.objects {
+            bytes = bytes.saturating_add(object.bytes);
+        }
+        bytes
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let mut ranges = Vec::new();
+        for page in &self.pages {
+            ranges.push(page.id.start..page.end);
+        }
+        for object in &self.objects {
+            ranges.push(object.id.start..object.end);
+        }
+        let is_covered = match (ranges.first(), self.objects.last()) {
+            (None, _) => self.log_start == self.end,
+            (Some(first), Some(last)) => first.contains(&self.log_start) && last.end == self.end,
+            (Some(_), None) => false,
+        };
+        if !is_covered || !ranges.is_sorted_by(|previous, next| previous.end == next.start) {
+            return Err(format!("its entries do not cover the offsets {}..{}", self.log_start, self.end));
+        }
+        let is_ascending = self.epochs.is_sorted_by(|previous, next| previous.0 < next.0 && previous.1 <= next.1);
+        if !is_ascending || self.epochs.iter().any(|(_, start)| *start >= self.end) {
+            return Err("its leader epochs are out of order".to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl Encoded for Manifest {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.writer.generation);
+        out.put_i32(self.writer.leader_epoch.0);
+        out.put_u64(self.writer.id);
+        out.put_u64(self.claim);
+        out.put_u64(self.sequence);
+        out.put_u64(self.log_start.0);
+        out.put_u64(self.end.0);
+        out.put_u8(self.last_batch_checksum.is_some().into());
+        if let Some(checksum) = self.last_batch_checksum {
+            out.put_u32(checksum);
+        }
+        put_count(self.epochs.len(), out);
+        for (epoch, start) in &self.epochs {
+            out.put_i32(epoch.0);
+            out.put_u64(start.0);
+        }
+        put_count(self.pages.len(), out);
+        for page in &self.pages {
+            put_id(page.id, out);
+            out.put_u64(page.end.0);
+            out.put_u64(page.bytes);
+            out.put_i64(page.max_timestamp.0);
+        }
+        put_objects(&self.objects, out);
+    }
+
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let mut manifest = Self {
+            writer: Writer {
+                generation: read_bounded(reader, "the generation")?,
+                leader_epoch: read_epoch(reader)?,
+                id: reader.u64("the writer id")?,
+            },
+            claim: read_bounded(reader, "the claim")?,
+            sequence: read_bounded(reader, "the sequence")?,
+            log_start: read_offset(reader, "the log start offset")?,
+            end: read_offset(reader, "the tiered offset")?,
+            ..Self::default()
+        };
+        if reader.flag("the checksum flag")? {
+            manifest.last_batch_checksum = Some(reader.u32("the checksum of the last batch")?);
+        }
+        for _ in 0..reader.u32("the epoch count")? {
+            let epoch = read_epoch(reader)?;
+            let start = read_offset(reader, "the start of an epoch")?;
+            manifest.epochs.push((epoch, start));
+        }
+        for _ in 0..reader.u32("the page count")? {
+            let id = read_id(reader)?;
+            manifest.pages.push(PageEntry {
+                id,
+                end: read_end(reader, id)?,
+                bytes: read_bounded(reader, "the size of a page")?,
+                max_timestamp: Timestamp(reader.i64("the timestamp of a page")?),
+            });
+        }
+        manifest.objects = read_objects(reader)?;
+        manifest.validate()?;
+        Ok(manifest)
+    }
+}
+
+impl PageEntry {
+    /// Describes the page `id`, whose listed objects are `objects`.
+    pub(crate) fn new(id: ObjectId, objects: &[ObjectEntry]) -> Self {
+        let mut entry = Self { id, end: id.start, bytes: 0, max_timestamp: Timestamp(i64::MIN) };
+        for object in objects {
+            entry.end = object.end;
+            entry.bytes = entry.bytes.saturating_add(object.bytes);
+            entry.max_timestamp = entry.max_timestamp.max(object.max_timestamp);
+        }
+        entry
+    }
+}
+
+impl Page {
+    /// Returns the entries that are still listed if the log starts at `log_start`.
+    pub(crate) fn listed(&self, log_start: Offset) -> &[ObjectEntry] {
+        let expired = self.objects.partition_point(|object| object.end <= log_start);
+        &self.objects[expired..]
+    }
+}
+
+impl Encoded for Page {
+    fn write(&self, out: &mut Vec<u8>) {
+        put_objects(&self.objects, out);
+    }
+
+    fn read(reader: &mut FieldReader<'_>) -> Result<Self, String> {
+        let objects = read_objects(reader)?;
+        if !objects.is_sorted_by(|previous, next| previous.end == next.id.start) {
+            return Err("its entries are not consecutive".to_owned());
+        }
+        Ok(Self { objects })
+    }
+}
+
+fn put_objects(objects: &[ObjectEntry], out: &mut Vec<u8>) {
+    put_count(objects.len(), out);
+    for object in objects {
+        put_id(object.id, out);
+        out.put_u64(object.end.0);
+        out.put_u64(object.bytes);
+        out.put_u32(object.index_bytes);
+        out.put_u32(object.snapshot_bytes);
+        out.put_i64(object.max_timestamp.0);
+    }
+}
+
+fn read_objects(reader: &mut FieldReader<'_>) -> Result<Vec<ObjectEntry>, String> {
+    let mut objects = Vec::new();
+    for _ in 0..reader.u32("the object count")? {
+        let id = read_id(reader)?;
+        objects.push(ObjectEntry {
+            id,
+            end: read_end(reader, id)?,
+            bytes: read_bounded(reader, "the size of an object")?,
+            index_bytes: reader.u32("the size of an index")?,
+            snapshot_bytes: reader.u32("the size of a producer snapshot")?,
+            max_timestamp: Timestamp(reader.i64("the timestamp of an object")?),
+        });
+    }
+    Ok(objects)
+}
+
+fn put_id(id: ObjectId, out: &mut Vec<u8>) {
+    out.put_u64(id.start.0);
+    out.put_u64(id.claim);
+    out.put_u64(id.number);
+}
+
+fn read_id(reader: &mut FieldReader<'_>) -> Result<ObjectId, String> {
+    Ok(ObjectId {
+        start: read_offset(reader, "the start of an entry")?,
+        claim: reader.u64("the claim of an entry")?,
+        number: reader.u64("the number of an entry")?,
+    })
+}
+
+fn read_end(reader: &mut FieldReader<'_>, id: ObjectId) -> Result<Offset, String> {
+    let end = read_offset(reader, "the end of an entry")?;
+    if end <= id.start {
+        return Err(format!("the entry {id} covers no offsets"));
+    }
+    Ok(end)
+}
+
+fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
+    let epoch = reader.i32("a leader epoch")?;
+    LeaderEpoch::from_i32(epoch).ok_or_else(|| "a leader epoch is negative".to_owned())
+}

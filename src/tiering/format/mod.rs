@@ -1,0 +1,23 @@
+//! The objects of a tiered log, and their keys. Performs no I/O.
+//!
+//! ```text
+//! metadata                     the catalog: the log's identity, its topics and its deleted tiers
+//! <tier id>/<partition>/
+//!   manifest                   the partition's writer, offsets, pages and newest objects
+//!   <offset>-<claim>-<n>.page  older entries of the manifest
+//!   <offset>-<claim>-<n>.data  batches, their index and a producer snapshot
+//! ```
+//!
+//! Only the catalog and the manifests are ever replaced, and always conditionally.
+
+mod catalog;
+mod codec;
+mod data;
+mod keys;
+mod manifest;
+
+pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
+pub(crate) use codec::Encoded;
+pub(crate) use data::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
+pub(crate) use keys::{CATALOG_KEY, ObjectId, PartitionPrefix, tier_prefix};
+pub(crate) use manifest::{Manifest, ObjectEntry, Page, PageEntry, Writer};

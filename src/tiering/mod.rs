@@ -1,0 +1,13 @@
+//! Tiered storage: keeps old records in an object store, and restores a log from it (KIP-405).
+//!
+//! Pass an [`ObjectStore`] to [`LogBuilder::object_store`](crate::LogBuilder::object_store), and enable
+//! [`TopicConfig::remote_storage`](crate::TopicConfig::remote_storage) for each topic that should use it. The guide's
+//! page on tiered storage has the details.
+
+pub(crate) mod bucket;
+pub(crate) mod format;
+pub(crate) mod store;
+
+#[cfg(feature = "testkit")]
+pub use store::memory::{MemoryObjectStore, StoreFault, StoreMethod, StoreRequest};
+pub use store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};

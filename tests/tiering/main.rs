@@ -1,0 +1,15 @@
+//! Tests of tiered storage that need no server.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod catalog;
+mod cluster;
+mod fixture;
+mod reads;
+mod restore;
+mod retention;
+mod stores;
+mod tools;
+mod uploads;
