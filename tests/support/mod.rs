@@ -19,6 +19,8 @@ pub(crate) mod oracle;
 pub(crate) mod pipeline;
 pub(crate) mod settings;
 pub(crate) mod sha256;
+#[cfg(feature = "tiering")]
+pub(crate) mod tier_model;
 pub(crate) mod trees;
 pub(crate) mod wal;
 
