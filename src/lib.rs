@@ -70,13 +70,13 @@
 //!   positions and enums.
 //! - `metrics`: topic and consumer group statistics through the `metrics` crate.
 //! - `cli`: the `taffrail` [command-line tool][guide::cli].
-//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`]
-//!   and [`Replication`].
+//! - `testkit`: in-memory storage with fault injection, and conformance suites for [`storage::Storage`], [`Transport`],
+//!   [`Replication`] and object stores.
 //!
 //! All features enable `log`, except the codecs, `tracing`, `serde` and `testkit`.
 //!
-//! Only `zstd` and `tls` compile C code. To build without a C compiler, set `default-features = false` and choose from
-//! the other features, for example `features = ["log", "tracing", "gzip", "snappy", "lz4"]`.
+//! Only `zstd`, `tls` and `cli` compile C code. To build without a C compiler, set `default-features = false` and
+//! choose from the other features, for example `features = ["log", "tracing", "gzip", "snappy", "lz4"]`.
 // Links to the items of a disabled feature lead to the list of features.
 #![cfg_attr(
     not(feature = "cluster"),

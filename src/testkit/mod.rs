@@ -18,6 +18,8 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
+//! To test a custom `ObjectStore`, run `object_store_suite` (feature `tiering`).
+//!
 //! To test a custom [`Replication`](crate::cluster::replication::Replication), run [`replication_suite`].
 //!
 //! To test a custom [`Transport`](crate::Transport), run [`transport_suite`]:
@@ -48,6 +50,8 @@
 mod log_ext;
 #[cfg(feature = "cluster")]
 mod multi_voter;
+#[cfg(feature = "tiering")]
+mod object_store;
 mod partition_ext;
 #[cfg(feature = "cluster")]
 pub mod quorum;
@@ -80,6 +84,8 @@ pub mod messages;
 pub use log_ext::LogTestExt;
 #[cfg(feature = "cluster")]
 pub use multi_voter::multi_voter_quorum_suite;
+#[cfg(feature = "tiering")]
+pub use object_store::object_store_suite;
 pub use partition_ext::PartitionTestExt;
 #[cfg(feature = "cluster")]
 pub use replication::replication_suite;

@@ -8,6 +8,12 @@ pub(crate) mod bucket;
 pub(crate) mod format;
 pub(crate) mod store;
 
+/// The `object_store` crate, whose stores [`CloudStore`] wraps.
+#[cfg(feature = "cloud")]
+pub use object_store;
+#[cfg(feature = "cloud")]
+pub use store::cloud::CloudStore;
+pub use store::directory::DirectoryStore;
 #[cfg(feature = "testkit")]
 pub use store::memory::{MemoryObjectStore, StoreFault, StoreMethod, StoreRequest};
 pub use store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};

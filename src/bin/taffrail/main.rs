@@ -29,6 +29,7 @@ mod restore;
 mod selection;
 mod serve;
 mod settings;
+mod store;
 mod top;
 mod topics;
 mod verify;

@@ -1,5 +1,8 @@
 //! The interface to an object store, and its implementations.
 
+#[cfg(feature = "cloud")]
+pub(super) mod cloud;
+pub(super) mod directory;
 #[cfg(feature = "testkit")]
 pub(super) mod memory;
 
@@ -15,10 +18,10 @@ use bytes::Bytes;
 ///
 /// Every method blocks, makes one attempt, and must give up after a time limit. The log retries. A request that has
 /// failed may still take effect, even much later. Return [`io::ErrorKind::PermissionDenied`] if the credentials were
-/// rejected, because reads report that without retrying.
+/// rejected, because reads report that without retrying, and [`io::ErrorKind::NotFound`] if the bucket does not exist.
 ///
 /// The [`Display`](fmt::Display) output names the store in errors, for example `s3://bucket/prefix`. Neither it nor an
-/// error may contain credentials.
+/// error may contain credentials. `testkit::object_store_suite` tests an implementation.
 pub trait ObjectStore: fmt::Debug + fmt::Display + Send + Sync {
     /// Returns an object or a byte range of it, or `None` if it does not exist.
     ///
@@ -59,7 +62,7 @@ pub trait ObjectStore: fmt::Debug + fmt::Display + Send + Sync {
 pub struct Object {
     /// The requested bytes.
     pub bytes: Bytes,
-    /// The version of the object. The log uses it only after it has read a whole object.
+    /// The version of the object. It may be empty if a range was requested.
     pub version: ObjectVersion,
 }
 
@@ -72,7 +75,7 @@ impl Object {
 }
 
 /// An opaque value that changes whenever an object's content does, such as an `ETag`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ObjectVersion(pub String);
 
 /// The condition under which [`ObjectStore::put`] writes. Checking it and writing are one atomic step.
@@ -89,8 +92,9 @@ pub enum PutCondition {
 /// The result of [`ObjectStore::put`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PutOutcome {
-    /// The object was written, and now has this version.
+    /// The object was written, and now has this version. The version may be empty for [`PutCondition::Always`].
     Written(ObjectVersion),
-    /// Nothing was written, because the condition did not hold or another write was in progress.
+    /// The condition did not hold, or another write was in progress. If a client has sent the request twice, the cause
+    /// can be its own first attempt, so the log reads the object back.
     ConditionFailed,
 }

@@ -1,0 +1,147 @@
+//! The four requests of a cloud store, with their time limits.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use object_store::path::Path;
+use object_store::{GetOptions, GetResult, PutMode, PutPayload, UpdateVersion};
+use tokio::time::timeout;
+
+use super::failure::Failure;
+use crate::tiering::store::{Object, ObjectVersion, PutCondition, PutOutcome};
+
+/// The number of keys that S3 and GCS return for one request.
+const KEYS_PER_LIST: usize = 1000;
+/// The progress of an upload is unknown, so its time limit grows by one timeout for this many bytes.
+const UPLOAD_BYTES_PER_TIMEOUT: usize = 4 << 20;
+/// The most memory that a response gets before its bytes have arrived.
+const MAX_RESERVED_BYTES: usize = 8 << 20;
+
+#[derive(Clone)]
+pub(super) struct Client {
+    pub(super) store: Arc<dyn object_store::ObjectStore>,
+    pub(super) timeout: Duration,
+}
+
+impl Client {
+    pub(super) async fn get(self, key: String, range: Option<Range<u64>>) -> Result<Option<Object>, Failure> {
+        let path = Path::parse(key)?;
+        let request = self.store.get_opts(&path, GetOptions::new().with_range(range));
+        let response = match timeout(self.timeout, request).await?.map_err(Failure::from) {
+            Ok(response) => response,
+            Err(Failure::NoObject) => return Ok(None),
+            Err(Failure::RangeAfterEnd) => return Ok(Some(Object::new(Bytes::new(), ObjectVersion::default()))),
+            Err(failure) => return Err(failure),
+        };
+        let version = encode_version(response.meta.e_tag.as_deref(), response.meta.version.as_deref());
+        let bytes = self.read_body(response).await?;
+        Ok(Some(Object::new(bytes, version)))
+    }
+
+    async fn read_body(&self, response: GetResult) -> Result<Bytes, Failure> {
+        let len = usize::try_from(response.range.end - response.range.start).unwrap_or(usize::MAX);
+        let mut bytes = Vec::with_capacity(len.min(MAX_RESERVED_BYTES));
+        let mut body = response.into_stream();
+        while bytes.len() <= len {
+            let Some(part) = timeout(self.timeout, body.next()).await? else { break };
+            bytes.extend_from_slice(&part?);
+        }
+        if bytes.len() != len {
+            return Err(Failure::Other("the response does not have its declared length"));
+        }
+        bytes.shrink_to_fit();
+        Ok(bytes.into())
+    }
+
+    pub(super) async fn put(
+        self,
+        key: String,
+        payload: PutPayload,
+        condition: PutCondition,
+    ) -> Result<PutOutcome, Failure> {
+        let path = Path::parse(key)?;
+        let mode = match &condition {
+            PutCondition::Always => PutMode::Overwrite,
+            PutCondition::IfAbsent => PutMode::Create,
+            PutCondition::IfVersion(version) => PutMode::Update(decode_version(version)),
+        };
+        let timeouts = 1 + payload.content_length() / UPLOAD_BYTES_PER_TIMEOUT;
+        let limit = self.timeout.saturating_mul(u32::try_from(timeouts).unwrap_or(u32::MAX));
+        let result = timeout(limit, self.store.put_opts(&path, payload, mode.into())).await?;
+        match (result.map_err(Failure::from), condition) {
+            (Ok(written), _) => {
+                Ok(PutOutcome::Written(encode_version(written.e_tag.as_deref(), written.version.as_deref())))
+            }
+            (Err(Failure::Conflict), PutCondition::IfAbsent)
+            | (Err(Failure::Conflict | Failure::NoObject), PutCondition::IfVersion(_)) => {
+                Ok(PutOutcome::ConditionFailed)
+            }
+            (Err(failure), _) => Err(failure),
+        }
+    }
+
+    /// `after` is empty for the first page.
+    pub(super) async fn list(self, prefix: String, after: String) -> Result<Vec<String>, Failure> {
+        let directory = Path::parse(&prefix)?;
+        // Some servers reject a starting point outside of the prefix.
+        let mut objects = if after <= prefix {
+            self.store.list(Some(&directory))
+        } else if after.starts_with(&prefix) {
+            self.store.list_with_offset(Some(&directory), &Path::parse(&after)?)
+        } else {
+            return Ok(Vec::new());
+        };
+        let mut keys = BTreeSet::new();
+        // The first keys of a store that does not sort them, such as S3 Express, are known only at the end.
+        let mut is_sorted = true;
+        while keys.len() < KEYS_PER_LIST || !is_sorted {
+            let Some(object) = timeout(self.timeout, objects.next()).await? else { break };
+            let key = String::from(object?.location);
+            // A web console stores the folder `a/` as an object, which is listed as `a`.
+            if !key.starts_with(&prefix) || key <= after {
+                continue;
+            }
+            is_sorted &= keys.last() < Some(&key);
+            keys.insert(key);
+            if keys.len() > KEYS_PER_LIST {
+                keys.pop_last();
+            }
+        }
+        Ok(keys.into_iter().collect())
+    }
+
+    pub(super) async fn delete(self, keys: Vec<String>) -> Result<(), Failure> {
+        let paths = stream::iter(keys).map(|key| Ok(Path::parse(key)?));
+        let mut results = self.store.delete_stream(paths.boxed());
+        while let Some(result) = timeout(self.timeout, results.next()).await? {
+            match result.map_err(Failure::from) {
+                Ok(_) | Err(Failure::NoObject) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// S3 and Azure compare the `ETag`, and GCS compares its generation number. The version ids of the first two are left
+/// out, because they can differ between the responses to a write and to a read.
+fn encode_version(e_tag: Option<&str>, version: Option<&str>) -> ObjectVersion {
+    let e_tag = e_tag.unwrap_or("");
+    match version {
+        Some(generation) if generation.parse::<u64>().is_ok() => ObjectVersion(format!("{e_tag}\n{generation}")),
+        _ => ObjectVersion(e_tag.to_owned()),
+    }
+}
+
+fn decode_version(version: &ObjectVersion) -> UpdateVersion {
+    match version.0.split_once('\n') {
+        Some((e_tag, generation)) => {
+            UpdateVersion { e_tag: Some(e_tag.to_owned()), version: Some(generation.to_owned()) }
+        }
+        None => UpdateVersion { e_tag: Some(version.0.clone()), version: None },
+    }
+}

@@ -1,0 +1,149 @@
+//! Classifies the errors of the `object_store` crate.
+//!
+//! Their text has URLs, timings and response bodies. These differ between attempts, and can contain signatures, tokens
+//! and key ids. Only the HTTP status and the provider's error code are therefore kept. The crate has no accessors for
+//! those, so they are parsed from the text.
+
+use std::error::Error as _;
+use std::io::{self, ErrorKind};
+
+use object_store::Error;
+use tokio::time::error::Elapsed;
+
+const MISSING_BUCKET_CODES: &[&str] = &["NoSuchBucket", "ContainerNotFound"];
+/// These can come with a status other than 401 or 403.
+const DENIED_CODES: &[&str] =
+    &["AccessDenied", "AuthorizationHeaderMalformed", "ExpiredToken", "InvalidAuthenticationInfo", "InvalidToken"];
+const MAX_CODE_LEN: usize = 48;
+
+/// Phrases in the errors that have no HTTP status, and their meanings. The first match applies.
+const PHRASES: &[(&str, Failure)] = &[
+    ("Wanted range starting at", Failure::RangeAfterEnd),
+    ("//169.254.169.254/", Failure::Other("no credentials are set, and the instance metadata service is unreachable")),
+    ("redirect without LOCATION", Failure::Other("the bucket is in another region")),
+    ("URL scheme is not allowed", Failure::Other("the endpoint uses plain HTTP, which the client does not allow")),
+    ("builder error", Failure::Other("the endpoint or another setting of the client is invalid")),
+    ("dns error", Failure::Other("the host name cannot be resolved")),
+    ("peer certificate", Failure::Other("the server's TLS certificate was rejected")),
+    ("timed out", Failure::TimedOut),
+    ("Connection refused", Failure::Other("the connection was refused")),
+    ("(Connect)", Failure::Other("no connection could be established")),
+    ("HTTP error", Failure::Disconnected),
+];
+
+/// The reason why a request has failed.
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    NoObject,
+    NoBucket,
+    /// The requested range starts at or after the end of the object.
+    RangeAfterEnd,
+    /// A condition does not hold, or another write is in progress.
+    Conflict,
+    TimedOut,
+    Disconnected,
+    Rejected {
+        kind: ErrorKind,
+        status: Option<u16>,
+        code: Option<String>,
+    },
+    Other(&'static str),
+}
+
+impl Failure {
+    pub(super) fn into_error(self) -> io::Error {
+        match self {
+            // A request that expects a missing object has handled that case.
+            Self::NoObject | Self::NoBucket => io::Error::new(ErrorKind::NotFound, "the bucket does not exist"),
+            Self::RangeAfterEnd => io::Error::other("the range is invalid"),
+            Self::Conflict => io::Error::other("the request conflicts with the state of the object"),
+            Self::TimedOut => io::Error::new(ErrorKind::TimedOut, "the request timed out"),
+            Self::Disconnected => io::Error::new(ErrorKind::ConnectionAborted, "the connection was lost"),
+            Self::Rejected { kind, status, code } => match (status, code) {
+                (Some(status), Some(code)) => io::Error::new(kind, format!("HTTP status {status} ({code})")),
+                (Some(status), None) => io::Error::new(kind, format!("HTTP status {status}")),
+                (None, Some(code)) => io::Error::new(kind, format!("error code {code}")),
+                (None, None) => kind.into(),
+            },
+            Self::Other(message) => io::Error::other(message),
+        }
+    }
+
+    fn from_phrases(text: &str) -> Self {
+        match PHRASES.iter().find(|(phrase, _)| text.contains(phrase)) {
+            Some((_, failure)) => failure.clone(),
+            None => Self::Other("the client could not make the request, or did not understand the response"),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let text = text_with_sources(&error);
+        let status = parse_status(&text);
+        let code = parse_code(&text);
+        let has_code = |codes: &[&str]| code.is_some_and(|code| codes.contains(&code));
+        let rejected = |kind| Self::Rejected { kind, status, code: code.map(str::to_owned) };
+        if has_code(MISSING_BUCKET_CODES) {
+            return Self::NoBucket;
+        }
+        if has_code(DENIED_CODES) {
+            return rejected(ErrorKind::PermissionDenied);
+        }
+        match (error, status) {
+            (Error::NotFound { .. }, _) => Self::NoObject,
+            (Error::AlreadyExists { .. } | Error::Precondition { .. }, _) => Self::Conflict,
+            (Error::PermissionDenied { .. } | Error::Unauthenticated { .. }, _) | (_, Some(401 | 403)) => {
+                rejected(ErrorKind::PermissionDenied)
+            }
+            (Error::NotSupported { .. } | Error::NotImplemented { .. }, _) | (_, Some(501)) => {
+                rejected(ErrorKind::Unsupported)
+            }
+            (Error::InvalidPath { source }, _) => source.into(),
+            (_, Some(416)) => Self::RangeAfterEnd,
+            (_, None) if code.is_none() => Self::from_phrases(&text),
+            _ => rejected(ErrorKind::Other),
+        }
+    }
+}
+
+impl From<object_store::path::Error> for Failure {
+    fn from(_: object_store::path::Error) -> Self {
+        Self::Other("a key is invalid")
+    }
+}
+
+impl From<Elapsed> for Failure {
+    fn from(_: Elapsed) -> Self {
+        Self::TimedOut
+    }
+}
+
+fn text_with_sources(error: &Error) -> String {
+    let mut lines = vec![error.to_string()];
+    let mut source = error.source();
+    while let Some(cause) = source {
+        lines.push(cause.to_string());
+        source = cause.source();
+    }
+    lines.join("\n")
+}
+
+/// Finds the status of the response, or that of one key in a bulk deletion.
+fn parse_status(text: &str) -> Option<u16> {
+    let status = between(text, "status code: ", " ").or_else(|| between(text, "(code: ", ")"))?;
+    status.parse().ok()
+}
+
+/// Finds an error code such as `SlowDown`. All three providers use the same XML element.
+fn parse_code(text: &str) -> Option<&str> {
+    let code = between(text, "<Code>", "</Code>").or_else(|| between(text, "(code: ", ")"))?;
+    let is_word = (1..=MAX_CODE_LEN).contains(&code.len()) && code.bytes().all(|byte| byte.is_ascii_alphabetic());
+    if is_word { Some(code) } else { None }
+}
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(start)?;
+    let (inner, _) = rest.split_once(end)?;
+    Some(inner)
+}

@@ -1,0 +1,364 @@
+//! An object store in a directory.
+//!
+//! A write goes to a temporary file in `.staging`, which is synced and then renamed. The lock of that directory covers
+//! only the check of the condition and the changes to directory entries. Reads take no lock.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, slice, thread};
+
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+
+use super::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
+use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::error::{Error, Result, TierProblem};
+use crate::storage::{FileStorage, LockMode, Storage};
+use crate::util::random::Random;
+use crate::util::sync::Mutex;
+
+const STAGING_DIRECTORY: &str = ".staging";
+const TEMPORARY_SUFFIX: &str = ".tmp";
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
+/// The age from which a temporary file counts as abandoned. If its writer is still running, that write fails.
+const ABANDONED_AFTER_MILLIS: i64 = 3_600_000;
+/// A listing enters no further directory once it has this many keys.
+const KEYS_PER_LIST: usize = 1000;
+
+/// An [`ObjectStore`] in a directory, for example on a large, slow disk.
+///
+/// Each object is a plain file whose path is its key, so a copy of a bucket is a valid store, and the other way round.
+/// Any number of threads and processes can share the directory. To share it between hosts, the file system must support
+/// `flock` and must not cache directory entries. A request blocks for as long as the file system does.
+///
+/// Reading needs no write permission. Writers remove the temporary files of crashed processes after an hour or two.
+///
+/// ```
+/// use std::sync::Arc;
+/// use taffrail::Log;
+/// use taffrail::tiering::DirectoryStore;
+///
+/// # let archive = tempfile::tempdir()?;
+/// # let data = tempfile::tempdir()?;
+/// let store = DirectoryStore::open(archive.path())?;
+/// let log = Log::builder(data.path()).object_store(Arc::new(store)).open()?;
+/// # log.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct DirectoryStore {
+    storage: FileStorage,
+    root: PathBuf,
+    staging: PathBuf,
+    /// Threads queue here, so that only one of them polls the lock of the staging directory.
+    writer: Mutex<()>,
+    next_cleanup: Mutex<MonotonicTime>,
+}
+
+impl DirectoryStore {
+    /// Opens the store in the directory `path`, without writing to it.
+    ///
+    /// The store never creates this directory. If you choose one below the mount point of a disk, requests therefore
+    /// fail while the disk is not mounted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Tier`] if the directory does not exist, and [`Error::Io`] if it cannot be read.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
+        let root = path.as_ref().to_owned();
+        let storage = FileStorage::new();
+        if let Err(error) = storage.list(&root) {
+            if error.kind() != ErrorKind::NotFound {
+                return Err(Error::io("open the object store in", root, error));
+            }
+            let location = root.display().to_string();
+            return Err(Error::Tier { location, problem: TierProblem::Missing, detail: missing_root().to_string() });
+        }
+        let staging = root.join(STAGING_DIRECTORY);
+        Ok(Self { storage, root, staging, writer: Mutex::default(), next_cleanup: Mutex::default() })
+    }
+
+    fn check_root(&self) -> io::Result<()> {
+        let modified = if_exists(self.storage.modified(&self.root))?;
+        if modified.is_some() { Ok(()) } else { Err(missing_root()) }
+    }
+
+    fn read(&self, key: &str, range: Range<u64>) -> io::Result<Option<Bytes>> {
+        let Some(file) = if_exists(self.storage.open_read_only(&self.root.join(key)))? else {
+            self.check_root()?;
+            return Ok(None);
+        };
+        if_exists(file.read(range))
+    }
+
+    fn prepare_to_write(&self) -> io::Result<()> {
+        self.check_root()?;
+        self.storage.create_directory(&self.staging)?;
+        let now = SystemClock.monotonic();
+        let mut next_cleanup = self.next_cleanup.lock();
+        if now < *next_cleanup {
+            return Ok(());
+        }
+        *next_cleanup = now.after(CLEANUP_INTERVAL);
+        drop(next_cleanup);
+        self.remove_abandoned_files()?;
+        self.remove_empty_directories()
+    }
+
+    /// Runs `change` while no other thread or process changes the store.
+    fn with_lock<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let deadline = SystemClock.monotonic().after(LOCK_TIMEOUT);
+        let _writer = self.writer.lock();
+        loop {
+            match self.storage.lock(&self.staging.join("lock"), LockMode::Exclusive) {
+                Ok(_lock) => return change(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Err(error),
+            }
+            if SystemClock.monotonic() >= deadline {
+                return Err(io::Error::new(ErrorKind::TimedOut, "another process keeps the directory locked"));
+            }
+            thread::sleep(LOCK_RETRY_DELAY);
+        }
+    }
+
+    fn write_file(&self, path: &Path, parts: &[Bytes]) -> io::Result<()> {
+        let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+        let file = self.storage.create(path, 0)?;
+        file.write(0, &slices)?;
+        file.sync()
+    }
+
+    /// Makes `temporary` the object `key` if `condition` holds, and returns whether it did. Requires the lock.
+    fn publish(&self, temporary: &Path, key: &str, condition: &PutCondition) -> io::Result<bool> {
+        let path = self.root.join(key);
+        let holds = match condition {
+            PutCondition::Always => true,
+            PutCondition::IfAbsent => if_exists(self.storage.modified(&path))?.is_none(),
+            PutCondition::IfVersion(expected) => match self.read(key, 0..u64::MAX)? {
+                Some(bytes) => version_of(&[bytes]) == *expected,
+                None => false,
+            },
+        };
+        if !holds {
+            return Ok(false);
+        }
+        for parent in parents(key) {
+            self.storage.create_directory(&self.root.join(parent))?;
+        }
+        self.storage.rename(temporary, &path)?;
+        Ok(true)
+    }
+
+    /// Removes an object, and the directories that it leaves empty. Requires the lock.
+    fn remove(&self, key: &str) -> io::Result<()> {
+        if_exists(self.storage.remove(&self.root.join(key)))?;
+        for parent in parents(key).rev() {
+            self.remove_if_empty(parent)?;
+        }
+        Ok(())
+    }
+
+    /// Requires the lock, because a writer may have just created the directory.
+    fn remove_if_empty(&self, directory: &str) -> io::Result<()> {
+        let Err(error) = self.storage.remove_directory(&self.root.join(directory)) else { return Ok(()) };
+        match error.kind() {
+            // The last two mean a symbolic link and a mount point.
+            ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ResourceBusy => {
+                Ok(())
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Syncs every directory on the path to `key`, since the writer that created one may not have synced it yet.
+    fn sync_parents(&self, key: &str) -> io::Result<()> {
+        for parent in parents(key).rev() {
+            if_exists(self.storage.sync_directory(&self.root.join(parent)))?;
+        }
+        self.storage.sync_directory(&self.root)
+    }
+
+    /// Returns the keys of the files in a directory and the prefixes of its subdirectories, in ascending order.
+    fn children(&self, prefix: &str) -> io::Result<Vec<String>> {
+        let entries = if_exists(self.storage.list(&self.root.join(prefix)))?;
+        let mut children = Vec::new();
+        for entry in entries.unwrap_or_default() {
+            if is_valid_name(&entry.name) {
+                let separator = if entry.is_directory { "/" } else { "" };
+                children.push(format!("{prefix}{}{separator}", entry.name));
+            }
+        }
+        children.sort_unstable();
+        Ok(children)
+    }
+
+    fn remove_abandoned_files(&self) -> io::Result<()> {
+        let now = SystemClock.wall();
+        for entry in self.storage.list(&self.staging)? {
+            let path = self.staging.join(&entry.name);
+            let Some(modified) = if_exists(self.storage.modified(&path))? else { continue };
+            if entry.name.ends_with(TEMPORARY_SUFFIX) && now.0.saturating_sub(modified.0) >= ABANDONED_AFTER_MILLIS {
+                if_exists(self.storage.remove(&path))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the directories of tiers and partitions that a crash has left empty, without listing any objects.
+    fn remove_empty_directories(&self) -> io::Result<()> {
+        for prefix in self.children("")? {
+            let Some(tier) = prefix.strip_suffix('/') else { continue };
+            for child in self.children(&prefix)? {
+                if let Some(partition) = child.strip_suffix('/') {
+                    self.with_lock(|| self.remove_if_empty(partition))?;
+                }
+            }
+            self.with_lock(|| self.remove_if_empty(tier))?;
+        }
+        Ok(())
+    }
+}
+
+impl ObjectStore for DirectoryStore {
+    fn get(&self, key: &str, range: Option<Range<u64>>) -> io::Result<Option<Object>> {
+        check_key(key)?;
+        if let Some(range) = range {
+            let bytes = self.read(key, range)?;
+            return Ok(bytes.map(|bytes| Object::new(bytes, ObjectVersion::default())));
+        }
+        let Some(bytes) = self.read(key, 0..u64::MAX)? else { return Ok(None) };
+        // A rename is visible before it is durable, and a log deletes local records once it has read a manifest that
+        // lists them. A file system that rejects the sync is read-only.
+        if let Err(error) = self.sync_parents(key)
+            && !matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput)
+        {
+            return Err(error);
+        }
+        let version = version_of(slice::from_ref(&bytes));
+        Ok(Some(Object::new(bytes, version)))
+    }
+
+    fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> io::Result<PutOutcome> {
+        check_key(key)?;
+        self.prepare_to_write()?;
+        let id = u128::from_be_bytes(Random::from_system().uuid());
+        let temporary = TemporaryFile {
+            storage: &self.storage,
+            path: self.staging.join(format!("{id:032x}-{}{TEMPORARY_SUFFIX}", std::process::id())),
+        };
+        self.write_file(&temporary.path, parts)?;
+        let is_published = self.with_lock(|| self.publish(&temporary.path, key, condition))?;
+        if !is_published {
+            return Ok(PutOutcome::ConditionFailed);
+        }
+        self.sync_parents(key)?;
+        let version = if *condition == PutCondition::Always { ObjectVersion::default() } else { version_of(parts) };
+        Ok(PutOutcome::Written(version))
+    }
+
+    fn list(&self, prefix: &str, after: Option<&str>) -> io::Result<Vec<String>> {
+        if !prefix.is_empty() {
+            check_key(prefix.strip_suffix('/').ok_or_else(invalid_key)?)?;
+        }
+        let after = after.unwrap_or("");
+        let mut keys = Vec::new();
+        let mut pending = self.children(prefix)?;
+        pending.reverse();
+        // A page ends only at a directory. Otherwise, a large directory would be read again for each of its pages.
+        while let Some(child) = pending.pop() {
+            if !child.ends_with('/') {
+                if child.as_str() > after {
+                    keys.push(child);
+                }
+            } else if keys.len() >= KEYS_PER_LIST {
+                break;
+            } else if child.as_str() > after || after.starts_with(&child) {
+                pending.extend(self.children(&child)?.into_iter().rev());
+            }
+        }
+        self.check_root()?;
+        Ok(keys)
+    }
+
+    fn delete(&self, keys: &[String]) -> io::Result<()> {
+        for key in keys {
+            check_key(key)?;
+        }
+        self.prepare_to_write()?;
+        for siblings in keys.chunk_by(|a, b| parents(a).eq(parents(b))) {
+            for key in siblings {
+                self.with_lock(|| self.remove(key))?;
+            }
+            self.sync_parents(&siblings[0])?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for DirectoryStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.root.display())
+    }
+}
+
+impl fmt::Debug for DirectoryStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DirectoryStore").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+/// A file that is removed when this is dropped, unless it has been renamed.
+struct TemporaryFile<'a> {
+    storage: &'a FileStorage,
+    path: PathBuf,
+}
+
+impl Drop for TemporaryFile<'_> {
+    fn drop(&mut self) {
+        let _ = self.storage.remove(&self.path); // the next cleanup retries, and reports a failure
+    }
+}
+
+/// Like an `ETag` of S3, a version is a checksum of the content.
+fn version_of(parts: &[Bytes]) -> ObjectVersion {
+    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
+    for part in parts {
+        digest.update(part);
+    }
+    ObjectVersion(format!("{:016x}", digest.finalize()))
+}
+
+/// Returns `a` and `a/b` for the key `a/b/c`.
+fn parents(key: &str) -> impl DoubleEndedIterator<Item = &str> {
+    key.match_indices('/').map(|(index, _)| &key[..index])
+}
+
+/// Rejects any key that could lead out of the store, or into its staging directory.
+fn check_key(key: &str) -> io::Result<()> {
+    if key.split('/').all(is_valid_name) { Ok(()) } else { Err(invalid_key()) }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    let has_valid_bytes = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
+    has_valid_bytes && !name.is_empty() && !name.starts_with('.')
+}
+
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn invalid_key() -> io::Error {
+    io::Error::new(ErrorKind::InvalidInput, "the key is invalid")
+}
+
+fn missing_root() -> io::Error {
+    io::Error::new(ErrorKind::NotFound, "the store's directory does not exist")
+}
