@@ -210,7 +210,7 @@ pub struct PartitionConfig {
     pub(crate) min_compaction_lag: Duration,
     pub(crate) max_compaction_lag: Option<Duration>,
     pub(crate) delete_retention: Duration,
-    /// Set by the log once the topic has a tier id.
+    /// Set by the log once the topic has a tier id. The partition takes it out, so that copies of its config lack it.
     #[cfg(feature = "tiering")]
     pub(crate) tier: Option<PartitionTiering>,
 }

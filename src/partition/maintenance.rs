@@ -194,7 +194,7 @@ impl Partition {
             bytes: view.size_bytes(),
             pending_delete_bytes,
             oldest_pending_delete: oldest.map(|deleted_at| now.since(deleted_at)),
-            log_start_offset: view.local_log_start,
+            log_start_offset: view.log_start(),
             log_end_offset: self.log_end_offset(),
             high_watermark: self.high_watermark(),
             synced_offset: self.synced_offset(),

@@ -95,8 +95,13 @@ pub use write::writer::TruncateMode;
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
 pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
+#[cfg(all(feature = "tiering", feature = "tools"))]
+pub(crate) use tier::file::TierFile;
 #[cfg(feature = "tiering")]
-pub(crate) use tier::upload::{Upload, UploadReader};
+pub(crate) use tier::{
+    state::UploadStatus,
+    upload::{Upload, UploadReader},
+};
 pub(crate) use write::quota::DiskFullHandler;
 
 #[cfg(feature = "cluster")]
@@ -198,6 +203,7 @@ impl Partition {
     /// - [`Error::InvalidConfig`] if `config` is not valid.
     /// - [`Error::InvalidName`] if the path does not end in a name, such as `.`.
     /// - [`DataError::LegacyFormat`] or [`DataError::UnsupportedVersion`] if a file has an unsupported format.
+    /// - [`Error::Tier`] if the partition belongs to a tiered topic, which only its `Log` can open.
     /// - [`Error::InvalidLogDir`] if the directory holds a whole log or an incomplete export.
     /// - [`Error::Io`] if a file operation fails.
     pub fn open(directory: impl AsRef<Path>, config: PartitionConfig) -> Result<Self> {

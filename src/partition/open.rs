@@ -179,6 +179,8 @@ impl PartitionBuilder {
                 (dir, log.flush_listener)
             }
         };
+        #[cfg(feature = "tiering")]
+        dir.tier.load(&dir, self.config.tier.take())?;
         let clean_shutdown = dir.take_clean_shutdown_file()?;
         if replicated {
             // The log's clean shutdown covers only this first open. A later open of the replica must run recovery.
@@ -216,7 +218,7 @@ impl Partition {
     pub(crate) fn stage_checkpoints(&self) -> Result<()> {
         let dir = &self.inner.dir;
         dir.stage_checkpoint(CheckpointKind::RecoveryPoint, self.inner.writer.lock().recovery_point())?;
-        dir.stage_checkpoint(CheckpointKind::LogStart, self.log_start_offset())?;
+        dir.stage_checkpoint(CheckpointKind::LogStart, self.inner.published.view().local_log_start)?;
         let cleaned = self.inner.writer.lock().metadata().cleaned_offset;
         if let Some(cleaned) = cleaned {
             dir.stage_checkpoint(CheckpointKind::Cleaner, cleaned)?;

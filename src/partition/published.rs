@@ -30,6 +30,9 @@ pub(crate) struct LogSegments {
     pub(super) segments: SegmentList,
     /// The first offset that may be read from the segments.
     pub(super) local_log_start: Offset,
+    /// In a tiered partition, the offsets from here to `local_log_start` are read from the object store.
+    #[cfg(feature = "tiering")]
+    pub(super) tier_start: Option<Offset>,
     /// Start offset of each leader epoch, in ascending order.
     pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     /// Whether the log is known to have no offset gaps between batches.
@@ -39,7 +42,17 @@ pub(crate) struct LogSegments {
 impl LogSegments {
     /// Returns the first offset that may be read, from the segments or from the object store.
     pub(super) fn log_start(&self) -> Offset {
-        self.local_log_start
+        self.log_start_with(self.local_log_start)
+    }
+
+    /// Returns what the log start offset would be if the segments started at `local_start`.
+    #[cfg_attr(not(feature = "tiering"), expect(clippy::unused_self, reason = "only a tier makes the two differ"))]
+    pub(super) fn log_start_with(&self, local_start: Offset) -> Offset {
+        #[cfg(feature = "tiering")]
+        if let Some(tier_start) = self.tier_start {
+            return tier_start.min(local_start);
+        }
+        local_start
     }
 
     /// Returns the index of the last segment whose base offset is at or below `offset`, or 0 if there is none.
@@ -49,11 +62,11 @@ impl LogSegments {
 
     /// Fails if `offset` is below the log start offset.
     pub(super) fn check_not_deleted(&self, partition: &TopicPartition, offset: Offset, log_end: Offset) -> Result<()> {
-        if offset < self.local_log_start {
+        if offset < self.log_start() {
             return Err(Error::OffsetOutOfRange {
                 partition: partition.clone(),
                 requested: offset,
-                log_start_offset: self.local_log_start,
+                log_start_offset: self.log_start(),
                 log_end_offset: log_end,
             });
         }
@@ -300,6 +313,11 @@ impl<V> PublishedState<V> {
         let mut next = V::clone(&self.view());
         change(&mut next);
         self.view.store_with(sync::Arc::new(next), || self.lower_all(end));
+    }
+
+    /// Publishes the view of an empty log together with its offsets, none of which may be above `end` yet.
+    pub(super) fn restart_at(&self, view: V, end: Offset) {
+        self.view.store_with(sync::Arc::new(view), || self.advance_all(end));
     }
 
     /// Replaces the whole state after a reopen. Offsets are lowered before the view is published and advanced

@@ -47,8 +47,14 @@ impl Partition {
             return Err(Error::InvalidConfig { setting: "high_watermark_mode", reason });
         }
         inner.health.check_readable()?;
+        // The tier must not change during an eviction.
+        #[cfg(feature = "tiering")]
+        let _removal =
+            if config.tier.map(|tier| tier.id) == inner.dir.tier.id() { None } else { Some(inner.removal_lock.lock()) };
         let mut writer = inner.writer.lock();
         inner.health.check_readable()?;
+        #[cfg(feature = "tiering")]
+        let tier_result = writer.set_tier(config.tier.take());
         let needs_flush = writer.set_config(config);
         drop(writer);
         inner.published.notify();
@@ -57,6 +63,8 @@ impl Partition {
         if needs_flush? {
             inner.flusher.flush()?;
         }
+        #[cfg(feature = "tiering")]
+        tier_result?;
         Ok(())
     }
 }

@@ -46,7 +46,7 @@ pub(crate) fn load_shard<M: CoordinatorShard + Default>(partition: &Partition) -
 fn replay_partition<M: CoordinatorShard + Default>(partition: &Partition) -> Result<LoadedShard<M>> {
     let mut loaded = LoadedShard::<M>::new(partition.log_end_offset());
     let options = ReadOptions::new().up_to(ReadLimit::LogEnd);
-    let mut offset = partition.log_start_offset();
+    let mut offset = partition.log_state().local_log_start;
     while offset < loaded.end_offset {
         match partition.try_read(offset, options) {
             Ok(fetched) if fetched.next_offset() <= offset => break,

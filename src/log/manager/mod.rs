@@ -4,6 +4,8 @@
 pub(crate) mod backup_dir;
 pub(crate) mod batch_file;
 pub(crate) mod disk_reserve;
+#[cfg(feature = "tiering")]
+mod eviction;
 pub(crate) mod flush_queue;
 pub(crate) mod journal_replay;
 pub(crate) mod local_topics;

@@ -63,6 +63,8 @@ impl RetentionManager {
                 self.maintain_partition(topic, partition, &group_offsets, now);
             }
         }
+        #[cfg(feature = "tiering")]
+        super::eviction::evict_oldest(&self.env, &topics, reclaimer.bytes_to_evict(), now.wall);
         let excess_bytes = reclaimer.maintain(now);
         if let Some(usage) = reclaimer.quota()
             && usage.quota().policy == QuotaPolicy::DeleteOldest
@@ -144,6 +146,11 @@ impl RetentionManager {
     fn quota_candidates<'t>(&self, topics: &'t Topics, bytes: u64, now: Timestamp) -> Vec<QuotaCandidate<'t>> {
         let mut candidates = Vec::new();
         for topic in topics.values().filter(|topic| topic.config.partition.cleanup_policy.deletes()) {
+            // The records of a tiered topic leave the disk only by eviction, even before it has a tier id.
+            #[cfg(feature = "tiering")]
+            if topic.config.tiering.is_enabled {
+                continue;
+            }
             for partition in topic.local_partitions() {
                 let segments = match partition.quota_candidates(bytes, now) {
                     Ok(segments) => segments,

@@ -113,6 +113,15 @@ impl SpaceReclaimer {
         self.quota.as_deref()
     }
 
+    /// Returns how many bytes of uploaded segments should leave the disk. A quarter of the quota is kept free, so that
+    /// appends can continue during uploads.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn bytes_to_evict(&self) -> u64 {
+        let shortfall = self.quota().map_or(0, |usage| usage.shortfall(usage.quota().max_bytes / 4));
+        let is_full = self.has_failed_append.load(Ordering::Relaxed) || !self.reserve.is_complete();
+        if shortfall == 0 && is_full { PASS_BYTES } else { shortfall }
+    }
+
     /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
     /// counting the records that are about to be compacted.
     pub(crate) fn maintain(&self, now: ClockReading) -> u64 {

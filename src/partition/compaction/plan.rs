@@ -149,6 +149,8 @@ impl Planner {
             last_stable: offsets.last_stable,
             pinned: pins.min_offset(),
         };
+        #[cfg(feature = "tiering")]
+        let state = CleanerOffsets { last_stable: state.last_stable.min(writer.cleanable_end()), ..state };
         let config = writer.config().clone();
         let settings = writer.settings();
         Self {
@@ -260,6 +262,10 @@ impl CompactionPlan {
     /// A plan is invalidated by a truncation or reopen, a retention pin below `end`, a replica that has to fetch those
     /// offsets again, or a config change that disables compaction or retains more data.
     pub(super) fn is_valid(&self, writer: &Writer, pins: &PinRegistry, end: Offset) -> bool {
+        #[cfg(feature = "tiering")]
+        if writer.cleanable_end() < end {
+            return false;
+        }
         let config = writer.config();
         writer.rewind_count() == self.rewind_count
             && config.cleanup_policy.compacts()

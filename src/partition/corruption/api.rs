@@ -73,7 +73,7 @@ impl Partition {
 
     /// Reads the whole log, and returns the ranges that are corrupt.
     fn find_unreadable_ranges(&self) -> Result<Findings> {
-        let mut offset = self.log_start_offset();
+        let mut offset = self.inner.published.view().local_log_start;
         let end = self.log_end_offset();
         let mut found = Findings::default();
         while offset < end {
@@ -198,9 +198,8 @@ impl Partition {
     /// Records below the log start offset cannot be fetched. A transaction whose marker was among them would stay open
     /// for ever, so in that case the replica also forgets its producers.
     pub(crate) fn truncate_at_corruption(&self, first_corrupt: Offset) -> Result<()> {
-        let log_start = self.log_start_offset();
-        if first_corrupt < log_start {
-            return self.truncate_fully_and_start_at(log_start);
+        if first_corrupt < self.inner.published.view().local_log_start {
+            return self.truncate_fully_and_start_at(self.log_start_offset());
         }
         self.truncate_whole_batches(first_corrupt, TruncateMode::Force)?;
         Ok(())

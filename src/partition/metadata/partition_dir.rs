@@ -22,6 +22,7 @@
 //!     corruption.taffrail         present until corruption is repaired or acknowledged
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply
+//!     tier-<id>-*.taffrail        present if the partition is tiered; prevents opening it without its log
 //!     sync-failed.taffrail        present after a failed fsync
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
@@ -41,6 +42,7 @@
 //!                 bit 2: the log has had a batch with a producer id
 //!                 bit 3: user-metadata.taffrail must exist
 //!                 bit 4: corruption.taffrail must exist
+//!                 bit 5: tier-<id>-*.taffrail must exist
 //!        1     4  highest leader epoch ever started, big-endian (optional;
 //!                 defaults to the last entry of the epoch checkpoint, as does -1)
 //!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
@@ -71,10 +73,12 @@ use std::sync::Arc;
 use super::manifest::ManifestWriter;
 use super::offset_checkpoints::{CheckpointKind, OffsetCheckpoints};
 use crate::config::CorruptionPolicy;
-use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result};
+use crate::error::{ClusterError, Corruption, DataError, Error, LogDirProblem, Result, TierProblem};
 use crate::partition::corruption::findings::{FINDINGS_FILE, Findings};
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionTracker};
 use crate::partition::replica::history::ReplicaHistory;
+#[cfg(feature = "tiering")]
+use crate::partition::tier::state::TierTracker;
 use crate::segment::{PENDING_LOG_SUFFIX, SegmentFileName};
 use crate::storage::checkpoint::{
     self, OffsetCheckpoint, clean_shutdown_file, framed, line_checksum, partition_metadata,
@@ -108,6 +112,9 @@ const HAS_PRODUCERS_BIT: u8 = 1 << 2;
 const HAS_USER_METADATA_BIT: u8 = 1 << 3;
 /// Bit 4 of the flags. It is not part of [`PartitionFlags`], because it describes one directory and not its copies.
 const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
+/// Bit 5 of the flags. Like bit 4, it does not apply to copies.
+#[cfg(feature = "tiering")]
+const REQUIRES_TIER_FILE_BIT: u8 = 1 << 5;
 
 /// Persistent facts about everything the partition has ever contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,6 +207,8 @@ pub(crate) struct FlagsFile {
     pub(crate) flags: PartitionFlags,
     /// Whether `corruption.taffrail` must exist.
     pub(crate) requires_findings: bool,
+    #[cfg(feature = "tiering")]
+    pub(crate) requires_tier_file: bool,
 }
 
 impl FlagsFile {
@@ -209,8 +218,13 @@ impl FlagsFile {
         let Some(bytes) = framed::read_correcting(storage, &path, FLAGS_VERSION, MAX_FLAGS_BYTES)? else {
             return Ok(None);
         };
-        let requires_findings = bytes.first().is_some_and(|bits| bits & REQUIRES_FINDINGS_BIT != 0);
-        Ok(Some(Self { flags: PartitionFlags::parse(&bytes), requires_findings }))
+        let bits = bytes.first().copied().unwrap_or_default();
+        Ok(Some(Self {
+            flags: PartitionFlags::parse(&bytes),
+            requires_findings: bits & REQUIRES_FINDINGS_BIT != 0,
+            #[cfg(feature = "tiering")]
+            requires_tier_file: bits & REQUIRES_TIER_FILE_BIT != 0,
+        }))
     }
 }
 
@@ -278,6 +292,8 @@ pub(crate) struct PartitionDir {
     /// The latest failure to write or sync a producer snapshot, until maintenance retries it.
     pub(crate) snapshot_error: Mutex<Option<Box<Error>>>,
     pub(crate) corruption: CorruptionTracker,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: TierTracker,
     /// Maintains `segments.taffrail`. `None` under `CorruptionHandling::Fail`, which does not use that file.
     pub(crate) manifest: Option<ManifestWriter>,
 }
@@ -314,6 +330,7 @@ impl PartitionDir {
         if entries.iter().any(|entry| entry.name == META_PROPERTIES_FILE || entry.name.starts_with("__taffrail_")) {
             return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsLog });
         }
+        check_not_tiered(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if !had_lock_file {
             sync_ancestors(&*storage, directory)?;
@@ -327,6 +344,8 @@ impl PartitionDir {
             sync_directory(&*storage, directory)?;
         }
         Ok(Self {
+            #[cfg(feature = "tiering")]
+            tier: TierTracker::new(&entries),
             corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
             manifest: Some(ManifestWriter::new(&storage, directory)),
             storage,
@@ -354,6 +373,8 @@ impl PartitionDir {
         let file_name = directory.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = TopicPartition::from_directory_name(file_name)?;
         let entries = list_or_create_unsynced(&*storage, directory)?;
+        #[cfg(not(feature = "tiering"))]
+        check_not_tiered(directory, &entries)?;
         let had_lock_file = entries.iter().any(|entry| entry.name == LOCK_FILE_NAME);
         if had_lock_file {
             // Take the lock only to check that the partition is not open without a log elsewhere.
@@ -372,6 +393,8 @@ impl PartitionDir {
         let store = CheckpointStore::Log { checkpoints };
         let uses_manifest = handling != CorruptionHandling::Fail;
         Ok(Self {
+            #[cfg(feature = "tiering")]
+            tier: TierTracker::new(&entries),
             corruption: CorruptionTracker::new(handling, &name.topic),
             manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
             storage,
@@ -810,6 +833,10 @@ impl PartitionDir {
         if requires_findings {
             bytes[0] |= REQUIRES_FINDINGS_BIT;
         }
+        #[cfg(feature = "tiering")]
+        if self.tier.requires_file() {
+            bytes[0] |= REQUIRES_TIER_FILE_BIT;
+        }
         self.write_file(FLAGS_FILE, &framed::frame(FLAGS_VERSION, &bytes))
     }
 
@@ -862,6 +889,25 @@ impl PartitionDir {
     fn parent_path(&self, name: &str) -> Option<PathBuf> {
         enclosing_log(&self.path).map(|parent| parent.join(name))
     }
+}
+
+/// Returns whether an entry of a partition's directory shows that the partition is tiered.
+pub(crate) fn is_tier_file(entry: &DirEntry) -> bool {
+    entry.name.starts_with("tier-") && is_own_file(entry)
+}
+
+/// Rejects the directory of a tiered partition, whose segments would pass for the whole log.
+fn check_not_tiered(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+    for entry in entries {
+        if is_tier_file(entry) {
+            return Err(Error::Tier {
+                location: directory.display().to_string(),
+                problem: if cfg!(feature = "tiering") { TierProblem::NoStore } else { TierProblem::FeatureDisabled },
+                detail: "the partition keeps records in the object store of its log".to_owned(),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Returns the parent of a partition's directory, unless the directory's name shows that it is not part of a log.

@@ -192,6 +192,16 @@ impl SnapshotFiles {
         Ok(())
     }
 
+    /// Atomically and durably writes a snapshot at `offset`, even if one exists.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn replace(&mut self, dir: &PartitionDir, offset: Offset, producers: &ProducerState) -> Result<()> {
+        dir.write_file(&file_name(offset), &snapshot_codec::encode(producers))?;
+        self.offsets.insert(offset);
+        self.unsynced.remove(&offset);
+        self.unchecked.insert(offset);
+        Ok(())
+    }
+
     /// Deletes the snapshots above `end`, which would not match future appends.
     pub(crate) fn remove_above(&mut self, dir: &PartitionDir, end: Offset) -> Result<()> {
         while let Some(offset) = self.newest()

@@ -86,6 +86,21 @@ impl ProducerStateManager {
         self.files.snapshots.remove_all(&self.dir)
     }
 
+    /// Durably replaces the state with `producers`, which is the state at `offset`. No snapshot may be above `offset`.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn install(&mut self, offset: Offset, mut producers: ProducerState) -> Result<()> {
+        self.files.snapshots.replace(&self.dir, offset, &producers)?;
+        producers.reset_last_seen(self.clock.wall());
+        *self.producers.lock() = producers;
+        Ok(())
+    }
+
+    /// Returns the newest snapshot at or below `end` with its offset, or an empty one at offset 0.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn read_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
+        Ok(self.files.snapshots.read_newest(&self.dir, end)?.unwrap_or_default())
+    }
+
     pub(crate) fn clear_verification_guards(&self) {
         self.producers.lock().clear_verification_guards();
     }

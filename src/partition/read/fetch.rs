@@ -758,16 +758,21 @@ fn collect_aborted_transactions(view: &LogSegments, fetched: &FetchData) -> Resu
         Some(batch) => batch.header().base_offset(),
         None => fetched.fetch_offset,
     };
+    aborted_between(view, first_offset, fetched.next_offset)
+}
+
+/// Returns the aborted transactions that overlap the local offsets `first_offset..end`.
+pub(crate) fn aborted_between(view: &LogSegments, first_offset: Offset, end: Offset) -> Result<Vec<AbortedRange>> {
     let mut entries = Vec::new();
     let mut index = view.segments.skip_without_aborts(view.segment_index(first_offset))?;
     while let Some(segment) = view.segments.get(index) {
         for entry in segment.txn_index()?.entries_from(first_offset) {
-            if entry.first_offset < fetched.next_offset {
+            if entry.first_offset < end {
                 let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entry;
                 entries.push(AbortedRange { producer_id, first_offset, last_offset });
             }
             // All transactions that overlap the fetch had ended by this entry, so no later entry is relevant.
-            if entry.last_stable_offset >= fetched.next_offset {
+            if entry.last_stable_offset >= end {
                 return Ok(entries);
             }
         }

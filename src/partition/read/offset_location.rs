@@ -81,7 +81,7 @@ impl Partition {
         self.with_consistent_view(|view, offsets| {
             let truncated_at = find_truncation(view, offsets, offset, epoch).map(|(_, end)| end);
             let location = OffsetLocation {
-                log_start_offset: view.local_log_start,
+                log_start_offset: view.log_start(),
                 last_stable_offset: offsets.last_stable,
                 high_watermark: offsets.high_watermark,
                 log_end_offset: offsets.log_end,

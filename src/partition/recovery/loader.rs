@@ -187,6 +187,8 @@ impl LogLoader<'_> {
         // Adjust the metadata files to the recovered log.
         let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, state.log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
+        #[cfg(feature = "tiering")]
+        self.dir.tier.fit_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
         integrity.finish(&mut state, synced);
@@ -516,7 +518,12 @@ impl LogLoader<'_> {
             Err(Error::CorruptFile { path, reason }) => {
                 trace::warn(&path, || format!("resetting corrupt partition flags: {reason}"));
                 self.dir.write_flags(PartitionFlags::UNKNOWN)?;
-                Ok(Some(FlagsFile { flags: PartitionFlags::UNKNOWN, requires_findings: false }))
+                Ok(Some(FlagsFile {
+                    flags: PartitionFlags::UNKNOWN,
+                    requires_findings: false,
+                    #[cfg(feature = "tiering")]
+                    requires_tier_file: self.dir.tier.requires_file(),
+                }))
             }
             other => other,
         }
@@ -840,7 +847,10 @@ impl LogLoader<'_> {
         // exactly at the log end has no records yet and is kept.
         let highest_epoch = state.epochs.latest().max(state.flags.highest_epoch);
         state.epochs.truncate_from_end(end.plus(1));
-        state.epochs.truncate_from_start(state.log_start);
+        let log_start = state.log_start;
+        #[cfg(feature = "tiering")]
+        let log_start = self.dir.tier.log_start().unwrap_or(log_start);
+        state.epochs.truncate_from_start(log_start);
         let manages_epochs = self.config.high_watermark_mode == HighWatermarkMode::Automatic;
         let next = match highest_epoch {
             None if self.replicated => None,
@@ -902,6 +912,8 @@ impl LogLoader<'_> {
         let view = LogSegments {
             segments: readers,
             local_log_start: log_start,
+            #[cfg(feature = "tiering")]
+            tier_start: self.dir.tier.log_start(),
             epochs: epochs.entries().to_vec(),
             contiguous,
         };

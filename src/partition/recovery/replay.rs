@@ -421,7 +421,7 @@ fn restore_uncommitted(
 }
 
 /// Applies the batches in `range` to `producers`. Returns whether any of them is a transaction marker.
-fn replay_range(
+pub(crate) fn replay_range(
     producers: &mut ProducerState,
     readers: &SegmentList,
     range: Range<Offset>,

@@ -213,7 +213,7 @@ impl Partition {
     /// epoch.
     pub(crate) fn caught_up_epoch(&self, log: &LogState, end: Offset) -> Option<LeaderEpoch> {
         // The epoch at the log start offset counts even without records, because retention may have deleted them.
-        let is_reached = |start: Offset| start < end || (start == log.local_log_start && start > Offset::ZERO);
+        let is_reached = |start: Offset| start < end || (start == log.log_start && start > Offset::ZERO);
         let record_epoch = log.epochs().iter().rfind(|(_, start)| is_reached(*start)).map(|(epoch, _)| *epoch);
         match self.inner.published.replica_history().caught_up {
             Some(point) if point.offset <= end => record_epoch.max(Some(point.epoch)),

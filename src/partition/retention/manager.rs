@@ -13,6 +13,8 @@ use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
     self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
 };
+#[cfg(feature = "tiering")]
+use super::tiered::TieredRetention;
 use crate::error::{Error, RequestError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -29,14 +31,14 @@ use crate::util::{mutants, trace};
 
 /// Decides how far the log start offset advances, and has the [`Writer`] delete the segments below it.
 pub(crate) struct PartitionRetention {
-    pins: Arc<PinRegistry>,
+    pub(super) pins: Arc<PinRegistry>,
     pending_deletes: Arc<PendingDeletes>,
-    dir: Arc<PartitionDir>,
-    published: Arc<PublishedState>,
-    health: Arc<Health>,
-    removal_lock: Arc<Mutex<()>>,
+    pub(super) dir: Arc<PartitionDir>,
+    pub(super) published: Arc<PublishedState>,
+    pub(super) health: Arc<Health>,
+    pub(super) removal_lock: Arc<Mutex<()>>,
     writer: Arc<Mutex<Writer>>,
-    flusher: Arc<Flusher>,
+    pub(super) flusher: Arc<Flusher>,
 }
 
 impl PartitionRetention {
@@ -57,10 +59,13 @@ impl PartitionRetention {
         &self.pending_deletes
     }
 
-    /// Pins the whole log. The caller must hold the removal lock and the writer lock.
+    /// Pins the whole log, and keeps its segments on the disk. The caller must hold the removal and writer locks.
     #[cfg(feature = "tools")]
     pub(crate) fn pin_log_start(&self) -> RetentionPin {
-        self.pins.add(self.published.view().local_log_start)
+        let pin = self.pins.add(self.published.view().log_start());
+        #[cfg(feature = "tiering")]
+        self.pins.make_local(&pin);
+        pin
     }
 
     /// Implements [`crate::Partition::pin`].
@@ -81,7 +86,7 @@ impl PartitionRetention {
         let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
         self.check_deletable(offset)?;
         self.advance_log_start(writer, offset.min(pinned))?;
-        Ok(self.published.view().local_log_start)
+        Ok(self.published.view().log_start())
     }
 
     /// Implements [`crate::Partition::follow_log_start_offset`].
@@ -113,7 +118,7 @@ impl PartitionRetention {
             return Err(Error::Request(RequestError::OffsetPinned { pinned, requested }));
         }
         self.advance_log_start(writer, requested)?;
-        Ok(self.published.view().local_log_start)
+        Ok(self.published.view().log_start())
     }
 
     /// Implements [`crate::Partition::delete_segments_while`].
@@ -146,7 +151,7 @@ impl PartitionRetention {
         }
         drop((old_view, view)); // lets each deletion free its space at once
 
-        let start = self.published.view().local_log_start;
+        let start = self.published.view().log_start();
         self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
     }
 
@@ -157,6 +162,10 @@ impl PartitionRetention {
         progress: Option<GroupProgress<'_>>,
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
+        #[cfg(feature = "tiering")]
+        if let Some(tiered) = TieredRetention::new(self) {
+            return tiered.apply(now, progress);
+        }
         let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();
         let mut plan = self.deletion_plan(&writer, now, progress)?;
@@ -170,15 +179,19 @@ impl PartitionRetention {
             plan = self.deletion_plan(&writer, now, progress)?;
             plan.truncate(count);
         }
-        let start = self.published.view().local_log_start;
+        let start = self.published.view().log_start();
         let deleted = self.delete_oldest_segments(writer, &plan, start)?;
+        self.warn_if_unread(&deleted);
+        Ok(deleted)
+    }
+
+    pub(super) fn warn_if_unread(&self, deleted: &[DeletedSegment]) {
         for segment in deleted.iter().filter(|segment| segment.is_unread()) {
             let DeletedSegment { base_offset, end_offset, bytes, .. } = segment;
             trace::warn(&self.dir.path, || {
                 format!("group hold limit exceeded, deleted unread offsets {base_offset}..{end_offset} ({bytes} bytes)")
             });
         }
-        Ok(deleted)
     }
 
     /// Implements [`crate::Partition::quota_candidates`]. Returns the oldest deletable segments until their sizes reach
@@ -209,6 +222,10 @@ impl PartitionRetention {
         if !writer.config().cleanup_policy.deletes() {
             return Ok(Vec::new());
         }
+        #[cfg(feature = "tiering")]
+        if self.dir.tier.id().is_some() {
+            return Ok(Vec::new());
+        }
         let mut reasons = Vec::new();
         for summary in self.deletable_segments(&self.published.view(), self.published.log_end()) {
             if summary.base_offset >= end {
@@ -216,14 +233,14 @@ impl PartitionRetention {
             }
             reasons.push(DeletionReason::Quota);
         }
-        let start = self.published.view().local_log_start;
+        let start = self.published.view().log_start();
         self.delete_oldest_segments(writer, &reasons, start)
     }
 
     /// Rejects an offset above the log end offset or the high watermark. An offset below the log start offset is
     /// accepted.
     fn check_deletable(&self, requested: Offset) -> Result<()> {
-        let requested = requested.max(self.published.view().local_log_start);
+        let requested = requested.max(self.published.view().log_start());
         self.check_offset_in_range(requested)?;
         let high_watermark = self.published.high_watermark();
         if requested > high_watermark {
@@ -238,7 +255,7 @@ impl PartitionRetention {
 
     fn check_offset_in_range(&self, requested: Offset) -> Result<()> {
         let log_end_offset = self.published.log_end();
-        let log_start_offset = self.published.view().local_log_start;
+        let log_start_offset = self.published.view().log_start();
         if requested < log_start_offset || requested > log_end_offset {
             return Err(Error::OffsetOutOfRange {
                 partition: self.dir.name.clone(),
@@ -278,9 +295,9 @@ impl PartitionRetention {
         rules::deletable(summaries_of(view, end), self.deletion_limits())
     }
 
-    fn deletion_limits(&self) -> DeletionLimits {
+    pub(super) fn deletion_limits(&self) -> DeletionLimits {
         let mut limits = DeletionLimits {
-            log_start: self.published.view().local_log_start,
+            log_start: self.published.view().log_start(),
             high_watermark: self.published.high_watermark(),
             pinned: self.pins.min_offset(),
             group_hold: None,
@@ -290,8 +307,8 @@ impl PartitionRetention {
     }
 
     /// Advances the log start offset to `start` and deletes the segments below it.
-    fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
-        if start <= self.published.view().local_log_start {
+    pub(super) fn advance_log_start(&self, writer: MutexGuard<'_, Writer>, start: Offset) -> Result<()> {
+        if start <= self.published.view().log_start() {
             return Ok(());
         }
         let mut count = 0;
@@ -310,7 +327,7 @@ impl PartitionRetention {
 
     /// Deletes the oldest `reasons.len()` segments, and advances the log start offset to at least `start`. `reasons`
     /// has one entry for each segment, oldest first.
-    fn delete_oldest_segments(
+    pub(super) fn delete_oldest_segments(
         &self,
         writer: MutexGuard<'_, Writer>,
         reasons: &[DeletionReason],
@@ -319,6 +336,9 @@ impl PartitionRetention {
         let summaries: Vec<_> =
             summaries_of(&self.published.view(), self.published.log_end()).take(reasons.len()).collect();
         drop(writer);
+        #[cfg(feature = "tiering")]
+        self.delete_remote(&summaries, start)?;
+        let start = start.max(self.published.view().local_log_start);
         let result = self.delete_segments(&summaries, start);
         let view = self.published.view();
         let first_kept = view.segments.first().map(|segment| segment.base_offset());
@@ -331,7 +351,7 @@ impl PartitionRetention {
             deleted.push(DeletedSegment { base_offset, end_offset, bytes, reason });
         }
         // If a full disk interrupted the deletion, report the segments that are gone. The next call deletes the rest.
-        let has_made_progress = !deleted.is_empty() && view.local_log_start >= start;
+        let has_made_progress = !deleted.is_empty() && view.log_start() >= start;
         match result {
             Ok(()) => {}
             Err(error) if has_made_progress && error.is_disk_full() => {}
@@ -345,7 +365,7 @@ impl PartitionRetention {
     ///
     /// If the disk is too full for the checkpoint, the oldest segments are deleted one at a time until the checkpoint
     /// can be written. Some segments may therefore have been deleted even if an error is returned.
-    fn delete_segments(&self, mut planned: &[SegmentSummary], start: Offset) -> Result<()> {
+    pub(super) fn delete_segments(&self, mut planned: &[SegmentSummary], start: Offset) -> Result<()> {
         loop {
             let error = match self.checkpoint_and_delete(planned, start) {
                 Err(error) if lacked_space(&error) => error,
@@ -436,14 +456,14 @@ impl PartitionRetention {
         Ok(())
     }
 
-    fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
+    pub(super) fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>> {
         let writer = self.writer.lock();
         self.health.check_writable()?;
         Ok(writer)
     }
 }
 
-fn summaries_of(view: &LogSegments, end: Offset) -> impl ExactSizeIterator<Item = SegmentSummary> {
+pub(super) fn summaries_of(view: &LogSegments, end: Offset) -> impl ExactSizeIterator<Item = SegmentSummary> {
     (0..view.segments.len()).map(move |index| {
         let (base_offset, bytes) = match view.segments.get(index) {
             Some(segment) => (segment.base_offset(), segment.size()),

@@ -7,3 +7,5 @@ pub(super) mod manager;
 pub(super) mod pending_deletes;
 pub(super) mod pins;
 pub(super) mod rules;
+#[cfg(feature = "tiering")]
+mod tiered;

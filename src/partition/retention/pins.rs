@@ -29,7 +29,10 @@ impl Drop for RetentionPin {
     fn drop(&mut self) {
         // In a forked child process, the lock may never be released.
         if !self.registry.is_inherited() {
-            self.registry.table.lock().offsets.remove(&self.id);
+            let mut table = self.registry.table.lock();
+            table.offsets.remove(&self.id);
+            #[cfg(feature = "tiering")]
+            table.local.retain(|id| *id != self.id);
         }
     }
 }
@@ -44,6 +47,9 @@ pub(crate) struct PinRegistry {
 struct PinTable {
     next_id: u64,
     offsets: SortedMap<u64, Offset>,
+    /// The ids of the pins that also keep uploaded segments on the disk.
+    #[cfg(feature = "tiering")]
+    local: Vec<u64>,
 }
 
 impl PinRegistry {
@@ -57,6 +63,17 @@ impl PinRegistry {
         table.next_id += 1;
         table.offsets.insert(id, offset);
         RetentionPin { id, offset, registry: ProcessLocal::new(Arc::clone(self)) }
+    }
+
+    /// Makes `pin` keep all segments on the disk, even if they are uploaded.
+    #[cfg(all(feature = "tiering", feature = "tools"))]
+    pub(crate) fn make_local(&self, pin: &RetentionPin) {
+        self.table.lock().local.push(pin.id);
+    }
+
+    #[cfg(feature = "tiering")]
+    pub(crate) fn has_local_pin(&self) -> bool {
+        !self.table.lock().local.is_empty()
     }
 
     pub(crate) fn min_offset(&self) -> Option<Offset> {

@@ -4,12 +4,17 @@
 
 use std::sync::Arc;
 
+use super::contradiction;
+use super::state::{TierState, UploadStatus};
 use crate::config::PartitionTiering;
-use crate::error::Result;
-use crate::partition::Partition;
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::producers::snapshot_codec;
+use crate::partition::{Partition, ProducerState, SegmentSummary};
+use crate::record::control::{EndTxnMarker, TransactionResult, marker_batch};
+use crate::record::header::BatchHeader;
 use crate::tiering::bucket::RestartPoint;
 use crate::tiering::format::{Manifest, Page};
-use crate::types::{LeaderEpoch, Offset, TierId};
+use crate::types::{LeaderEpoch, Offset, TierId, Timestamp};
 
 impl Partition {
     /// Returns the first offset that is on this node's disk. Earlier records are read from the object store.
@@ -24,52 +29,162 @@ impl Partition {
     /// partition is not tiered. It is 0 until the first upload.
     #[must_use]
     pub fn tiered_offset(&self) -> Option<Offset> {
-        todo!("engine")
+        self.inner.dir.tier.with_state(|state| state.tiered_offset)
     }
 
     /// Returns the partition's tier and its settings. Does not block.
     pub(crate) fn tiering(&self) -> Option<PartitionTiering> {
-        todo!("engine")
+        self.inner.dir.tier.with_state(|state| state.config)
     }
 
     /// Returns the manifest last passed to [`Self::set_manifest`], which may be out of date. Does not block.
     pub(crate) fn manifest(&self) -> Option<Arc<Manifest>> {
-        todo!("engine")
+        self.inner.dir.tier.with_state(|state| state.manifest.clone())?
     }
 
     /// Records a committed manifest that matches the log, and makes its end the tiered offset. Retention uses its
     /// entries and those of `first_page`. Does not block.
     pub(crate) fn set_manifest(&self, tier: TierId, manifest: Arc<Manifest>, first_page: Option<Arc<Page>>) {
-        todo!("engine")
+        self.update_tier(tier, |state| {
+            state.tiered_offset = manifest.end.min(self.log_end_offset());
+            state.manifest = Some(manifest);
+            state.first_page = first_page;
+        });
     }
 
     /// Advances a follower's tiered offset to that of its leader, as far as its high watermark allows. Does not block.
     pub(crate) fn follow_tiered_offset(&self, tier: TierId, offset: Offset) {
-        todo!("engine")
+        self.update_tier(tier, |state| {
+            let reached = offset.min(self.high_watermark());
+            state.tiered_offset = state.tiered_offset.max(reached);
+        });
+    }
+
+    /// Changes the state of `tier`, and tells the replica's observer if the tiered offset has moved.
+    fn update_tier(&self, tier: TierId, change: impl FnOnce(&mut TierState)) {
+        let previous = self.tiered_offset();
+        self.inner.dir.tier.with_state(|state| {
+            if state.config.id == tier {
+                change(state);
+            }
+        });
+        if self.tiered_offset() != previous {
+            self.inner.published.notify_observer();
+        }
+    }
+
+    /// Returns the status last passed to [`Self::set_upload_status`]. Does not block.
+    pub(crate) fn upload_status(&self) -> UploadStatus {
+        self.inner.dir.tier.with_state(|state| state.upload_status.clone()).unwrap_or_default()
+    }
+
+    /// Records the progress of the uploader, for statistics and alerts. Does not block.
+    pub(crate) fn set_upload_status(&self, status: UploadStatus) {
+        self.inner.dir.tier.with_state(|state| state.upload_status = status);
+    }
+
+    /// Returns the uploaded segments that may leave the disk, each with a time that never decreases along the log.
+    pub(crate) fn eviction_candidates(&self, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+        self.inner.retention.eviction_candidates(now)
+    }
+
+    /// Removes the [`Self::eviction_candidates`] that end at or below `end` from the disk.
+    pub(crate) fn evict(&self, end: Offset) -> Result<()> {
+        self.inner.retention.evict(end)
     }
 
     /// Advances the log start offset to that of a manifest, in any role, as far as the high watermark allows. A pin
     /// protects only local records from this, because the others are gone already. Writes to the disk.
     pub(crate) fn adopt_log_start(&self, tier: TierId, offset: Offset) -> Result<()> {
-        todo!("engine")
+        self.inner.retention.adopt_log_start(tier, offset)
     }
 
     /// Returns how the log contradicts `manifest`, or `None` if it can be uploaded from the manifest's end. Compares
     /// the offsets, the leader epochs and the checksum of the last batch. Reads from the disk.
     pub(crate) fn contradiction_with(&self, manifest: &Manifest) -> Result<Option<String>> {
-        todo!("engine")
+        self.with_view(|view, offsets| contradiction::find(view, offsets.log_end, manifest))
     }
 
     /// Durably replaces the log with an empty one at the tiered offset, which has the manifest's log start offset and
     /// leader epochs, and the stored producer state. A replica must be a follower. A crash leaves either that log, or
     /// one that is a valid prefix of the old log.
     pub(crate) fn restart_from_tier(&self, point: &RestartPoint) -> Result<()> {
-        todo!("engine")
+        let inner = &*self.inner;
+        let producers = match &point.producers {
+            Some(snapshot) => snapshot_codec::parse(&snapshot.0, point.manifest.end).map_err(|reason| Error::Tier {
+                location: point.prefix.to_string(),
+                problem: TierProblem::Corrupt,
+                detail: format!("the last object is corrupt: {reason}"),
+            })?,
+            None => ProducerState::default(),
+        };
+        let _removal = inner.lock_removals()?;
+        if inner.dir.tier.id() != Some(point.prefix.tier) {
+            return Ok(());
+        }
+        let mut writer = inner.lock_writer()?;
+        writer.check_follower()?;
+        writer.restart_from_tier(&point.manifest, producers).map_err(|error| inner.health.poison(error))?;
+        drop(writer);
+        self.set_manifest(point.prefix.tier, Arc::clone(&point.manifest), None);
+        inner.published.notify();
+        Ok(())
     }
 
     /// Appends a marker with the recorded outcome for each transaction that starts below the end of `point` and is
     /// still open, and syncs. A replica must be a follower, and starts `epoch` first. Repeating the call is harmless.
     pub(crate) fn end_uploaded_transactions(&self, point: &RestartPoint, epoch: LeaderEpoch) -> Result<()> {
-        todo!("engine")
+        let inner = &*self.inner;
+        if inner.dir.tier.id() != Some(point.prefix.tier) {
+            return Ok(());
+        }
+        let mut writer = inner.lock_writer()?;
+        writer.check_follower()?;
+        if epoch > writer.metadata().epoch {
+            writer.begin_leader_epoch(epoch)?;
+        }
+        for marker in self.missing_markers(point) {
+            let mut bytes = marker_batch(&marker);
+            let header = BatchHeader::parse(&bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+            loop {
+                let appended = writer.append_as_leader(/* expected */ None, &header, &mut bytes)?;
+                if appended.is_some() {
+                    break;
+                }
+                drop(writer);
+                inner.flusher.sync_for_roll()?;
+                writer = inner.lock_writer()?;
+            }
+        }
+        drop(writer);
+        inner.published.notify();
+        inner.flusher.flush()
+    }
+
+    /// Returns the markers that end the open transactions whose outcome `point` records.
+    fn missing_markers(&self, point: &RestartPoint) -> Vec<EndTxnMarker> {
+        let mut markers = Vec::new();
+        if point.producers.is_none() {
+            // Retention has moved the manifest's end, which says nothing about the transactions before it.
+            return markers;
+        }
+        let end = point.manifest.end;
+        let timestamp = self.inner.clock.wall();
+        for (producer_id, producer) in self.inner.producers.lock().iter() {
+            let Some(first_offset) = producer.txn_first_offset else { continue };
+            if first_offset >= end {
+                continue;
+            }
+            let is_aborted =
+                point.aborted.iter().any(|aborted| aborted.producer_id == producer_id && aborted.last_offset >= end);
+            markers.push(EndTxnMarker {
+                result: if is_aborted { TransactionResult::Aborted } else { TransactionResult::Committed },
+                producer_id,
+                producer_epoch: producer.epoch,
+                coordinator_epoch: producer.coordinator_epoch.unwrap_or(0),
+                timestamp,
+            });
+        }
+        markers
     }
 }

@@ -1,4 +1,8 @@
 //! A partition's side of tiered storage.
 
 pub(super) mod api;
+mod contradiction;
+pub(super) mod file;
+pub(super) mod remote_spans;
+pub(super) mod state;
 pub(super) mod upload;

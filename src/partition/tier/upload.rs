@@ -1,10 +1,26 @@
 //! Cuts the log into data objects.
 
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
+
+use super::remote_spans::bytes_below;
 use crate::config::TieringConfig;
-use crate::error::Result;
-use crate::partition::Partition;
-use crate::tiering::format::DataObject;
-use crate::types::{LeaderEpoch, Offset};
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::partition::producers::snapshot_codec;
+use crate::partition::producers::state::parse_control_record;
+use crate::partition::published::{LogOffsets, LogSegments};
+use crate::partition::read::fetch::aborted_between;
+use crate::partition::read::raw_fetch::AbortedRange;
+use crate::partition::recovery::replay::replay_range;
+use crate::partition::{Partition, ProducerState};
+use crate::record::header::BatchHeader;
+use crate::segment::{Decoding, ReadBounds, SegmentBatches};
+use crate::tiering::format::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
+use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// A data object, and the changes to the manifest that go with it.
 #[derive(Debug)]
@@ -18,7 +34,19 @@ pub(crate) struct Upload {
 
 /// Keeps the producer state at the end of the previous object, so that each batch is read only once.
 #[derive(Debug, Default)]
-pub(crate) struct UploadReader {}
+pub(crate) struct UploadReader {
+    position: Option<Position>,
+}
+
+/// An offset in one version of a partition's log, and the producer state there.
+#[derive(Debug)]
+struct Position {
+    dir: Weak<PartitionDir>,
+    /// The number of truncations and reopens of the partition.
+    rewind_count: u64,
+    offset: Offset,
+    producers: ProducerState,
+}
 
 impl UploadReader {
     /// Reads and verifies the stable batches from `start` on, across segments, until they reach the size of an object.
@@ -31,19 +59,195 @@ impl UploadReader {
         start: Offset,
         config: &TieringConfig,
     ) -> Result<Option<Upload>> {
-        todo!("engine")
+        let inner = &*partition.inner;
+        inner.dir.check_online()?;
+        let mut writer = inner.lock_writer()?;
+        let (view, offsets) = inner.published.load();
+        let start = start.max(view.log_start());
+        if start < view.local_log_start {
+            return Err(Error::Tier {
+                location: inner.dir.path.display().to_string(),
+                problem: TierProblem::Diverged,
+                detail: format!("offset {start} is neither on the disk nor in the manifest"),
+            });
+        }
+        if start >= offsets.last_stable {
+            return Ok(None);
+        }
+        let dir = Arc::downgrade(&inner.dir);
+        let rewind_count = writer.rewind_count();
+        let mut position = match self.position.take() {
+            Some(last) if last.dir.ptr_eq(&dir) && last.rewind_count == rewind_count && last.offset == start => last,
+            _ => {
+                let (offset, producers) = writer.read_producer_snapshot(start)?;
+                Position { dir, rewind_count, offset, producers }
+            }
+        };
+        drop(writer);
+
+        let builder = ObjectBuilder {
+            view: &view,
+            offsets,
+            position: &mut position,
+            batches: Vec::new(),
+            index: ObjectIndex::default(),
+            last_header: None,
+        };
+        let result = builder.build(partition, start, config);
+        if result.is_ok() && partition.synced_offset() < position.offset {
+            inner.flusher.flush()?;
+        }
+        // A concurrent truncation can make batches look corrupt, so check for one first.
+        if inner.lock_writer()?.rewind_count() != rewind_count {
+            return Err(Error::LogChanged { offset: start });
+        }
+        let upload = result.map_err(|error| partition.on_read_error(error))?;
+        self.position = Some(position);
+        Ok(upload)
     }
 }
 
 impl Partition {
-    /// Returns the approximate size of the local batches from `offset` to the last stable offset. May load an index.
+    /// Returns the size of the local batches from `offset` to the last stable offset. May load an index.
     pub(crate) fn stable_bytes_from(&self, offset: Offset) -> Result<u64> {
-        todo!("engine")
+        self.with_consistent_view(|view, offsets| {
+            let offset = offset.max(view.local_log_start);
+            if offset >= offsets.last_stable {
+                return Ok(0);
+            }
+            let start = bytes_below(view, offset, offsets.log_end)?;
+            let end = bytes_below(view, offsets.last_stable, offsets.log_end)?;
+            Ok(end.saturating_sub(start))
+        })
     }
 
     /// Returns `true` if the latest maintenance had to keep a sealed segment beyond the local retention, or could not
     /// free space that the log needs, only because records were not uploaded yet. Does not block.
     pub(crate) fn is_waiting_for_upload(&self) -> bool {
-        todo!("engine")
+        let tier = &self.inner.dir.tier;
+        let Some(mut wanted) = tier.with_state(|state| state.wanted_offset) else { return false };
+        let (view, offsets) = self.inner.published.load();
+        // Compaction waits for the upload of each stable, sealed segment.
+        if self.inner.settings.is_compacted()
+            && let Some(segment) = view.segments.get(view.segment_index(offsets.last_stable))
+        {
+            wanted = wanted.max(segment.base_offset());
+        }
+        wanted > view.log_start().max(self.tiered_offset().unwrap_or_default())
     }
+
+    /// Records that the log needs the space of this partition's stable records, until the next maintenance.
+    pub(crate) fn request_upload(&self) {
+        if !self.inner.settings.is_compacted() {
+            self.inner.dir.tier.with_state(|state| state.wanted_offset = self.last_stable_offset());
+        }
+    }
+}
+
+/// Collects the batches of one object, and advances a position past them.
+struct ObjectBuilder<'a> {
+    view: &'a LogSegments,
+    offsets: LogOffsets,
+    position: &'a mut Position,
+    batches: Vec<Bytes>,
+    index: ObjectIndex,
+    last_header: Option<BatchHeader>,
+}
+
+impl ObjectBuilder<'_> {
+    fn build(mut self, partition: &Partition, start: Offset, config: &TieringConfig) -> Result<Option<Upload>> {
+        if self.position.offset < start {
+            let skipped = self.position.offset..start;
+            replay_range(&mut self.position.producers, &self.view.segments, skipped, Timestamp::default())?;
+            self.position.offset = start;
+        }
+        while self.index.bytes() < config.object_bytes {
+            // Aim at multiples of the chunk size, so that the excess of the chunks does not add up.
+            let target = (self.index.bytes() + 1).next_multiple_of(config.chunk_bytes());
+            let chunk = self.read_chunk(target.min(config.object_bytes))?;
+            if chunk.offsets.is_empty() {
+                break;
+            }
+            self.index.chunks.push(chunk);
+        }
+        let end = self.position.offset;
+        if end == start {
+            return Ok(None);
+        }
+        for AbortedRange { producer_id, first_offset, last_offset } in aborted_between(self.view, start, end)? {
+            self.index.aborted.push(AbortedTransaction { producer_id, first_offset, last_offset });
+        }
+        let producers = &mut self.position.producers;
+        producers.update_last_stable(end);
+        producers.expire_like(&partition.inner.producers.lock());
+        let producers = ProducerSnapshot(snapshot_codec::encode(producers));
+        let mut epochs = self.view.epochs.clone();
+        epochs.retain(|(_, epoch_start)| *epoch_start < end);
+        let last_batch_checksum = match self.last_header {
+            Some(header) if header.next_offset() == end => original_checksum(&header),
+            _ => None,
+        };
+        let object = DataObject { offsets: start..end, batches: self.batches, index: self.index, producers };
+        Ok(Some(Upload { object, epochs, last_batch_checksum }))
+    }
+
+    /// Reads until the object has at least `target` bytes, or the stable batches end.
+    fn read_chunk(&mut self, target: u64) -> Result<Chunk> {
+        let position = &mut *self.position;
+        let start = position.offset;
+        let mut size = self.index.bytes();
+        let mut max_timestamp = Chunk::NO_TIMESTAMP;
+        let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        while size < target {
+            let stable = position.offset..self.offsets.last_stable;
+            let read = read_batches(self.view, self.offsets.log_end, stable, target - size)?;
+            position.offset = read.next_offset;
+            if read.batches.is_empty() {
+                break;
+            }
+            for batch in &read.batches {
+                let header = batch.header();
+                position.producers.apply(header, parse_control_record(header, batch.bytes()), Timestamp::default());
+                max_timestamp = max_timestamp.max(header.max_timestamp().unwrap_or(Chunk::NO_TIMESTAMP));
+                self.last_header = Some(*header);
+            }
+            let bytes = read.batches.into_bytes();
+            digest.update(&bytes);
+            size += bytes.len() as u64;
+            self.batches.push(bytes);
+        }
+        let checksum = u32::try_from(digest.finalize()).expect("a CRC-32 has 32 bits");
+        Ok(Chunk { offsets: start..position.offset, bytes: self.index.bytes()..size, max_timestamp, checksum })
+    }
+}
+
+/// Reads and verifies the first batches in `offsets`: up to `max_bytes`, but at least one if there is any.
+pub(super) fn read_batches(
+    view: &LogSegments,
+    log_end: Offset,
+    offsets: Range<Offset>,
+    max_bytes: u64,
+) -> Result<SegmentBatches> {
+    let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+    let mut read = SegmentBatches { next_offset: offsets.start, ..SegmentBatches::default() };
+    let mut index = view.segment_index(offsets.start);
+    while let Some(segment) = view.segments.get(index)
+        && read.next_offset < offsets.end
+    {
+        let from = read.next_offset;
+        let bounds = ReadBounds { log_end_offset: log_end, ..view.read_bounds(index, offsets.end) };
+        read = segment.read_with(from, max_bytes, &bounds, Decoding::ChecksumOnly)?;
+        read.next_offset = read.next_offset.max(from);
+        if !read.batches.is_empty() || !read.end_of_segment {
+            break;
+        }
+        index += 1;
+    }
+    Ok(read)
+}
+
+/// Returns the checksum of a batch, unless compaction has changed it.
+pub(super) fn original_checksum(header: &BatchHeader) -> Option<u32> {
+    let has_all_records = header.base_offset().plus(header.record_count().into()) == header.next_offset();
+    if has_all_records && header.delete_horizon().is_none() { Some(header.checksum()) } else { None }
 }

@@ -38,6 +38,12 @@ impl QuotaUsage {
         self.bytes.load(Ordering::Relaxed).saturating_sub(self.quota.max_bytes)
     }
 
+    /// Returns the number of bytes to free so that the log can grow by `bytes` without exceeding the quota.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn shortfall(&self, bytes: u64) -> u64 {
+        self.bytes.load(Ordering::Relaxed).saturating_add(bytes).saturating_sub(self.quota.max_bytes)
+    }
+
     /// Returns whether the log can grow by `bytes` without exceeding the quota.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         self.bytes.load(Ordering::Relaxed).saturating_add(bytes) <= self.quota.max_bytes

@@ -56,7 +56,7 @@ use crate::partition::metadata::store::{LogMetadata, MetadataStore};
 use crate::partition::producers::snapshot_files::RemovedMarker;
 use crate::partition::producers::state::DuplicateBatch;
 use crate::partition::producers::state_manager::{ProducerCheck, ProducerFiles, ProducerStateManager};
-use crate::partition::published::{LogOffsets, LogSegments, PublishedState};
+use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::recovery::loader::LogLoader;
 use crate::partition::recovery::report::RecoveryReport;
 use crate::partition::replica::high_watermark::HighWatermark;
@@ -70,6 +70,8 @@ use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::{mutants, trace};
+#[cfg(feature = "tiering")]
+use crate::{config::PartitionTiering, partition::ProducerState, tiering::format::Manifest};
 
 /// The log end offset must be representable too, so no record can have `Offset::MAX`.
 pub(crate) const OFFSET_OVERFLOW: &str = "the log end offset would exceed the maximum offset, 2^63 - 1";
@@ -928,6 +930,8 @@ impl Writer {
         let new_end = if keeps_log_start { boundary.max(view.local_log_start.min(offset)) } else { boundary };
         self.check_truncation(new_end, mode)?;
         let removes_all = keeps_log_start && boundary < view.local_log_start;
+        // A restart loses the leader epochs and producers of any remote records, so it must precede those too.
+        let new_end = if removes_all { new_end.min(view.log_start()) } else { new_end };
         let result = if removes_all { self.restart(&view, new_end) } else { self.truncate(&view, new_end, None) };
         result.map_err(|error| self.health.poison(error))?;
         trace::info(&self.dir.path, || format!("truncated log from offset {end} to {new_end}"));
@@ -944,12 +948,18 @@ impl Writer {
         if new_end < high_watermark && mode == TruncateMode::UncommittedOnly {
             return Err(Error::Request(RequestError::BelowHighWatermark { requested: new_end, high_watermark }));
         }
+        #[cfg(feature = "tiering")]
+        if new_end < high_watermark {
+            self.check_may_remove_uploaded()?;
+        }
         Ok(())
     }
 
     /// Implements [`Partition::truncate_fully_and_start_at`](crate::Partition::truncate_fully_and_start_at).
     pub(crate) fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<()> {
         self.check_follower()?;
+        #[cfg(feature = "tiering")]
+        self.check_may_remove_uploaded()?;
         if start > Offset::MAX {
             return Err(Error::InvalidRecord { reason: OFFSET_OVERFLOW });
         }
@@ -964,6 +974,19 @@ impl Writer {
     /// The log start offset changes on disk only after all segments, snapshots and epochs are gone. Until then, a crash
     /// leaves a prefix of the old log, as in [`Self::truncate`].
     fn restart(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
+        self.delete_all_segments(view, start)?;
+        self.producers.clear()?;
+        self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
+        #[cfg(feature = "tiering")]
+        {
+            self.dir.tier.with_state(|state| state.tiered_offset = Offset::ZERO);
+            self.dir.tier.save(&self.dir, start)?;
+        }
+        self.start_empty_log(view, start)
+    }
+
+    /// Durably deletes the segments of a log that is about to restart at `start`.
+    fn delete_all_segments(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.begin_truncation()?;
         let obsolete_count = count_obsolete_segments(view)?;
         let lowest = view.local_log_start.min(start);
@@ -986,15 +1009,24 @@ impl Writer {
             self.log.delete_newest_first(std::slice::from_ref(segment))?;
         }
         self.log.delete_newest_first(current)?;
-        self.forget_corruption_from(Offset::ZERO)?;
-        self.producers.clear()?;
-        self.metadata.set_truncated_epochs(self.metadata.epochs_after_restart(start))?;
+        self.forget_corruption_from(Offset::ZERO)
+    }
+
+    /// Completes a restart. It takes effect on disk with the checkpoint of the log start offset.
+    fn start_empty_log(&mut self, view: &LogSegments, start: Offset) -> Result<()> {
         self.dir.write_checkpoint(CheckpointKind::LogStart, start)?;
         self.log.create_first_segment(start)?;
         let segments = vec![Arc::clone(self.log.active())].into();
         let epochs = self.metadata().epochs.entries().to_vec();
-        let view = LogSegments { segments, local_log_start: start, epochs, contiguous: view.contiguous };
-        self.published.replace(view, LogOffsets { log_end: start, high_watermark: start, last_stable: start });
+        let view = LogSegments {
+            segments,
+            local_log_start: start,
+            #[cfg(feature = "tiering")]
+            tier_start: self.dir.tier.log_start(),
+            epochs,
+            contiguous: view.contiguous,
+        };
+        self.published.restart_at(view, start);
         self.producers.record_txn_index_checksum(self.metadata.flags());
         self.sync_after_truncation(start)
     }
@@ -1073,6 +1105,8 @@ impl Writer {
         // Advance the generation, the counter by which readers detect a truncation. A `RecordRange` that was created
         // during this truncation must fail, because it may already have returned removed records.
         self.flush.group_commit().invalidate_in_flight(new_end.0);
+        #[cfg(feature = "tiering")]
+        self.fit_tier_to_log()?;
         self.flush_flags()?;
         if self.settings.requires_sync() {
             self.log.sync_sealed()?;
@@ -1130,7 +1164,6 @@ impl Writer {
         self.log.remove_stray_segments(&view)?;
         self.log.delete_newest_first(std::slice::from_ref(first)).map_err(|error| self.health.poison(error))?;
         let start = next.base_offset().max(view.local_log_start);
-        self.metadata.forget_epochs_below(start);
         self.publish_log_start(1, start);
         drop(view); // unlinks the files
         self.producers.prune_snapshots();
@@ -1181,15 +1214,15 @@ impl Writer {
     pub(crate) fn complete_deletion(&mut self, deletion: &PendingDeletion) {
         let deleted: Vec<_> = self.published.view().segments.iter().take(deletion.count).cloned().collect();
         self.producers.mark_snapshots_synced(deletion.snapshot.as_slice());
-        self.metadata.forget_epochs_below(deletion.start);
         self.publish_log_start(deleted.len(), deletion.start);
         self.record_segments();
         self.log.delete_segments(deleted);
         self.producers.prune_snapshots();
     }
 
-    /// Publishes a view that starts at `start` and lacks the `count` oldest segments.
-    fn publish_log_start(&self, count: usize, start: Offset) {
+    /// Publishes a view whose local log starts at `start`, and that lacks the `count` oldest segments.
+    fn publish_log_start(&mut self, count: usize, start: Offset) {
+        self.metadata.forget_epochs_below(self.published.view().log_start_with(start));
         let epochs = self.metadata().epochs.entries().to_vec();
         self.published.update_view(|view| {
             view.segments.remove_first(count);
@@ -1334,6 +1367,8 @@ impl Writer {
     fn record_clean_shutdown(&mut self) -> Result<()> {
         // Recovery may have been unable to save its list of corrupt and lost data, because the disk was full.
         self.dir.save_findings()?;
+        #[cfg(feature = "tiering")]
+        self.fit_tier_to_log()?;
         self.write_checkpoints(self.clock.monotonic())?;
         self.dir.stage_checkpoint(CheckpointKind::LogStart, self.published.view().local_log_start)?;
         self.dir.write_clean_shutdown_file()
@@ -1390,6 +1425,95 @@ impl Writer {
         self.flush.record_reopen();
         self.update_quota();
         Ok(loaded.report)
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl Writer {
+    /// Applies the settings of the partition's tier. If its id changes, the caller must hold the removal lock, and the
+    /// log then starts at its first local offset. Only storing the change can fail, and the next deletion retries that.
+    pub(crate) fn set_tier(&mut self, config: Option<PartitionTiering>) -> Result<()> {
+        let previous = self.dir.tier.id();
+        self.dir.tier.configure(config, self.published.view().local_log_start);
+        if self.dir.tier.id() == previous {
+            return Ok(());
+        }
+        self.fit_tier_to_log()
+    }
+
+    fn fit_tier_to_log(&mut self) -> Result<()> {
+        let local_start = self.published.view().local_log_start;
+        let result = self.dir.tier.fit_to_log(&self.dir, local_start, self.published.log_end());
+        self.publish_tier_start();
+        result
+    }
+
+    /// Publishes the start of the tier if it has changed.
+    pub(crate) fn publish_tier_start(&mut self) {
+        let start = self.dir.tier.log_start();
+        let view = self.published.view();
+        if view.tier_start != start {
+            self.published.update_view(|view| view.tier_start = start);
+            self.publish_log_start(0, view.local_log_start);
+        }
+    }
+
+    /// Returns the offset at which compaction must wait for an upload.
+    pub(crate) fn cleanable_end(&self) -> Offset {
+        self.dir.tier.cleanable_end()
+    }
+
+    pub(crate) fn read_producer_snapshot(&mut self, end: Offset) -> Result<(Offset, ProducerState)> {
+        self.producers.read_snapshot(end)
+    }
+
+    /// Fails in a tiered partition of a standalone log, which would then contradict its manifest.
+    fn check_may_remove_uploaded(&self) -> Result<()> {
+        if self.role.is_none() && self.dir.tier.id().is_some() {
+            return Err(Error::Request(RequestError::ManagedPartition {
+                reason: "cannot truncate the committed records of a tiered partition, because they may be uploaded",
+            }));
+        }
+        Ok(())
+    }
+
+    /// Implements [`Partition::restart_from_tier`](crate::Partition::restart_from_tier). The caller must poison the
+    /// partition if this fails.
+    pub(crate) fn restart_from_tier(&mut self, manifest: &Manifest, producers: ProducerState) -> Result<()> {
+        let _suspended = self.high_watermark.suspend_requests();
+        let start = manifest.end;
+        if start < self.published.view().local_log_start {
+            // After a crash, recovery would otherwise apply the new snapshot to the old log.
+            self.restart(&self.published.view(), Offset::ZERO)?;
+        }
+        let view = self.published.view();
+        self.delete_all_segments(&view, start)?;
+        // A crash from here on leaves an empty log at the old local start, so keep the snapshot at that offset.
+        if self.producers.has_snapshot(view.local_log_start) {
+            self.producers.remove_snapshots_above(view.local_log_start)?;
+        } else {
+            self.producers.clear()?;
+        }
+        let mut flags = self.metadata.flags();
+        flags.has_producers = true;
+        flags.has_transactions |= !producers.open_transactions().is_empty();
+        self.metadata.update_flags(flags)?;
+        self.producers.install(start, producers)?;
+        let mut epochs = LeaderEpochCache::new();
+        for &(epoch, epoch_start) in &manifest.epochs {
+            epochs.assign(epoch, epoch_start);
+        }
+        epochs.truncate_from_start(manifest.log_start);
+        self.metadata.set_truncated_epochs(epochs)?;
+        self.dir.tier.with_state(|state| state.tiered_offset = start);
+        self.dir.tier.save(&self.dir, manifest.log_start)?;
+        if !self.dir.tier.requires_file() {
+            return Err(Error::io("create a file in", &self.dir.path, std::io::ErrorKind::StorageFull.into()));
+        }
+        self.start_empty_log(&view, start)?;
+        self.producers.prune_snapshots();
+        trace::info(&self.dir.path, || format!("restarted at the tiered offset {start}"));
+        Ok(())
     }
 }
 

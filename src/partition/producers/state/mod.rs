@@ -409,6 +409,12 @@ impl ProducerState {
         previous_len - self.entries.len()
     }
 
+    /// Removes the producers that have expired in `later`, unless they have an open transaction here.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn expire_like(&mut self, later: &Self) {
+        self.entries.retain(|id, producer| producer.txn_first_offset.is_some() || later.contains(*id));
+    }
+
     /// Stops tracking the transactions whose marker is below `high_watermark`, and returns the last stable offset.
     pub(crate) fn update_last_stable(&mut self, high_watermark: Offset) -> Offset {
         self.transactions.update_last_stable(high_watermark)

@@ -1,0 +1,230 @@
+//! Applies retention to both tiers of a partition, and *evicts* segments: removes them from the disk, while their
+//! records stay readable from the object store.
+
+use super::manager::{PartitionRetention, summaries_of};
+use super::rules::{
+    self, DeletedSegment, DeletionLimits, DeletionPlan, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
+};
+use crate::config::BucketAccess;
+use crate::error::Result;
+use crate::partition::published::LogSegments;
+use crate::partition::tier::remote_spans::{RemoteSpan, remote_spans};
+use crate::partition::tier::state::TierState;
+use crate::storage::checkpoint::skip_if_disk_full;
+use crate::types::{Offset, TierId, Timestamp};
+
+/// The retention of a tiered partition. Its user holds the removal lock.
+pub(super) struct TieredRetention<'a> {
+    local: &'a PartitionRetention,
+    tier: TierState,
+}
+
+impl<'a> TieredRetention<'a> {
+    /// Returns `None` unless the partition is tiered.
+    pub(super) fn new(local: &'a PartitionRetention) -> Option<Self> {
+        let tier = local.dir.tier.state()?;
+        Some(Self { local, tier })
+    }
+
+    /// Applies the local retention, and then the topic's. Returns what the latter has deleted.
+    pub(super) fn apply(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
+        self.local.pending_deletes().prune();
+        // A failed eviction must not keep retention from freeing space.
+        let evicted = self.apply_local_retention(now);
+        let deleted = self.delete_expired(now, progress)?;
+        // Deletions must be reported, so the error then waits for the next attempt.
+        if deleted.is_empty() {
+            evicted?;
+        }
+        Ok(deleted)
+    }
+
+    fn delete_expired(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
+        let local = self.local;
+        let log_end = local.published.log_end();
+        let (remote, mut reasons) = self.deletion_plan(now, progress)?;
+        if reasons.is_empty() {
+            return Ok(Vec::new());
+        }
+        // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
+        if local.flusher.needs_flush() {
+            skip_if_disk_full(local.flusher.flush())?;
+        }
+        let mut local_reasons = reasons.split_off(remote.len().min(reasons.len()));
+        let mut start = local.published.view().log_start();
+        let mut deleted = Vec::new();
+        for (span, reason) in remote.iter().zip(reasons) {
+            let SegmentSummary { base_offset, end_offset, bytes } = span.summary;
+            deleted.push(DeletedSegment { base_offset, end_offset, bytes, reason });
+            start = end_offset;
+        }
+        let writer = local.lock_writer()?;
+        if local.published.log_end() != log_end {
+            // The plan has not seen the records that were appended since, so keep their segments.
+            local_reasons.truncate(local.published.view().segment_index(log_end));
+        }
+        match local.delete_oldest_segments(writer, &local_reasons, start) {
+            Ok(segments) => deleted.extend(segments),
+            // The remote records are gone and must be reported. The next call retries the local ones.
+            Err(_) if !deleted.is_empty() && local.published.view().log_start() >= start => {}
+            Err(error) => return Err(error),
+        }
+        local.warn_if_unread(&deleted);
+        Ok(deleted)
+    }
+
+    /// Returns the remote spans, and a plan that covers first those and then the segments.
+    fn deletion_plan(
+        &self,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<(Vec<RemoteSpan>, DeletionPlan)> {
+        let writer = self.local.lock_writer()?;
+        let is_following = writer.is_follower() || self.tier.config.access == BucketAccess::ReadReplica;
+        let policy = if is_following { RetentionPolicy::default() } else { RetentionPolicy::from(writer.config()) };
+        let mut limits = self.local.deletion_limits();
+        limits.group_hold = GroupHold::from_config(writer.config(), progress, limits.high_watermark);
+        let (view, offsets) = self.local.published.load();
+        drop(writer);
+
+        let Some(remote) = remote_spans(&self.tier, &view, offsets.log_end)? else {
+            return Ok((Vec::new(), DeletionPlan::new()));
+        };
+        let mut summaries: Vec<_> = remote.iter().map(|span| span.summary).collect();
+        summaries.extend(summaries_of(&view, offsets.log_end));
+        let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
+        let cutoff = rules::age_cutoff(now, policy.max_age.unwrap_or_default());
+        let largest = |index: usize| match remote.get(index) {
+            Some(span) => Ok(span.max_timestamp),
+            None => view.largest_timestamp(index - remote.len(), cutoff, now),
+        };
+        let plan = rules::plan(summaries.into_iter(), total_bytes, policy, limits, now, largest)?;
+        Ok((remote, plan))
+    }
+
+    fn apply_local_retention(&self, now: Timestamp) -> Result<()> {
+        let settings = self.tier.config.settings;
+        let policy = RetentionPolicy { max_bytes: settings.local_bytes, max_age: settings.local_age };
+        let (view, offsets) = self.local.published.load();
+        let summaries: Vec<_> = summaries_of(&view, offsets.log_end).collect();
+        let total_bytes = summaries.iter().map(|summary| summary.bytes).sum();
+        let limits = self.eviction_limits(offsets.last_stable)?;
+        let written_at = |index| written_at(&view, index, now);
+        let count = rules::plan(summaries.iter().copied(), total_bytes, policy, limits, now, written_at)?.len();
+        drop(view); // lets each eviction free its space at once
+
+        // The active segment does not hasten the upload, which would make every object small.
+        let sealed_count = count.min(summaries.len().saturating_sub(1));
+        let wanted = end_of(&summaries[..sealed_count]);
+        self.local.dir.tier.with_state(|state| state.wanted_offset = wanted);
+        self.evict(end_of(&summaries[..count]))
+    }
+
+    /// Returns the limits for evicting the segments below `end`.
+    fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
+        let is_compacted = self.local.lock_writer()?.settings().is_compacted();
+        let keeps_all = is_compacted || self.local.pins.has_local_pin();
+        Ok(DeletionLimits {
+            log_start: Offset::ZERO,
+            high_watermark: end.min(self.local.published.last_stable()),
+            pinned: if keeps_all { Some(Offset::ZERO) } else { None },
+            group_hold: None,
+        })
+    }
+
+    /// Returns the leading segments that are uploaded, end at or below `end`, and may leave the disk.
+    fn evictable_segments(&self, end: Offset) -> Result<Vec<SegmentSummary>> {
+        let limits = self.eviction_limits(end.min(self.tier.tiered_offset))?;
+        // The lock keeps the size of the active segment consistent with its end offset.
+        let _writer = self.local.lock_writer()?;
+        let (view, offsets) = self.local.published.load();
+        Ok(rules::deletable(summaries_of(&view, offsets.log_end), limits).collect())
+    }
+
+    fn evict(&self, end: Offset) -> Result<()> {
+        let local = self.local;
+        // An unfinished deletion leaves the tier's start above the local one. Lower it, or the log start offset would
+        // follow the eviction. This also stores the tiered offset.
+        let log_start = local.published.view().log_start();
+        local.set_tier_start(log_start)?;
+        if !local.dir.tier.requires_file() {
+            return Ok(());
+        }
+        let local_start = local.published.view().local_log_start;
+        local.delete_segments(&self.evictable_segments(end)?, local_start)
+    }
+}
+
+impl PartitionRetention {
+    /// Implements [`crate::Partition::adopt_log_start`].
+    pub(crate) fn adopt_log_start(&self, tier: TierId, offset: Offset) -> Result<()> {
+        self.health.check_writable()?;
+        let _removal = self.removal_lock.lock();
+        if self.dir.tier.id() != Some(tier) {
+            return Ok(());
+        }
+        let writer = self.lock_writer()?;
+        let pinned = self.pins.min_offset().unwrap_or(Offset::MAX);
+        let protected = pinned.max(self.published.view().local_log_start);
+        self.advance_log_start(writer, offset.min(self.published.high_watermark()).min(protected))
+    }
+
+    /// Implements [`crate::Partition::eviction_candidates`].
+    pub(crate) fn eviction_candidates(&self, now: Timestamp) -> Result<Vec<(Timestamp, SegmentSummary)>> {
+        let _removal = self.removal_lock.lock();
+        let mut candidates = Vec::new();
+        let Some(tiered) = TieredRetention::new(self) else { return Ok(candidates) };
+        self.dir.check_online()?;
+        let segments = tiered.evictable_segments(Offset::MAX)?;
+        let view = self.published.view();
+        let mut newest = Timestamp(i64::MIN);
+        for (index, summary) in segments.into_iter().enumerate() {
+            newest = newest.max(written_at(&view, index, now)?);
+            candidates.push((newest, summary));
+        }
+        Ok(candidates)
+    }
+
+    /// Implements [`crate::Partition::evict`].
+    pub(crate) fn evict(&self, end: Offset) -> Result<()> {
+        let _removal = self.removal_lock.lock();
+        self.health.check_writable()?;
+        match TieredRetention::new(self) {
+            Some(tiered) => tiered.evict(end),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the remote records below `start` and below the end of `planned`, which are about to be deleted too.
+    pub(super) fn delete_remote(&self, planned: &[SegmentSummary], start: Offset) -> Result<()> {
+        if self.dir.tier.id().is_none() {
+            return Ok(());
+        }
+        self.set_tier_start(start.max(end_of(planned)))
+    }
+
+    /// Durably makes the log start at `start`, or at the local log start offset while that is lower.
+    fn set_tier_start(&self, start: Offset) -> Result<()> {
+        self.dir.tier.save(&self.dir, start)?;
+        let mut writer = self.lock_writer()?;
+        writer.publish_tier_start();
+        self.dir.tier.save_flag(&self.dir)
+    }
+}
+
+fn end_of(segments: &[SegmentSummary]) -> Offset {
+    match segments.last() {
+        Some(last) => last.end_offset,
+        None => Offset::ZERO,
+    }
+}
+
+/// Returns the time from which a segment's local age counts. As in Kafka, this is its largest timestamp, or its
+/// modification time if that timestamp is in the future.
+fn written_at(view: &LogSegments, index: usize, now: Timestamp) -> Result<Timestamp> {
+    let Some(segment) = view.segments.get(index) else { return Ok(now) };
+    match segment.largest_timestamp()? {
+        Some(largest) if largest <= now => Ok(largest),
+        _ => segment.modified(),
+    }
+}

@@ -1,0 +1,72 @@
+//! Detects that a log and a manifest describe different histories, for example after a directory was copied.
+
+use super::upload::{original_checksum, read_batches};
+use crate::error::Result;
+use crate::partition::published::LogSegments;
+use crate::record::header::BatchHeader;
+use crate::tiering::format::Manifest;
+use crate::types::{LeaderEpoch, Offset};
+
+/// Implements [`Partition::contradiction_with`](crate::Partition::contradiction_with).
+pub(super) fn find(view: &LogSegments, log_end: Offset, manifest: &Manifest) -> Result<Option<String>> {
+    let end = manifest.end;
+    if log_end < end {
+        return Ok(Some(format!("the manifest ends at offset {end}, but the local log ends earlier")));
+    }
+    let next = end.max(view.log_start());
+    let local_start = view.local_log_start;
+    if next < local_start {
+        return Ok(Some(format!("the offsets {next}..{local_start} are neither on the disk nor in the manifest")));
+    }
+    for (_, start) in view.epochs.iter().chain(&manifest.epochs) {
+        let offset = manifest.log_start.max(*start);
+        if has_different_epoch(view, log_end, manifest, offset)? {
+            return Ok(Some(format!("the manifest and the local log have different leader epochs at offset {offset}")));
+        }
+    }
+    if manifest.objects.is_empty() || end <= view.local_log_start {
+        return Ok(None);
+    }
+    let Some(last) = first_header_from(view, log_end, Offset(end.0 - 1))? else { return Ok(None) };
+    if last.base_offset() >= end {
+        // Compaction has removed the last uploaded batch.
+        return Ok(None);
+    }
+    if last.next_offset() != end {
+        return Ok(Some(format!("the manifest ends at offset {end}, which is inside a local batch")));
+    }
+    if are_different(original_checksum(&last), manifest.last_batch_checksum) {
+        return Ok(Some(format!("the manifest and the local log have different records before offset {end}")));
+    }
+    Ok(None)
+}
+
+fn has_different_epoch(view: &LogSegments, log_end: Offset, manifest: &Manifest, offset: Offset) -> Result<bool> {
+    if !are_different(view.epoch_before(offset.plus(1)), uploaded_epoch(manifest, offset)) {
+        return Ok(false);
+    }
+    if view.contiguous {
+        return Ok(true);
+    }
+    // An epoch that was learned from compacted batches can seem to start late, so only a batch is proof.
+    let Some(header) = first_header_from(view, log_end, offset.max(view.local_log_start))? else { return Ok(false) };
+    Ok(are_different(header.leader_epoch(), uploaded_epoch(manifest, header.last_offset())))
+}
+
+fn uploaded_epoch(manifest: &Manifest, offset: Offset) -> Option<LeaderEpoch> {
+    if offset >= manifest.end {
+        return None;
+    }
+    let count = manifest.epochs.partition_point(|(_, start)| *start <= offset);
+    manifest.epochs[..count].last().map(|(epoch, _)| *epoch)
+}
+
+/// Returns `true` if both values are known, and differ.
+fn are_different<T: Copy + PartialEq>(local: Option<T>, uploaded: Option<T>) -> bool {
+    local.is_some() && uploaded.is_some() && local != uploaded
+}
+
+fn first_header_from(view: &LogSegments, log_end: Offset, offset: Offset) -> Result<Option<BatchHeader>> {
+    let read = read_batches(view, log_end, offset..log_end, 1)?;
+    Ok(read.batches.get(0).map(|batch| *batch.header()))
+}

@@ -1,0 +1,115 @@
+//! Stores a partition's tier and its offsets in the name of an empty file.
+//!
+//! ```text
+//! tier-<tier id>-<log start offset>-<tiered offset>.taffrail
+//! ```
+//!
+//! A change is a rename, which is atomic and needs no free space. When the partition leaves a tier, the name gets the
+//! prefix `former-`. The file is kept, because a node whose metadata is out of date may return to that tier.
+
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::PartitionDir;
+use crate::storage::DirEntry;
+use crate::types::{Offset, TierId};
+
+const FORMER_PREFIX: &str = "former-";
+
+/// The stored state of a partition's tier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TierFile {
+    pub(crate) id: TierId,
+    /// The log starts at the lower of this and the local log start offset. A deletion raises this one first.
+    pub(crate) log_start: Offset,
+    pub(crate) tiered_offset: Offset,
+    pub(super) is_former: bool,
+}
+
+impl TierFile {
+    /// Returns the file of the current tier in the listing of a partition's directory.
+    pub(crate) fn find(entries: &[DirEntry]) -> Option<Self> {
+        Self::parse_all(entries).into_iter().find(|file| !file.is_former)
+    }
+
+    fn parse_all(entries: &[DirEntry]) -> Vec<Self> {
+        entries.iter().filter_map(|entry| Self::parse(&entry.name)).collect()
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let mut fields = name.trim_start_matches(FORMER_PREFIX).strip_prefix("tier-")?.split(['-', '.']);
+        let id = u128::from_str_radix(fields.next()?, 16).ok()?;
+        let file = Self {
+            id: TierId(id.to_be_bytes()),
+            log_start: Offset(fields.next()?.parse().ok()?),
+            tiered_offset: Offset(fields.next()?.parse().ok()?),
+            is_former: name.starts_with(FORMER_PREFIX),
+        };
+        if file.name() == name { Some(file) } else { None }
+    }
+
+    fn name(self) -> String {
+        let prefix = if self.is_former { FORMER_PREFIX } else { "" };
+        format!("{prefix}tier-{}-{:020}-{:020}.taffrail", self.id, self.log_start.0, self.tiered_offset.0)
+    }
+}
+
+/// The tier files in a partition's directory.
+#[derive(Debug)]
+pub(super) struct TierFiles {
+    files: Vec<TierFile>,
+    /// Whether `files` is known to match the disk, even after a power loss.
+    is_durable: bool,
+}
+
+impl TierFiles {
+    pub(super) fn new(entries: &[DirEntry]) -> Self {
+        let files = TierFile::parse_all(entries);
+        // The previous process may not have synced its last rename.
+        Self { is_durable: files.is_empty(), files }
+    }
+
+    /// Returns the file of a tier. If copying directories has left several, this is the one that retains the most.
+    pub(super) fn get(&self, id: TierId) -> Option<TierFile> {
+        self.files.iter().copied().filter(|file| file.id == id).min_by_key(|file| file.log_start)
+    }
+
+    /// Durably stores `current`, and marks all other tiers as former ones.
+    pub(super) fn save(&mut self, dir: &PartitionDir, current: Option<TierFile>) -> Result<()> {
+        if !self.is_durable {
+            self.files = TierFile::parse_all(&dir.list()?);
+        }
+        let mut saved = Vec::new();
+        for &file in &self.files {
+            let wanted = match current {
+                Some(current) if current.id == file.id => current,
+                _ => TierFile { is_former: true, ..file },
+            };
+            if wanted != file {
+                self.is_durable = false;
+                rename(dir, file, wanted)?;
+            }
+            if !saved.contains(&wanted) {
+                saved.push(wanted);
+            }
+        }
+        if let Some(current) = current
+            && !saved.contains(&current)
+        {
+            self.is_durable = false;
+            let path = dir.join(&current.name());
+            dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+            saved.push(current);
+        }
+        self.files = saved;
+        if !self.is_durable {
+            dir.sync_unless_creating()?;
+            self.is_durable = true;
+        }
+        Ok(())
+    }
+}
+
+fn rename(dir: &PartitionDir, from: TierFile, to: TierFile) -> Result<()> {
+    let path = dir.join(&from.name());
+    let file = dir.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
+    file.rename(&dir.join(&to.name())).map_err(|error| Error::io("rename", &path, error))
+}

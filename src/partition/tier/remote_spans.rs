@@ -1,0 +1,69 @@
+//! Describes the records that are only in the object store, so that retention and lag can treat them like segments.
+
+use super::state::TierState;
+use crate::error::{Error, Result};
+use crate::partition::SegmentSummary;
+use crate::partition::published::LogSegments;
+use crate::tiering::format::{ObjectEntry, PageEntry};
+use crate::types::{Offset, Timestamp};
+
+/// The part of a data object, or of a page of them, that is below the local log start offset.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RemoteSpan {
+    pub(crate) summary: SegmentSummary,
+    pub(crate) max_timestamp: Timestamp,
+}
+
+/// Returns the spans between the log start offset and the local one, or `None` if no known manifest reaches that far.
+pub(crate) fn remote_spans(tier: &TierState, view: &LogSegments, log_end: Offset) -> Result<Option<Vec<RemoteSpan>>> {
+    let mut spans = Vec::new();
+    if view.log_start() == view.local_log_start {
+        return Ok(Some(spans));
+    }
+    let Some(manifest) = &tier.manifest else { return Ok(None) };
+    if manifest.end < view.local_log_start {
+        return Ok(None);
+    }
+    let mut entries = manifest.pages.clone();
+    if let Some(page) = &tier.first_page
+        && let Some(first) = entries.first()
+        && page.objects.last().is_some_and(|object| object.end == first.end)
+    {
+        entries.splice(..1, page.listed(manifest.log_start).iter().map(of_object));
+    }
+    entries.extend(manifest.objects.iter().map(of_object));
+    for entry in entries {
+        let base_offset = entry.id.start.max(view.log_start());
+        let end_offset = entry.end.min(view.local_log_start);
+        if base_offset < end_offset {
+            let local_bytes = bytes_below(view, entry.end, log_end)?;
+            let summary = SegmentSummary { base_offset, end_offset, bytes: entry.bytes.saturating_sub(local_bytes) };
+            spans.push(RemoteSpan { summary, max_timestamp: entry.max_timestamp });
+        }
+    }
+    Ok(Some(spans))
+}
+
+/// Describes an object as a page that lists nothing else.
+fn of_object(object: &ObjectEntry) -> PageEntry {
+    PageEntry::new(object.id, std::slice::from_ref(object))
+}
+
+/// Returns the size of the local batches that are entirely below `offset`.
+pub(super) fn bytes_below(view: &LogSegments, offset: Offset, log_end: Offset) -> Result<u64> {
+    if offset >= log_end && offset > view.local_log_start {
+        return Ok(view.size_bytes());
+    }
+    let index = view.segment_index(offset);
+    let preceding_bytes = view.segments.bytes_before(index);
+    let Some(segment) = view.segments.get(index) else { return Ok(preceding_bytes) };
+    if offset <= segment.base_offset() {
+        return Ok(preceding_bytes);
+    }
+    match segment.position_of(offset, &view.read_bounds(index, Offset::MAX)) {
+        // Corruption must not keep retention from freeing space. Reads report it.
+        Ok(Some(position)) | Err(Error::Corrupt { position, .. }) => Ok(preceding_bytes + position),
+        Ok(None) => Ok(preceding_bytes + segment.size()),
+        Err(error) => Err(error),
+    }
+}

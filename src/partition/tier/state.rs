@@ -1,0 +1,204 @@
+//! Tracks what a partition knows about its tier, and keeps that consistent with its files.
+//!
+//! The leader deletes the objects below its log start offset, so no fault may advance that offset. A bit in the
+//! partition's flags therefore records that the [`TierFile`] must exist. If the file is lost, the log starts at offset
+//! 0 until a manifest or a leader corrects it.
+
+use std::sync::Arc;
+
+use super::file::{TierFile, TierFiles};
+use crate::clock::MonotonicTime;
+use crate::config::{BucketAccess, PartitionTiering};
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
+use crate::storage::DirEntry;
+use crate::storage::checkpoint::skip_if_disk_full;
+use crate::tiering::format::{Manifest, Page};
+use crate::types::{Offset, TierId};
+use crate::util::sync::Mutex;
+
+/// The state of a tiered partition.
+#[derive(Clone, Debug)]
+pub(crate) struct TierState {
+    pub(crate) config: PartitionTiering,
+    /// See [`TierFile::log_start`].
+    pub(crate) log_start: Offset,
+    pub(crate) tiered_offset: Offset,
+    pub(crate) manifest: Option<Arc<Manifest>>,
+    pub(crate) first_page: Option<Arc<Page>>,
+    /// Records would leave the disk if the tiered offset reached this offset.
+    pub(crate) wanted_offset: Offset,
+    pub(crate) upload_status: UploadStatus,
+}
+
+/// The progress of a partition's uploader.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UploadStatus {
+    /// The time since which stable records have been waiting for their upload.
+    pub(crate) pending_since: Option<MonotonicTime>,
+    /// The error of the latest attempt, if it has failed.
+    pub(crate) last_error: Option<Error>,
+}
+
+/// Owns a partition's [`TierState`]. Only recovery and the holder of the removal lock may call the methods that take
+/// the directory.
+#[derive(Debug)]
+pub(crate) struct TierTracker {
+    /// `None` unless the partition is tiered. This lock is never held during I/O.
+    state: Mutex<Option<TierState>>,
+    files: Mutex<TierFiles>,
+    flag: Mutex<Flag>,
+    /// The tier that the directory had when it was opened.
+    initial_tier: Option<TierId>,
+}
+
+/// The bit in the partition's flags that requires the tier file.
+#[derive(Clone, Copy, Debug, Default)]
+struct Flag {
+    wanted: bool,
+    stored: bool,
+}
+
+impl TierTracker {
+    pub(crate) fn new(entries: &[DirEntry]) -> Self {
+        Self {
+            state: Mutex::new(None),
+            files: Mutex::new(TierFiles::new(entries)),
+            flag: Mutex::new(Flag::default()),
+            initial_tier: TierFile::find(entries).map(|file| file.id),
+        }
+    }
+
+    pub(crate) fn state(&self) -> Option<TierState> {
+        self.state.lock().clone()
+    }
+
+    /// Reads or changes the state in memory. Returns `None` if the partition is not tiered.
+    pub(crate) fn with_state<T>(&self, access: impl FnOnce(&mut TierState) -> T) -> Option<T> {
+        self.state.lock().as_mut().map(access)
+    }
+
+    pub(crate) fn id(&self) -> Option<TierId> {
+        self.with_state(|state| state.config.id)
+    }
+
+    pub(crate) fn log_start(&self) -> Option<Offset> {
+        self.with_state(|state| state.log_start)
+    }
+
+    /// Returns the offset at which compaction must stop, so that the copy in the bucket misses no tombstone or marker.
+    pub(crate) fn cleanable_end(&self) -> Offset {
+        match &*self.state.lock() {
+            Some(state) if state.config.access == BucketAccess::Owner => state.tiered_offset,
+            _ => Offset::MAX,
+        }
+    }
+
+    pub(crate) fn requires_file(&self) -> bool {
+        self.flag.lock().wanted
+    }
+
+    /// Loads the state. This must precede recovery, which replaces missing or corrupt flags.
+    pub(crate) fn load(&self, dir: &PartitionDir, config: Option<PartitionTiering>) -> Result<()> {
+        if config.is_none() && self.initial_tier.is_none() {
+            return Ok(());
+        }
+        let was_required = match FlagsFile::read(&*dir.storage, &dir.path) {
+            Ok(Some(file)) => file.requires_tier_file,
+            Ok(None) | Err(Error::CorruptFile { .. }) => true,
+            Err(error) => return Err(error),
+        };
+        let is_lost = was_required && self.initial_tier.is_none();
+        // Recovery lowers `Offset::MAX` to the local log start offset.
+        self.configure(config, if is_lost { Offset::ZERO } else { Offset::MAX });
+        let is_same_tier = self.id() == self.initial_tier;
+        *self.flag.lock() = Flag { wanted: is_lost || (was_required && is_same_tier), stored: was_required };
+        Ok(())
+    }
+
+    /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
+    pub(crate) fn configure(&self, config: Option<PartitionTiering>, log_start: Offset) {
+        if let Some(config) = config
+            && self.id() == Some(config.id)
+        {
+            self.with_state(|state| state.config = config);
+            return;
+        }
+        let state = config.map(|config| self.initial_state(config, log_start));
+        *self.state.lock() = state;
+        self.flag.lock().wanted = false;
+    }
+
+    fn initial_state(&self, config: PartitionTiering, log_start: Offset) -> TierState {
+        let mut state = TierState {
+            config,
+            log_start,
+            tiered_offset: Offset::ZERO,
+            manifest: None,
+            first_page: None,
+            wanted_offset: Offset::ZERO,
+            upload_status: UploadStatus::default(),
+        };
+        if let Some(file) = self.files.lock().get(config.id) {
+            state.log_start = file.log_start;
+            state.tiered_offset = file.tiered_offset;
+        }
+        state
+    }
+
+    /// Durably adjusts the state to a local log that was recovered, truncated or reconfigured. This must precede the
+    /// next append, whose records would otherwise count as uploaded. The caller must also hold the writer lock.
+    pub(crate) fn fit_to_log(&self, dir: &PartitionDir, local_start: Offset, log_end: Offset) -> Result<()> {
+        self.with_state(|state| {
+            state.log_start = state.log_start.min(local_start);
+            if state.log_start < local_start {
+                state.tiered_offset = state.tiered_offset.max(local_start);
+            }
+            state.tiered_offset = state.tiered_offset.min(log_end);
+            state.wanted_offset = Offset::ZERO;
+            if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {
+                state.manifest = None;
+            }
+        });
+        // The flag is cleared before the file of an old tier is renamed, and set once that of a new tier is durable.
+        self.save_flag(dir)?;
+        self.save(dir, self.log_start().unwrap_or(local_start))?;
+        self.save_flag(dir)
+    }
+
+    /// Durably sets the log start offset, and stores the tiered offset.
+    ///
+    /// Succeeds without storing anything if the disk is too full to create the file. No record has left the disk in
+    /// that case, and none may until [`Self::requires_file`] returns `true`.
+    pub(crate) fn save(&self, dir: &PartitionDir, log_start: Offset) -> Result<()> {
+        let file = self.with_state(|state| TierFile {
+            id: state.config.id,
+            log_start,
+            tiered_offset: state.tiered_offset,
+            is_former: false,
+        });
+        let mut files = self.files.lock();
+        let result = files.save(dir, file);
+        let Some(file) = file else { return result };
+        match result {
+            Ok(()) => self.flag.lock().wanted = true,
+            Err(error) if error.is_disk_full() && files.get(file.id).is_none() => {}
+            Err(error) => return Err(error),
+        }
+        self.with_state(|state| state.log_start = log_start);
+        Ok(())
+    }
+
+    /// Updates the partition's flags, unless the disk is full. The caller must also hold the writer lock.
+    pub(crate) fn save_flag(&self, dir: &PartitionDir) -> Result<()> {
+        let flag = *self.flag.lock();
+        if flag.stored == flag.wanted {
+            return Ok(());
+        }
+        let is_written = skip_if_disk_full(dir.write_flags(dir.stored_flags()?))?;
+        if is_written {
+            self.flag.lock().stored = flag.wanted;
+        }
+        Ok(())
+    }
+}
