@@ -15,7 +15,8 @@ const DEFAULT_MAX_TIMESTAMP_AFTER: Option<Duration> = Some(Duration::from_secs(3
 /// The longest duration that Kafka's settings can hold.
 const MAX_MILLIS: u128 = i64::MAX as u128;
 /// The settings in which [`MAX_MILLIS`] is an ordinary duration. The others reserve it to mean unlimited.
-const SETTINGS_WITH_FULL_RANGE: &[&str] = &["retention", "min_compaction_lag", "delete_retention"];
+const SETTINGS_WITH_FULL_RANGE: &[&str] =
+    &["retention", "local_retention_age", "min_compaction_lag", "delete_retention"];
 
 /// Configuration for a topic. The defaults match Kafka's: one partition, 7 days of retention, and a maximum segment age
 /// of 7 days.
@@ -234,6 +235,8 @@ impl TopicConfig {
     pub fn validate(&self) -> Result<()> {
         self.validate_counts().map_err(|(setting, reason)| Error::InvalidConfig { setting, reason })?;
         self.validate_representable()?;
+        #[cfg(feature = "tiering")]
+        self.validate_tiering()?;
         if let Some(setting) = self.flush_limit_key()
             && self.partition.durability == Durability::Os
         {
@@ -301,6 +304,10 @@ impl TopicConfig {
             ("min_compaction_lag", Some(config.min_compaction_lag)),
             ("max_compaction_lag", config.max_compaction_lag),
             ("delete_retention", Some(config.delete_retention)),
+            #[cfg(feature = "tiering")]
+            ("local_retention_age", self.effective_tiering().local_age),
+            #[cfg(feature = "tiering")]
+            ("upload_interval", Some(self.tiering.upload_interval)),
         ]
         .into_iter()
     }
@@ -309,6 +316,9 @@ impl TopicConfig {
 #[cfg(feature = "tiering")]
 impl TopicConfig {
     /// Sets whether records are uploaded to the log's object store (Kafka: `remote.storage.enable`). Default: `false`.
+    ///
+    /// Disabling it again deletes the uploaded records, and is rejected unless `remote.log.delete.on.disable` is
+    /// [set](Self::set) to `true` (KIP-950). While it is enabled, compaction cannot be turned on or off.
     #[doc(alias = "remote.storage.enable")]
     pub const fn remote_storage(mut self, enabled: bool) -> Self {
         self.tiering.is_enabled = enabled;
@@ -323,6 +333,8 @@ impl TopicConfig {
 
     /// Sets the age at which uploaded segments leave the disk (Kafka: `local.retention.ms`). Default: `None`, which
     /// applies only the topic's [retention](Self::retention). A compacted topic stays whole on the disk.
+    ///
+    /// It must not exceed the topic's retention. [`Duration::MAX`] is Kafka's -1.
     #[doc(alias = "local.retention.ms")]
     pub const fn local_retention_age(mut self, age: Option<Duration>) -> Self {
         self.tiering.local_age = age;
@@ -337,6 +349,8 @@ impl TopicConfig {
 
     /// Sets the size per replica beyond which uploaded segments leave the disk (Kafka: `local.retention.bytes`).
     /// Default: `None`, which applies only the topic's [retention](Self::retention).
+    ///
+    /// It must not exceed the topic's retention. [`u64::MAX`] is Kafka's -1.
     #[doc(alias = "local.retention.bytes")]
     pub const fn local_retention_bytes(mut self, bytes: Option<u64>) -> Self {
         self.tiering.local_bytes = bytes;

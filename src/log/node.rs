@@ -250,6 +250,10 @@ impl Node {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup()?;
             self.producer_ids.skip_known();
+            #[cfg(feature = "tiering")]
+            if let Some(gate) = self.log_manager.tier() {
+                super::tier::catalog::start_standalone(gate, &self.controller, &self.metadata);
+            }
         }
         if let Some(peers) = self.peers() {
             peers.prefetch_producer_ids(Arc::clone(&self.producer_ids));

@@ -163,6 +163,12 @@ impl<'a> Startup<'a> {
         if image.is_cluster() {
             return Err(self.log_dir.error(LogDirProblem::InCluster));
         }
+        #[cfg(feature = "tiering")]
+        if self.options.tier.store.is_none()
+            && let Some(topic) = image.remote_topics().next()
+        {
+            return Err(super::manager::store_checks::no_store_error(&self.options.directory, &topic.name));
+        }
         Ok(controller)
     }
 }

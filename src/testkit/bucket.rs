@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::error::Result;
+use crate::error::{Result, TierProblem};
 use crate::tiering::ObjectStore;
 use crate::tiering::bucket::Bucket;
-use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::tiering::format::{CATALOG_KEY, PROBE_KEY, PartitionPrefix};
 use crate::types::{Offset, TopicId, TopicPartition};
 
 /// What the catalog and the manifests of a bucket list.
@@ -59,8 +59,13 @@ pub struct ListedObject {
 ///
 /// Fails if a request fails, or one of those objects is invalid.
 pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
+    let probe = store.get(PROBE_KEY, None);
     let bucket = Bucket::new(store);
     let mut listing = BucketListing::default();
+    let probe = probe.map_err(|error| bucket.error(PROBE_KEY, TierProblem::Unavailable, error))?;
+    if probe.is_some() {
+        listing.keys.push(PROBE_KEY.to_owned());
+    }
     let Some(catalog) = bucket.catalog()? else { return Ok(listing) };
     listing.keys.push(CATALOG_KEY.to_owned());
     listing.deleted_tiers = catalog.value.deleted.len();

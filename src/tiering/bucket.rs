@@ -191,6 +191,12 @@ impl Bucket {
         Ok(())
     }
 
+    /// Returns the version of a small object, if it exists.
+    pub(super) fn version(&self, key: &str) -> Result<Option<ObjectVersion>> {
+        let object = self.request("read", key, &|| self.store.get(key, None))?;
+        Ok(object.map(|object| object.version))
+    }
+
     fn load<T: Encoded>(&self, key: &str) -> Result<Option<Stored<T>>> {
         let Some(object) = self.request("read", key, &|| self.store.get(key, None))? else { return Ok(None) };
         let value = self.decode(key, &object.bytes)?;

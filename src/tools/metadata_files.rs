@@ -7,11 +7,11 @@
 
 use bytes::Bytes;
 
-use crate::error::{DataError, Error, Result};
+use crate::error::{Error, Result};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::metadata_log::{
     MAX_SNAPSHOT_BYTES, METADATA_TOPIC_ID, RECEIVED_SNAPSHOT_FILE, SEGMENT_BYTES, SNAPSHOT_FILE, SNAPSHOT_VERSION,
-    encode_snapshot, parse_snapshot,
+    encode_snapshot, parse_snapshot, unreadable_log_error,
 };
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, HardState, RaftLog, RaftLogLoader};
@@ -66,7 +66,7 @@ fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
 }
 
 fn corrupt_log(source: &PartitionSource, offset: Offset, reason: String) -> Error {
-    Error::Data(DataError::CorruptMetadataLog { path: source.directory(), offset, reason })
+    unreadable_log_error(&source.directory(), offset, reason)
 }
 
 /// Returns the names and contents of the files of a new metadata log that holds only a snapshot of `image`.

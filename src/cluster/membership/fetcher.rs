@@ -18,7 +18,7 @@ use crate::error::{Error, LogDirProblem, ProtocolError, Result};
 use crate::log::metadata::feed::{MetadataFeed, Snapshot};
 use crate::log::metadata::metadata_log::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::quorum::{Entry, EntryId};
-use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition, missing_feature_error};
 use crate::log::runtime::environment::Environment;
 use crate::log::state_machine::RaftStateMachine;
 use crate::protocol::{
@@ -38,7 +38,8 @@ pub(super) struct MetadataFetcher {
 }
 
 impl MetadataFetcher {
-    /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back.
+    /// Fetches metadata continuously. Returns only if the controller's metadata log was replaced or rolled back, or
+    /// needs a feature that this build lacks.
     pub(super) async fn run(self) -> Error {
         let executor = self.connection.executor();
         let locator = self.connection.locator();
@@ -47,7 +48,7 @@ impl MetadataFetcher {
             locator.until(&|quorum| !quorum.is_active || quorum.controller != self.env.node_id()).await;
             let controller = locator.controller();
             let Err(error) = self.fetch(controller).await else { continue };
-            if matches!(error, Error::InvalidLogDir { .. }) {
+            if matches!(error, Error::InvalidLogDir { .. } | Error::Tier { .. }) {
                 return error;
             }
             if !is_unavailable(&error) {
@@ -83,7 +84,7 @@ impl MetadataFetcher {
         if let Some(id) = response.snapshot_id {
             let (last_included, bytes) = download_snapshot(connection, controller, id).await?;
             let image = connection.executor().run_blocking(move || MetadataImage::restore(&bytes)).await;
-            let image = image.map_err(invalid_response)?;
+            let image = image.map_err(|reason| self.decoding_error(reason))?;
             check_log_id(self.env.directory(), Some(response.log_id), image.log_id())?;
             self.feed.restore(last_included, image);
         } else {
@@ -94,9 +95,16 @@ impl MetadataFetcher {
                 let payload = Bytes::copy_from_slice(&entry.payload);
                 entries.push(Entry { index, epoch: entry.epoch, payload, voter_set: None });
             }
-            self.feed.append(&entries).map_err(|(_, reason)| invalid_response(reason))?;
+            self.feed.append(&entries).map_err(|(_, reason)| self.decoding_error(reason))?;
         }
         Ok(())
+    }
+
+    fn decoding_error(&self, reason: String) -> Error {
+        match missing_feature_error(self.env.directory(), &reason) {
+            Some(error) => error,
+            None => invalid_response(reason),
+        }
     }
 
     /// Passes the quorum state from a response to the locator, which tracks the active controller. Fails if the

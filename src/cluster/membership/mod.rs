@@ -15,6 +15,8 @@
 //! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
 //! does not matter, and all nodes share one code path.
 
+#[cfg(feature = "tiering")]
+mod catalog_host;
 mod connection;
 mod directory;
 mod elections;
@@ -164,6 +166,8 @@ impl ClusterMember {
             voter_storage,
             voter,
         );
+        #[cfg(feature = "tiering")]
+        catalog_host::CatalogHost::start(context, &host, &feed);
         let service = Arc::new(ControllerService::new(id, Arc::clone(&connection), host, Arc::clone(&feed)));
         let fetcher = MetadataFetcher {
             env: Arc::clone(env),

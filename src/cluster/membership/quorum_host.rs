@@ -118,6 +118,17 @@ impl QuorumHost {
         self.state.lock().leadership.clone().ok_or_else(|| self.not_controller())
     }
 
+    /// Waits until this node is the active controller, and returns its epoch.
+    #[cfg(feature = "tiering")]
+    pub(super) async fn until_leader(&self) -> LeaderEpoch {
+        self.round_finished.until(|| self.state.lock().leadership.as_ref().map(|quorum| quorum.epoch)).await
+    }
+
+    #[cfg(feature = "tiering")]
+    pub(super) fn log_manager(&self) -> &LogManager {
+        &self.log_manager
+    }
+
     /// Waits until `condition` holds. Fails if this node stops being the active controller.
     pub(super) async fn leadership_until(&self, condition: impl Fn(&QuorumState) -> bool) -> Result<QuorumState> {
         let outcome = || match self.leadership() {

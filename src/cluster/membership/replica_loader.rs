@@ -150,6 +150,8 @@ impl ReplicaLoader {
         self.acknowledge(node_epoch, recorded);
         self.remove_deleted(image);
         self.close_replicas_without_files();
+        #[cfg(feature = "tiering")]
+        self.close_replicas_without_store(image);
 
         // Open and configure the replicas of the changed topics.
         let previous = cache.image();
@@ -279,6 +281,28 @@ impl ReplicaLoader {
         let has_lost_files = |replica: &Replica| matches!(replica.cluster(), Some(replica) if replica.has_lost_files());
         for (id, path) in self.close_replicas(&|_, replica| has_lost_files(replica)) {
             trace::warn(&path, || "opening the replica again, because its files were removed");
+            self.set_offline(id);
+        }
+    }
+
+    /// Takes the replicas of tiered topics offline if this node has no object store. Opening them reports the error.
+    #[cfg(feature = "tiering")]
+    fn close_replicas_without_store(&mut self, image: &MetadataImage) {
+        if self.log_manager.tier().is_some() || image.bucket().is_none() {
+            return;
+        }
+        let is_tiered = |&(id, _): &PartitionId| image.topic_by_id(id).is_some_and(|topic| topic.tier.is_some());
+        let mut closed = SortedSet::new();
+        for (id, replica) in &self.withheld {
+            if is_tiered(id) && replica.opened.is_some() {
+                closed.insert(*id);
+            }
+        }
+        self.close_withheld(CloseReason::ReplicaRemoved, |id| closed.contains(id));
+        for (id, _) in self.close_replicas(&|id, _| is_tiered(&id)) {
+            closed.insert(id);
+        }
+        for id in closed {
             self.set_offline(id);
         }
     }
@@ -460,10 +484,15 @@ impl ReplicaLoader {
     ) -> Option<Topic> {
         let existing = current.get(metadata.name.as_str());
         let has_new_config = match existing {
-            Some(topic) => topic.config != metadata.config,
+            Some(topic) => !topic.has_config_of(metadata),
             None => true,
         };
         let mut is_changed = has_new_config;
+        // The uploads must start even if a replica gets its tier only on a later attempt.
+        #[cfg(feature = "tiering")]
+        if reconfigure && metadata.tier.is_some() {
+            is_changed = true;
+        }
         let mut routes = Vec::with_capacity(metadata.partitions.len());
         for (index, partition) in (0..).zip(&metadata.partitions) {
             let previous = existing.and_then(|topic| topic.routes.get(index as usize));
@@ -496,7 +525,7 @@ impl ReplicaLoader {
         if !is_changed {
             return None;
         }
-        Some(Topic { name: metadata.name.as_str().into(), id: metadata.id, config: metadata.config.clone(), routes })
+        Some(Topic::new(metadata, routes))
     }
 
     /// Stops withholding a replica and returns it, provided that it is open and has no pending report.

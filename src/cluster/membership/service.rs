@@ -72,6 +72,10 @@ impl ControllerService {
             let reason = format!("cannot unregister node {node}: it is a voter; call `remove_voter` first");
             return self.confirmed(Err(Error::Cluster(ClusterError::InvalidReassignment { reason }))).await;
         }
+        #[cfg(feature = "tiering")]
+        if let Err(error) = self.host.log_manager().check_store_for_command(&command, &self.feed.image()) {
+            return self.confirmed(Err(error)).await;
+        }
         // Skip the leadership confirmation for heartbeats. They are frequent, and an outdated reply is harmless.
         let is_heartbeat = matches!(command, Command::Heartbeat(_));
         let reply = self.host.execute(command).await;

@@ -8,12 +8,15 @@
 mod serialization;
 #[cfg(test)]
 pub(crate) mod tests;
+#[cfg(feature = "tiering")]
+mod tiering;
 mod topic;
 
 use std::num::{IntErrorKind, ParseIntError};
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::config::TopicConfig;
 use crate::error::{Error, RequestError, Result};
 
 #[cfg(feature = "serde")]
@@ -25,6 +28,13 @@ pub(crate) type ParseResult<T> = std::result::Result<T, String>;
 
 /// A key, and a function that parses its value and stores it in a `T`.
 pub(crate) type Setter<T> = (&'static str, fn(&mut T, &str) -> ParseResult<()>);
+
+/// A stored topic setting's key, with functions to format and parse its value.
+struct Setting {
+    name: &'static str,
+    format: fn(&TopicConfig) -> Option<String>,
+    apply: fn(&mut TopicConfig, &str) -> ParseResult<()>,
+}
 
 /// Kafka properties that have no equivalent, all for the same reason.
 pub(crate) struct Unsupported {

@@ -14,8 +14,8 @@
 use std::time::Duration;
 
 use super::{
-    BOOLEAN, COMPRESSION_LEVELS, Lookup, ParseResult, Setter, UNLIMITED, Unsupported, parse_bool, parse_duration,
-    parse_duration_limit, parse_enum, parse_limit, parse_number, set,
+    BOOLEAN, COMPRESSION_LEVELS, Lookup, ParseResult, Setter, Setting, UNLIMITED, Unsupported, parse_bool,
+    parse_duration, parse_duration_limit, parse_enum, parse_limit, parse_number, set,
 };
 use crate::config::retention::{format_group_list, parse_group_list};
 use crate::config::{CleanupPolicy, Durability, HighWatermarkMode, TimestampType, TopicConfig};
@@ -24,13 +24,6 @@ use crate::error::RequestError;
 use crate::error::Result;
 use crate::types::{Compression, Named, ParseError};
 use crate::util::sort::sort_by;
-
-/// A stored setting's key, with functions to format and parse its value.
-pub(super) struct Setting {
-    pub(super) name: &'static str,
-    format: fn(&TopicConfig) -> Option<String>,
-    apply: fn(&mut TopicConfig, &str) -> ParseResult<()>,
-}
 
 pub(super) const SETTINGS: &[Setting] = &[
     Setting {
@@ -188,6 +181,18 @@ pub(super) const SETTINGS: &[Setting] = &[
         format: |config| Some(config.partition.max_decompressed_bytes.to_string()),
         apply: |config, text| set(&mut config.partition.max_decompressed_bytes, parse_number(text, "bytes")),
     },
+    #[cfg(feature = "tiering")]
+    super::tiering::ENABLE,
+    #[cfg(feature = "tiering")]
+    super::tiering::LOCAL_RETENTION_MS,
+    #[cfg(feature = "tiering")]
+    super::tiering::LOCAL_RETENTION_BYTES,
+    #[cfg(feature = "tiering")]
+    super::tiering::COPY_DISABLE,
+    #[cfg(feature = "tiering")]
+    super::tiering::DELETE_ON_DISABLE,
+    #[cfg(feature = "tiering")]
+    super::tiering::UPLOAD_INTERVAL_MS,
 ];
 
 /// Setters for the partition count and the replication factor, which are stored separately from the settings.
@@ -221,17 +226,20 @@ const UNSUPPORTED: &[Unsupported] = &[
         reason: "a throttle belongs to a reassignment; pass it to Cluster::reassign",
     },
     Unsupported {
+        keys: &[("remote.copy.lag.ms", Some("0")), ("remote.copy.lag.bytes", Some("-1"))],
+        reason: "uploads do not depend on segments; choose their delay with remote.upload.interval.ms",
+    },
+    #[cfg(not(feature = "tiering"))]
+    Unsupported {
         keys: &[
             ("remote.storage.enable", Some("false")),
             ("remote.log.copy.disable", Some("false")),
             ("remote.log.delete.on.disable", Some("false")),
-            ("remote.copy.lag.ms", Some("0")),
-            ("remote.copy.lag.bytes", Some("-1")),
+            ("remote.upload.interval.ms", Some("600000")),
             ("local.retention.ms", Some("-2")),
             ("local.retention.bytes", Some("-2")),
         ],
-        reason: "there is no tiered storage; limit local data with retention.ms and retention.bytes, \
-                 and copy it elsewhere with Log::backup",
+        reason: "this build has no tiered storage; enable the Cargo feature `tiering`",
     },
     Unsupported {
         keys: &[("errors.deadletterqueue.group.enable", Some("false"))],
@@ -349,6 +357,12 @@ impl TopicConfig {
             config = config.set(key.as_ref(), value.as_ref())?;
         }
         Ok(config)
+    }
+
+    /// Returns `true` if `key` is a setting of tiered storage.
+    #[cfg(any(feature = "tools", not(feature = "tiering")))]
+    pub(crate) fn is_tiering_key(key: &str) -> bool {
+        key.starts_with("remote.") || key.starts_with("local.retention.")
     }
 
     /// Applies a setting that [`Self::settings`] returned. Changes nothing on failure.

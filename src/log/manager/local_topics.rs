@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::TopicConfig;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
-use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
@@ -112,11 +112,33 @@ pub(crate) struct Topic {
     pub(crate) name: Arc<str>,
     pub(crate) id: TopicId,
     pub(crate) config: TopicConfig,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<crate::config::PartitionTiering>,
     /// One route per partition, in index order.
     pub(crate) routes: Vec<Route>,
 }
 
 impl Topic {
+    pub(crate) fn new(metadata: &TopicImage, routes: Vec<Route>) -> Self {
+        Self {
+            name: metadata.name.as_str().into(),
+            id: metadata.id,
+            config: metadata.config.clone(),
+            #[cfg(feature = "tiering")]
+            tier: metadata.tiering(),
+            routes,
+        }
+    }
+
+    /// Returns `false` if the partitions must be reconfigured to match `metadata`.
+    pub(crate) fn has_config_of(&self, metadata: &TopicImage) -> bool {
+        #[cfg(feature = "tiering")]
+        if self.tier != metadata.tiering() {
+            return false;
+        }
+        self.config == metadata.config
+    }
+
     pub(crate) fn partition_count(&self) -> u32 {
         u32::try_from(self.routes.len()).unwrap_or(u32::MAX)
     }

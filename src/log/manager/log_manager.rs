@@ -177,6 +177,10 @@ impl LogManager {
     /// Returns the configuration of a topic's partitions on this node.
     pub(crate) fn partition_config(&self, metadata: &TopicImage) -> PartitionConfig {
         let mut config = metadata.config.partition_config();
+        #[cfg(feature = "tiering")]
+        {
+            config.tier = metadata.tiering();
+        }
         if let Some(usage) = &self.quota {
             usage.quota().limit_segment_bytes(&mut config, metadata.config.partitions);
         }
@@ -668,6 +672,10 @@ impl LogManager {
 
     fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {
         let name = request.name();
+        #[cfg(feature = "tiering")]
+        if request.metadata.tier.is_some() {
+            self.require_store(&name.topic)?;
+        }
         let flusher = PartitionFlusher::new(&self.flush_queue);
         let context = LogContext {
             checkpoints: Arc::clone(&self.checkpoints),
@@ -727,7 +735,7 @@ fn build_topics(
         let name = &metadata.name;
         let existing = published_topic(current, metadata);
         let added = opened.remove(name).unwrap_or_default();
-        let is_unchanged = added.is_empty() && existing.is_some_and(|topic| topic.config == metadata.config);
+        let is_unchanged = added.is_empty() && existing.is_some_and(|topic| topic.has_config_of(metadata));
         if is_unchanged || failures.contains_key(name) {
             if let Some(existing) = existing {
                 topics.insert(Arc::clone(&existing.name), Arc::clone(existing));
@@ -746,9 +754,8 @@ fn build_topics(
         for partition in added {
             routes.push(Route::standalone(partition));
         }
-        let name: Arc<str> = Arc::from(name.as_str());
-        let topic = Topic { name: Arc::clone(&name), id: metadata.id, config: metadata.config.clone(), routes };
-        topics.insert(name, Arc::new(topic));
+        let topic = Topic::new(metadata, routes);
+        topics.insert(Arc::clone(&topic.name), Arc::new(topic));
     }
     topics
 }

@@ -17,4 +17,6 @@ pub(crate) mod metrics;
 pub(crate) mod retention;
 pub(crate) mod retention_loss;
 pub(crate) mod space_reclaimer;
+#[cfg(feature = "tiering")]
+pub(crate) mod store_checks;
 pub(crate) mod topic_import;

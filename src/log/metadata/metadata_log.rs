@@ -28,6 +28,7 @@ use crate::error::{DataError, Error, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
+use crate::log::metadata::state_machine::missing_feature_error;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
 use crate::record::builder::{BatchBuilder, Record};
 use crate::storage::checkpoint::{read_framed, write_framed};
@@ -246,7 +247,15 @@ impl MetadataLog {
     }
 
     pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {
-        Error::Data(DataError::CorruptMetadataLog { path: self.path.clone(), offset, reason: reason.into() })
+        unreadable_log_error(&self.path, offset, reason.into())
+    }
+}
+
+/// Returns the error for a metadata log that is corrupt, or that needs a feature which this build lacks.
+pub(crate) fn unreadable_log_error(path: &Path, offset: Offset, reason: String) -> Error {
+    match missing_feature_error(path, &reason) {
+        Some(error) => error,
+        None => Error::Data(DataError::CorruptMetadataLog { path: path.to_owned(), offset, reason }),
     }
 }
 

@@ -184,6 +184,8 @@ impl StandaloneController {
     /// Submits a command to the controller and waits for the reply, without updating the local partitions. The caller
     /// must be part of a reconciliation, or be followed by one.
     fn call(&self, command: Command) -> Result<Reply> {
+        #[cfg(feature = "tiering")]
+        self.log_manager.check_store_for_command(&command, &self.metadata.image())?;
         let mut controller = self.controller.lock();
         let reply = controller.call(self.env.now(), command);
         self.metadata.publish(controller.image());

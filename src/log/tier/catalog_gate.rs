@@ -1,21 +1,48 @@
 //! Checks that the bucket is this log's before a leader writes to it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use super::catalog_check;
 use super::remote::Remote;
-use crate::error::Result;
+use super::shared_request::SharedRequest;
+use crate::error::{Result, TierProblem};
 use crate::log::metadata::cache::MetadataCache;
-use crate::tiering::format::PartitionPrefix;
+use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, PartitionPrefix};
+use crate::util::sync::Notify;
+
+/// The time for which a response or an error serves further callers.
+const MAX_AGE: Duration = Duration::from_millis(500);
 
 /// Reads the catalog and probes the store, once for all partitions of the node.
 pub(crate) struct CatalogGate {
     pub(crate) remote: Arc<Remote>,
     metadata: Arc<MetadataCache>,
+    reads: SharedRequest<CatalogRead>,
+    /// Counts the calls to [`Self::invalidate`].
+    invalidations: AtomicU64,
+    probes: SharedRequest<Result<()>>,
+    has_passed_probe: AtomicBool,
+}
+
+#[derive(Clone)]
+struct CatalogRead {
+    /// The number of invalidations before the request.
+    invalidations: u64,
+    result: Result<Option<Arc<Catalog>>>,
 }
 
 impl CatalogGate {
     pub(crate) fn new(remote: Arc<Remote>, metadata: Arc<MetadataCache>) -> Self {
-        Self { remote, metadata }
+        Self {
+            remote,
+            metadata,
+            reads: SharedRequest::new(),
+            invalidations: AtomicU64::new(0),
+            probes: SharedRequest::new(),
+            has_passed_probe: AtomicBool::new(false),
+        }
     }
 
     /// Returns the log's generation if this node may write under `prefix`, or `None` if the controller has yet to list
@@ -24,12 +51,83 @@ impl CatalogGate {
     /// Fails if the log does not own the bucket, the catalog is gone or has another log id or a later generation, or
     /// the store ignores the conditions of writes.
     pub(crate) async fn authorize(&self, prefix: PartitionPrefix) -> Result<Option<u64>> {
-        todo!("catalog")
+        let Some(catalog) = self.published_catalog(MAX_AGE).await? else { return Ok(None) };
+        let has_partition =
+            |topic: &CatalogTopic| topic.tier == Some(prefix.tier) && prefix.partition < topic.config.partitions;
+        if catalog.topics.iter().any(has_partition) { Ok(Some(catalog.generation)) } else { Ok(None) }
     }
 
     /// Returns whether the catalog describes the topics and settings that this node knows now, and every topic that
     /// needs a tier id has one. Makes one attempt, and fails like [`Self::authorize`].
     pub(crate) async fn is_current(&self) -> Result<bool> {
-        todo!("catalog")
+        let image = self.metadata.image();
+        if !image.topics_without_tier().is_empty() {
+            return Ok(false);
+        }
+        if image.bucket().is_none() {
+            return Ok(true);
+        }
+        let Some(catalog) = self.published_catalog(Duration::ZERO).await? else { return Ok(false) };
+        Ok(catalog.metadata_version >= image.catalog_version())
+    }
+
+    /// Fires when this node has updated the catalog, or has new metadata.
+    pub(crate) fn changed(&self) -> &Notify {
+        self.metadata.changed()
+    }
+
+    /// Discards the earlier reads, including one in progress, after this node has updated the catalog.
+    pub(super) fn invalidate(&self) {
+        self.invalidations.fetch_add(1, Ordering::AcqRel);
+        self.changed().notify();
+    }
+
+    /// Fails if the store ignores conditions. The caller must have checked that the prefix is not another log's.
+    pub(super) async fn probe(&self) -> Result<()> {
+        if self.has_passed_probe.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let random = self.remote.env().next_seed();
+        let request = self.remote.call(move |bucket| bucket.probe_conditions(random));
+        self.probes.get(self.remote.executor(), MAX_AGE, request).await?;
+        self.has_passed_probe.store(true, Ordering::Release);
+        Ok(())
+    }
+
+    /// Returns the catalog once the metadata records its existence. If uploads began earlier, a restart with the wrong
+    /// bucket would not be noticed.
+    async fn published_catalog(&self, max_age: Duration) -> Result<Option<Arc<Catalog>>> {
+        if !self.metadata.image().may_write_to_bucket() {
+            return Err(self.remote.bucket.error(CATALOG_KEY, TierProblem::NotOwner, "this log only reads the bucket"));
+        }
+        let executor = self.remote.executor();
+        let mut read = self.reads.get(executor, max_age, self.read()).await;
+        while read.invalidations != self.invalidations.load(Ordering::Acquire) {
+            read = self.reads.get(executor, Duration::ZERO, self.read()).await;
+        }
+        let catalog = read.result?;
+        let is_published = self.metadata.image().bucket().is_some_and(|identity| identity.is_published);
+        if is_published { Ok(catalog) } else { Ok(None) }
+    }
+
+    async fn read(&self) -> CatalogRead {
+        let invalidations = self.invalidations.load(Ordering::Acquire);
+        CatalogRead { invalidations, result: self.check_bucket().await }
+    }
+
+    async fn check_bucket(&self) -> Result<Option<Arc<Catalog>>> {
+        let image = self.metadata.image();
+        if image.bucket().is_none() {
+            return Ok(None);
+        }
+        let stored = catalog_check::load(&self.remote, &image).await?;
+        // In a cluster, this node's metadata can lag behind the catalog.
+        if let Some(stored) = &stored
+            && !image.is_cluster()
+        {
+            catalog_check::check_not_ahead(&self.remote.bucket, &stored.value, &self.metadata.image())?;
+        }
+        self.probe().await?;
+        Ok(stored.map(|stored| Arc::new(stored.value)))
     }
 }

@@ -1,8 +1,11 @@
 //! The part of a node that works with the object store.
 
 pub(crate) mod api;
+pub(crate) mod catalog;
+mod catalog_check;
 pub(crate) mod catalog_gate;
 pub(crate) mod manager;
 pub(crate) mod rate_limit;
 pub(crate) mod remote;
 pub(crate) mod restart;
+mod shared_request;

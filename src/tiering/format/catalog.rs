@@ -14,7 +14,7 @@ pub(crate) struct Catalog {
     pub(crate) log_id: [u8; 16],
     /// The number of restores that have taken over the bucket.
     pub(crate) generation: u64,
-    /// The version of the metadata that this describes. It never decreases within a generation.
+    /// Counts the changes to the topics that this reflects. It never decreases within a generation.
     pub(crate) metadata_version: u64,
     /// A random value for each write, so that no two versions have the same bytes.
     pub(crate) write_id: u64,

@@ -5,6 +5,8 @@ use std::fmt;
 use crate::types::{Offset, TierId};
 
 pub(crate) const CATALOG_KEY: &str = "metadata";
+/// The object on which nodes try out conditional writes. Its content has no meaning.
+pub(crate) const PROBE_KEY: &str = "probe";
 
 /// Returns the prefix of all objects of a tier.
 pub(crate) fn tier_prefix(tier: TierId) -> String {

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! metadata                     the catalog: the log's identity, its topics and its deleted tiers
+//! probe                        overwritten to check that the store respects conditions
 //! <tier id>/<partition>/
 //!   manifest                   the partition's writer, offsets, pages and newest objects
 //!   <offset>-<claim>-<n>.page  older entries of the manifest
 //!   <offset>-<claim>-<n>.data  batches, their index and a producer snapshot
 //! ```
 //!
-//! Only the catalog and the manifests are ever replaced, and always conditionally.
+//! Apart from the probe, only the catalog and the manifests are ever replaced, and always conditionally.
 
 mod catalog;
 mod codec;
@@ -19,5 +20,5 @@ mod manifest;
 pub(crate) use catalog::{Catalog, CatalogTopic, DeletedTier};
 pub(crate) use codec::Encoded;
 pub(crate) use data::{AbortedTransaction, Chunk, DataObject, ObjectIndex, ProducerSnapshot};
-pub(crate) use keys::{CATALOG_KEY, ObjectId, PartitionPrefix, tier_prefix};
+pub(crate) use keys::{CATALOG_KEY, ObjectId, PROBE_KEY, PartitionPrefix, tier_prefix};
 pub(crate) use manifest::{Manifest, ObjectEntry, Page, PageEntry, Writer};

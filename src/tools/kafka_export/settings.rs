@@ -4,7 +4,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::config::{Durability, HighWatermarkMode};
+use crate::config::{Durability, HighWatermarkMode, TopicConfig};
 use crate::error::{Error, Result};
 use crate::log::metadata::state_machine::TopicImage;
 use crate::tools::kafka_import::SkippedSetting;
@@ -62,8 +62,12 @@ pub(super) fn convert(
             });
         };
         let is_unknown_to_kafka = name.starts_with("taffrail.") || name == "producer.id.expiration.ms";
-        if is_unknown_to_kafka {
-            let differs_from_default = changed.iter().any(|(changed_name, _)| *changed_name == name);
+        let differs_from_default = changed.iter().any(|(changed_name, _)| *changed_name == name);
+        if TopicConfig::is_tiering_key(name) {
+            if differs_from_default {
+                skip("all records are exported to the broker's disk".to_owned());
+            }
+        } else if is_unknown_to_kafka {
             // The durability is not reported, because it is converted to `flush.messages` below.
             if differs_from_default && name != "taffrail.durability" {
                 skip("Kafka has no such topic setting".to_owned());

@@ -96,7 +96,9 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
         ("min.insync.replicas", "1") | ("cleanup.policy", "") => return Ok(config),
         ("retention.ms" | "retention.bytes", _) if is_unlimited || value.starts_with('-') => return Ok(config),
         ("min.insync.replicas", _) => return Err("a standalone log has only one replica".to_owned()),
-        ("remote.storage.enable", "true") => return Err("records in tiered storage are not imported".to_owned()),
+        _ if TopicConfig::is_tiering_key(name) && !is_default(name, value) => {
+            return Err("records in tiered storage are not imported".to_owned());
+        }
         _ => {}
     }
     let to_reason = |error: Error| match error {
@@ -106,4 +108,8 @@ fn apply(config: TopicConfig, name: &str, value: &str) -> Result<TopicConfig, St
     let config = config.set(name, value).map_err(to_reason)?;
     config.validate().map_err(to_reason)?;
     Ok(config)
+}
+
+fn is_default(name: &str, value: &str) -> bool {
+    TopicConfig::new().set(name, value).is_ok_and(|config| config == TopicConfig::new())
 }

@@ -15,6 +15,7 @@
 //!  4 TopicDeleted           16 topic id
 //!  5 DeletionCompleted      16 topic id
 //!  6 ProducerIdsAllocated   8 first unallocated producer id
+//!  70 Tier                  see `bucket`
 //!
 //!  Only in a cluster:
 //!  16 ClusterEnabled        16 metadata log id
@@ -61,12 +62,15 @@
 //! validated when partitions are opened, so a release with stricter checks can still read older events.
 
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::arrays::{put_count, read_array};
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
 use super::{Event, LossReport, NodeStatus, PartitionImage, Reassignment, Registration};
 use crate::config::TopicConfig;
+use crate::error::{Error, TierProblem};
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::field_reader::{FieldReader, put_string};
@@ -90,6 +94,10 @@ const NODE_CORDONED: u8 = 50;
 const NODE_UNREGISTERED: u8 = 51;
 const LOSS_REPORT_CHANGED: u8 = 60;
 const LOSS_DETECTED: u8 = 61;
+const TIER: u8 = 70;
+
+/// The reason why a build without the feature `tiering` cannot decode the metadata of a tiered log.
+const NEEDS_TIERING: &str = "the log uses tiered storage, but this build lacks the feature `tiering`";
 
 const CLIENT_ONLY: u8 = 1;
 const HAS_CLIENT_ADDRESS: u8 = 2;
@@ -149,6 +157,11 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
         Event::ProducerIdsAllocated { next } => {
             into.push(PRODUCER_IDS_ALLOCATED);
             into.extend_from_slice(&next.0.to_be_bytes());
+        }
+        #[cfg(feature = "tiering")]
+        Event::Tier(event) => {
+            into.push(TIER);
+            super::bucket::encode(event, into);
         }
         Event::ClusterEnabled { log_id } => {
             into.push(CLUSTER_ENABLED);
@@ -211,6 +224,15 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<Event> {
     Ok(event)
 }
 
+/// Returns the error to report if decoding has failed for `reason` only because this build lacks a feature.
+pub(crate) fn missing_feature_error(directory: &Path, reason: &str) -> Option<Error> {
+    if reason != NEEDS_TIERING {
+        return None;
+    }
+    let detail = "the log uses tiered storage".to_owned();
+    Some(Error::Tier { location: directory.display().to_string(), problem: TierProblem::FeatureDisabled, detail })
+}
+
 fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
     match reader.u8("the kind")? {
         FORMATTED => Ok(Event::Formatted { cluster_id: read_cluster_id(reader)? }),
@@ -254,6 +276,10 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
             id: read_topic_id(reader)?,
             partitions: read_array(reader, "the partition count", read_indexed_partition)?,
         }),
+        #[cfg(feature = "tiering")]
+        TIER => super::bucket::decode(reader).map(Event::Tier),
+        #[cfg(not(feature = "tiering"))]
+        TIER => Err(NEEDS_TIERING.to_owned()),
         other => Err(format!("unknown event kind {other}")),
     }
 }
@@ -312,6 +338,10 @@ pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicCon
     let setting_count = reader.u16("the setting count")?;
     for _ in 0..setting_count {
         let name = reader.string("the setting name")?;
+        #[cfg(not(feature = "tiering"))]
+        if TopicConfig::is_tiering_key(name) {
+            return Err(NEEDS_TIERING.to_owned());
+        }
         let value = reader.string("the setting value")?;
         config.apply(name, value).map_err(|error| error.to_string())?;
     }
@@ -353,24 +383,6 @@ pub(super) fn read_producer_id(reader: &mut FieldReader<'_>) -> DecodeResult<Pro
         return Err(format!("invalid next producer id {id}"));
     }
     Ok(ProducerId(id))
-}
-
-pub(super) fn put_count(count: usize, into: &mut Vec<u8>) {
-    into.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_be_bytes());
-}
-
-/// Reads a count and that many elements. Each element consumes input, so the input size bounds the allocation.
-pub(super) fn read_array<T>(
-    reader: &mut FieldReader<'_>,
-    count_field: &str,
-    read_element: fn(&mut FieldReader<'_>) -> DecodeResult<T>,
-) -> DecodeResult<Vec<T>> {
-    let count = reader.u32(count_field)?;
-    let mut elements = Vec::new();
-    for _ in 0..count {
-        elements.push(read_element(reader)?);
-    }
-    Ok(elements)
 }
 
 pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) {

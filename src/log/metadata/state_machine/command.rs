@@ -91,6 +91,18 @@ pub(crate) enum Command {
     ElectPreferredLeaders,
     /// Like `ElectPreferredLeaders`, for the given partition indexes of each topic.
     ElectPreferredLeadersOf { partitions: SortedMap<String, SortedSet<u32>> },
+    /// Ties a restored log to its bucket, unless it has one.
+    #[cfg(feature = "tiering")]
+    AttachBucket { identity: super::BucketIdentity },
+    /// Gives a restored topic its tier id, unless it has one or its remote storage is disabled.
+    #[cfg(feature = "tiering")]
+    AssignTier { topic: TopicId, tier: crate::types::TierId },
+    /// Generates a tier id for each topic that needs one, and the identity of the bucket along with the first.
+    #[cfg(feature = "tiering")]
+    AssignMissingTiers { seed: u64 },
+    /// Confirms that the catalog exists, and has listed these tiers as deleted.
+    #[cfg(feature = "tiering")]
+    ConfirmCatalog { deleted: Vec<crate::types::TierId> },
 }
 
 /// The result of a successful [`Command`].

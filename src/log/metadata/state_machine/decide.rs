@@ -1,6 +1,8 @@
 //! Validates controller commands and turns them into events and a reply, without changing persistent state.
 
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
+#[cfg(feature = "tiering")]
+use super::tier_commands;
 use super::{
     Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, election, leadership,
     loss, membership, reassignment, replicated_topics,
@@ -90,6 +92,14 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::AcknowledgeLoss { partition, epoch } => {
             Ok((loss::acknowledge_loss(image, partition, epoch), Reply::Done))
         }
+        #[cfg(feature = "tiering")]
+        Command::AttachBucket { identity } => Ok((tier_commands::attach_bucket(image, identity), Reply::Done)),
+        #[cfg(feature = "tiering")]
+        Command::AssignTier { topic, tier } => Ok((tier_commands::assign_tier(image, topic, tier), Reply::Done)),
+        #[cfg(feature = "tiering")]
+        Command::AssignMissingTiers { seed } => Ok((tier_commands::assign_missing_tiers(image, seed), Reply::Done)),
+        #[cfg(feature = "tiering")]
+        Command::ConfirmCatalog { deleted } => Ok((tier_commands::confirm_catalog(image, &deleted), Reply::Done)),
         Command::ElectPreferredLeaders => Ok(leadership::elect_preferred_leaders(image, |_, _| true)),
         Command::ElectPreferredLeadersOf { partitions } => {
             let is_selected =
@@ -215,6 +225,8 @@ fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConf
         let reason = "internal topics must use the compact policy".to_owned();
         return Err(Error::InvalidConfig { setting: "cleanup.policy", reason });
     }
+    #[cfg(feature = "tiering")]
+    tier_commands::check_config_change(image, topic, &config)?;
     // An unchanged configuration needs no event, except on a topic that was found on disk: the event clears its
     // `imported` flag.
     if config == topic.config && !topic.imported {

@@ -42,6 +42,8 @@ pub(crate) struct MetadataImage {
     pub(super) history: History,
     /// The heartbeat sessions of the nodes. This is the only field that is not persisted.
     pub(super) sessions: Sessions,
+    #[cfg(feature = "tiering")]
+    pub(super) bucket: Option<super::BucketImage>,
 }
 
 /// The metadata of a topic that has not been deleted.
@@ -62,6 +64,12 @@ pub(crate) struct TopicImage {
     pub(super) always_synced: bool,
     /// The loss reports of the partitions that may have lost committed records, by partition index.
     loss_reports: SortedMap<u32, LossReport>,
+    /// The id under which the records are uploaded. It is assigned shortly after remote storage is enabled.
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<crate::types::TierId>,
+    /// Derived from `tier` and the rest of the image.
+    #[cfg(feature = "tiering")]
+    pub(super) partition_tiering: Option<crate::config::PartitionTiering>,
 }
 
 impl TopicImage {
@@ -74,6 +82,10 @@ impl TopicImage {
             partitions: Vec::new(),
             always_synced: false,
             loss_reports: SortedMap::new(),
+            #[cfg(feature = "tiering")]
+            tier: None,
+            #[cfg(feature = "tiering")]
+            partition_tiering: None,
         }
     }
 
@@ -350,7 +362,8 @@ impl MetadataImage {
         Some(&deletion.name)
     }
 
-    /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids.
+    /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids. It has no bucket,
+    /// and no topic has remote storage.
     #[cfg(feature = "tools")]
     pub(crate) fn to_standalone(&self) -> Self {
         let mut image = Self {
@@ -361,6 +374,10 @@ impl MetadataImage {
         };
         for topic in self.topics() {
             let mut config = topic.config.clone();
+            #[cfg(feature = "tiering")]
+            {
+                config.tiering = crate::config::TopicTiering::DEFAULT;
+            }
             if self.is_cluster() {
                 config.replication_factor = None;
                 config.min_insync_replicas = None;
@@ -414,7 +431,11 @@ impl MetadataImage {
                     topic.set_partition(*index, partition.clone());
                 }
             }),
+            #[cfg(feature = "tiering")]
+            Event::Tier(event) => self.apply_tier_event(event),
         }
+        #[cfg(feature = "tiering")]
+        self.update_tiers_after(event);
     }
 
     /// Applies an event that is part of a snapshot, and is therefore already counted in the version.
@@ -473,13 +494,15 @@ impl MetadataImage {
         true
     }
 
-    fn update(&mut self, id: TopicId, update: impl FnOnce(&mut TopicImage)) {
+    pub(super) fn update(&mut self, id: TopicId, update: impl FnOnce(&mut TopicImage)) {
         if let Some(topic) = self.topics.get_mut(&id) {
             update(Arc::make_mut(topic));
         }
     }
 
     fn delete(&mut self, id: TopicId) {
+        #[cfg(feature = "tiering")]
+        self.retire_tier(id);
         let Some(topic) = self.topics.remove(&id) else { return };
         self.topic_ids.remove(&topic.name);
         if self.is_cluster() {

@@ -25,6 +25,9 @@
 //! - The events of one command take effect together. An image that reflects only some of those events must not be
 //!   published.
 
+mod arrays;
+#[cfg(feature = "tiering")]
+mod bucket;
 mod codec;
 mod command;
 mod decide;
@@ -43,6 +46,10 @@ mod planner;
 mod reassignment;
 mod replicated_topics;
 mod snapshot;
+#[cfg(feature = "tiering")]
+mod tier_commands;
+#[cfg(feature = "tiering")]
+mod tiers;
 
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::config::TopicConfig;
@@ -50,6 +57,9 @@ use crate::error::Result;
 use crate::log::state_machine::{Decision, EventContext, RaftStateMachine, StateMachine};
 use crate::types::{NodeId, ProducerId, TopicId};
 
+#[cfg(feature = "tiering")]
+pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
+pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
     Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
     ReplicaLog, ReplicaReport, Reply,
@@ -138,6 +148,8 @@ pub(crate) enum Event {
         id: TopicId,
         partitions: Vec<(u32, PartitionImage)>,
     },
+    #[cfg(feature = "tiering")]
+    Tier(TierEvent),
 }
 
 /// The number of producer ids allocated at once, as in Kafka's `ProducerIdsBlock`.

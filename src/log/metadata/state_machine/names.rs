@@ -4,7 +4,8 @@ use crate::types::{TopicId, check_topic_name};
 
 /// The coordinators' state topics, which are created on demand. They must stay compacted. Their partition count must
 /// not change, because group ids and transactional ids are mapped to partitions by hash.
-const INTERNAL_TOPICS: &[&str] = &["__consumer_offsets", "__transaction_state"];
+const INTERNAL_TOPICS: &[&str] = &[OFFSETS_TOPIC, "__transaction_state"];
+pub(super) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Prefixes reserved for taffrail's own directories and for Kafka's metadata log.
 const RESERVED_PREFIXES: &[&str] = &["__taffrail_", "__cluster_metadata"];
 

@@ -22,9 +22,11 @@
 //!                        and if the highest bit of the status is set, 8 latest epoch that the node has stored
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
-//!                     .. events that restore cordoned nodes, unregistered nodes and loss reports;
+//!                     .. events that restore cordoned nodes, unregistered nodes, loss reports and tiers;
 //!                        for each, until the content ends: 4 length, event
 //! ```
+//!
+//! A standalone log with a bucket writes version 3, which is version 1 followed by such events.
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
 //!
@@ -34,12 +36,12 @@
 
 use bytes::Bytes;
 
+use super::arrays::{put_count, read_array};
 use super::codec::{
-    self, decode_node_status, put_config, put_count, put_partition, put_registration, read_array, read_cluster_id,
-    read_config, read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id,
-    read_topic_name,
+    self, decode_node_status, put_config, put_partition, put_registration, read_cluster_id, read_config,
+    read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
 };
-use super::{MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
+use super::{Event, MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
@@ -49,6 +51,7 @@ type DecodeResult<T> = Result<T, String>;
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
+const TIERED_VERSION: u16 = 3;
 /// The bit that is set in a node's encoded status if a stored epoch follows the status. That is the epoch of the latest
 /// registration that the node has saved in its directory. It is omitted if it equals the node's current epoch.
 const HAS_STORED_EPOCH: u8 = 0x80;
@@ -73,9 +76,19 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
     }
     content.extend_from_slice(&image.next_producer_id().0.to_be_bytes());
 
-    let Some(log_id) = image.log_id() else { return framed::frame(VERSION, &content) };
-    put_cluster_fields(image, log_id, &mut content);
-    framed::frame(CLUSTER_VERSION, &content)
+    let mut version = VERSION;
+    if let Some(log_id) = image.log_id() {
+        version = CLUSTER_VERSION;
+        put_cluster_fields(image, log_id, &mut content);
+    }
+    #[cfg(feature = "tiering")]
+    for event in image.tier_events() {
+        if !image.is_cluster() {
+            version = TIERED_VERSION;
+        }
+        put_event(&event, &mut content);
+    }
+    framed::frame(version, &content)
 }
 
 /// Appends the fields at the end of a cluster's snapshot.
@@ -96,11 +109,15 @@ fn put_cluster_fields(image: &MetadataImage, log_id: [u8; 16], into: &mut Vec<u8
     }
     let loss_report_events = image.topics().flat_map(TopicImage::loss_report_events);
     for event in image.node_events().chain(loss_report_events) {
-        let mut bytes = Vec::new();
-        codec::encode(&event, &mut bytes);
-        put_count(bytes.len(), into);
-        into.extend(bytes);
+        put_event(&event, into);
     }
+}
+
+fn put_event(event: &Event, into: &mut Vec<u8>) {
+    let mut bytes = Vec::new();
+    codec::encode(event, &mut bytes);
+    put_count(bytes.len(), into);
+    into.extend(bytes);
 }
 
 pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
@@ -119,6 +136,8 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     let mut image = MetadataImage::from_parts(image_version, cluster_id, topics, pending_deletions, next_producer_id)?;
     if is_cluster {
         restore_cluster_fields(&mut image, &mut reader)?;
+    }
+    if is_cluster || format_version == TIERED_VERSION {
         restore_events(&mut image, reader.remaining())?;
     } else {
         reader.finish()?;
@@ -139,7 +158,7 @@ fn restore_cluster_fields(image: &mut MetadataImage, reader: &mut FieldReader<'_
     Ok(())
 }
 
-/// Applies the events at the end of a cluster's snapshot.
+/// Applies the events at the end of a snapshot.
 fn restore_events(image: &mut MetadataImage, mut bytes: &[u8]) -> DecodeResult<()> {
     while !bytes.is_empty() {
         let mut reader = FieldReader::new(bytes);
@@ -158,7 +177,7 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     // A frame is verified against one version, so try again if it has another version that is readable.
     if let Err(ParseError::UnsupportedVersion { found, .. }) = result
         && let Ok(found) = u16::try_from(found)
-        && matches!(found, VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION)
+        && matches!(found, VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION | TIERED_VERSION)
     {
         version = found;
         result = framed::unframe(bytes, version);
@@ -166,7 +185,7 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     match result {
         Ok(content) => Ok((version, content)),
         Err(ParseError::UnsupportedVersion { found, .. }) => {
-            Err(format!("unsupported snapshot version {found}: expected at most {CLUSTER_VERSION}"))
+            Err(format!("unsupported snapshot version {found}: expected at most {TIERED_VERSION}"))
         }
         Err(ParseError::Malformed(reason)) => Err(reason),
     }

@@ -417,8 +417,8 @@ fn restore_validates_content_despite_valid_checksum() {
         assert!(MetadataImage::restore(&framed::frame(1, &content[..index])).is_err());
     }
     assert_eq!(
-        MetadataImage::restore(&framed::frame(3, &content)),
-        Err("unsupported snapshot version 3: expected at most 2".to_owned())
+        MetadataImage::restore(&framed::frame(4, &content)),
+        Err("unsupported snapshot version 4: expected at most 3".to_owned())
     );
     let longer = framed::frame(1, &[&content[..], &[0]].concat());
     assert_eq!(MetadataImage::restore(&longer), Err("unexpected trailing bytes: 1".to_owned()));

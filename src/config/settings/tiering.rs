@@ -1,0 +1,126 @@
+//! Converts and validates a topic's settings for tiered storage (KIP-405, KIP-950).
+
+use std::time::Duration;
+
+use super::{ParseResult, Setting, parse_bool, parse_duration, set};
+use crate::config::{TopicConfig, TopicTiering};
+use crate::error::{Error, Result};
+
+/// Kafka's value for a local limit that equals the topic's.
+const INHERITED: i64 = -2;
+/// Kafka's value for no limit. It is stored as the largest value of its type.
+const NO_LIMIT: i64 = -1;
+
+pub(super) const ENABLE: Setting = Setting {
+    name: "remote.storage.enable",
+    format: |config| Some(config.tiering.is_enabled.to_string()),
+    apply: |config, text| set(&mut config.tiering.is_enabled, parse_bool(text)),
+};
+
+pub(super) const LOCAL_RETENTION_MS: Setting = Setting {
+    name: "local.retention.ms",
+    format: |config| Some(format_local_limit(config.tiering.local_age.map(to_millis))),
+    apply: |config, text| {
+        config.tiering.local_age = parse_local_limit(text, "milliseconds")?.map(from_millis);
+        Ok(())
+    },
+};
+
+pub(super) const LOCAL_RETENTION_BYTES: Setting = Setting {
+    name: "local.retention.bytes",
+    format: |config| Some(format_local_limit(config.tiering.local_bytes)),
+    apply: |config, text| set(&mut config.tiering.local_bytes, parse_local_limit(text, "bytes")),
+};
+
+pub(super) const COPY_DISABLE: Setting = Setting {
+    name: "remote.log.copy.disable",
+    format: |config| Some(config.tiering.is_copy_disabled.to_string()),
+    apply: |config, text| set(&mut config.tiering.is_copy_disabled, parse_bool(text)),
+};
+
+pub(super) const DELETE_ON_DISABLE: Setting = Setting {
+    name: "remote.log.delete.on.disable",
+    format: |config| Some(config.tiering.deletes_on_disable.to_string()),
+    apply: |config, text| set(&mut config.tiering.deletes_on_disable, parse_bool(text)),
+};
+
+pub(super) const UPLOAD_INTERVAL_MS: Setting = Setting {
+    name: "remote.upload.interval.ms",
+    format: |config| Some(config.tiering.upload_interval.as_millis().to_string()),
+    apply: |config, text| set(&mut config.tiering.upload_interval, parse_duration(text)),
+};
+
+impl TopicConfig {
+    /// Returns the settings for the topic's partitions, in which an unlimited local retention is `None`.
+    pub(crate) fn effective_tiering(&self) -> TopicTiering {
+        let mut settings = self.tiering;
+        if settings.local_age == Some(Duration::MAX) {
+            settings.local_age = None;
+        }
+        if settings.local_bytes == Some(u64::MAX) {
+            settings.local_bytes = None;
+        }
+        settings
+    }
+
+    /// As in Kafka, conflicts between the settings matter only while remote storage is enabled.
+    pub(in crate::config) fn validate_tiering(&self) -> Result<()> {
+        if let Some(bytes) = self.effective_tiering().local_bytes
+            && i64::try_from(bytes).is_err()
+        {
+            let reason = format!("must be at most 2^63 - 1 bytes, got {bytes}");
+            return Err(Error::InvalidConfig { setting: "local_retention_bytes", reason });
+        }
+        let tiering = &self.tiering;
+        if !tiering.is_enabled {
+            return Ok(());
+        }
+        if tiering.is_copy_disabled && self.partition.cleanup_policy.compacts() {
+            let reason = "would stop the compaction of this topic, which cleans only uploaded records".to_owned();
+            return Err(Error::InvalidConfig { setting: "remote.log.copy.disable", reason });
+        }
+        let retention = &self.partition.retention;
+        self.check_local_limit("local.retention.ms", tiering.local_age.map(to_millis), retention.age.map(to_millis))?;
+        self.check_local_limit("local.retention.bytes", tiering.local_bytes, retention.bytes)
+    }
+
+    fn check_local_limit(&self, setting: &'static str, local: Option<u64>, total: Option<u64>) -> Result<()> {
+        let Some(local) = local else { return Ok(()) };
+        let total = total.unwrap_or(u64::MAX);
+        let total_key = setting.trim_start_matches("local.");
+        if local > total {
+            let reason = format!("must not exceed {total_key}, which is {total}");
+            return Err(Error::InvalidConfig { setting, reason });
+        }
+        if local < total && self.tiering.is_copy_disabled {
+            let reason = format!("must be -2 or equal to {total_key} while remote.log.copy.disable is true");
+            return Err(Error::InvalidConfig { setting, reason });
+        }
+        Ok(())
+    }
+}
+
+fn parse_local_limit(text: &str, unit: &str) -> ParseResult<Option<u64>> {
+    match text.parse::<i64>() {
+        Ok(INHERITED) => Ok(None),
+        Ok(NO_LIMIT) => Ok(Some(u64::MAX)),
+        Ok(value @ 0..) => Ok(Some(value.cast_unsigned())),
+        _ => Err(format!("expected a number of {unit}, -1 for unlimited or -2 for the topic's limit, got {text:?}")),
+    }
+}
+
+fn format_local_limit(limit: Option<u64>) -> String {
+    match limit {
+        None => INHERITED.to_string(),
+        Some(u64::MAX) => NO_LIMIT.to_string(),
+        Some(value) => value.to_string(),
+    }
+}
+
+fn to_millis(age: Duration) -> u64 {
+    u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+}
+
+const fn from_millis(millis: u64) -> Duration {
+    if millis == u64::MAX { Duration::MAX } else { Duration::from_millis(millis) }
+}

@@ -1,0 +1,73 @@
+//! Validates the commands that concern tiered storage, and turns them into events.
+
+use super::names::{OFFSETS_TOPIC, is_internal};
+use super::{BucketIdentity, BucketImage, Event, MetadataImage, TierEvent, TopicImage};
+use crate::config::{BucketAccess, TopicConfig, TopicTiering};
+use crate::error::{Error, Result};
+use crate::types::{TierId, TopicId};
+use crate::util::random::Random;
+
+pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> Vec<Event> {
+    if image.bucket.is_some() {
+        return Vec::new();
+    }
+    let bucket = BucketImage { identity, catalog_version: 1, retired: Vec::new() };
+    vec![Event::Tier(TierEvent::BucketChanged(bucket))]
+}
+
+pub(super) fn assign_tier(image: &MetadataImage, id: TopicId, tier: TierId) -> Vec<Event> {
+    let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
+    let can_be_tiered = topic.config.tiering.is_enabled || topic.name == OFFSETS_TOPIC;
+    if topic.tier.is_some() || !can_be_tiered {
+        return Vec::new();
+    }
+    vec![Event::Tier(TierEvent::TiersAssigned(vec![(id, tier)]))]
+}
+
+pub(super) fn assign_missing_tiers(image: &MetadataImage, seed: u64) -> Vec<Event> {
+    let mut random = Random::seeded(seed);
+    let mut tiers = Vec::new();
+    for topic in image.topics_without_tier() {
+        tiers.push((topic.id, TierId(random.uuid())));
+    }
+    if tiers.is_empty() {
+        return Vec::new();
+    }
+    let identity =
+        BucketIdentity { log_id: random.uuid(), generation: 0, access: BucketAccess::Owner, is_published: false };
+    let mut events = attach_bucket(image, identity);
+    events.push(Event::Tier(TierEvent::TiersAssigned(tiers)));
+    events
+}
+
+pub(super) fn confirm_catalog(image: &MetadataImage, deleted: &[TierId]) -> Vec<Event> {
+    let Some(mut bucket) = image.bucket.clone() else { return Vec::new() };
+    bucket.identity.is_published = true;
+    bucket.retired.retain(|tier| !deleted.contains(tier));
+    vec![Event::Tier(TierEvent::BucketChanged(bucket))]
+}
+
+/// Rejects a new configuration that the records in the topic's tier rule out.
+pub(super) fn check_config_change(image: &MetadataImage, topic: &TopicImage, config: &TopicConfig) -> Result<()> {
+    let reject = |setting, reason: &str| Err(Error::InvalidConfig { setting, reason: reason.to_owned() });
+    if is_internal(&topic.name) && config.tiering != TopicTiering::DEFAULT {
+        return reject("remote.storage.enable", "the log decides by itself how internal topics use remote storage");
+    }
+    if !topic.config.tiering.is_enabled {
+        return Ok(());
+    }
+    if config.tiering.is_enabled {
+        let was_compacted = topic.config.partition.cleanup_policy.compacts();
+        // After a repair, the policy of an imported topic is only a placeholder.
+        if config.partition.cleanup_policy.compacts() != was_compacted && !topic.imported {
+            return reject("cleanup.policy", "compaction cannot be turned on or off while remote storage is enabled");
+        }
+    } else if image.may_write_to_bucket() && !config.tiering.deletes_on_disable {
+        return reject(
+            "remote.storage.enable",
+            "disabling it deletes the uploaded records; confirm that with remote.log.delete.on.disable=true, or only \
+             stop the uploads with remote.log.copy.disable=true",
+        );
+    }
+    Ok(())
+}

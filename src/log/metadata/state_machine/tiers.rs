@@ -1,0 +1,178 @@
+//! The part of the metadata that concerns tiered storage: the log's bucket, and the tier id of each topic.
+//!
+//! ```text
+//!          AssignMissingTiers              topic deleted, or                 ConfirmCatalog
+//!  (none) ───────────────────► assigned ──────────────────────► retired ─────────────────────► (none)
+//!          AssignTier                    remote storage disabled
+//! ```
+//!
+//! A tier is retired by the very event that deletes or reconfigures its topic. The id stays in the image until the
+//! catalog lists it as deleted. Objects are deleted only on this evidence, never because a topic is absent.
+
+use super::names::{OFFSETS_TOPIC, is_internal};
+use super::{BucketIdentity, Event, MetadataImage, TierEvent, TopicImage};
+use crate::config::{BucketAccess, PartitionTiering, TopicTiering};
+use crate::types::{TierId, TopicId};
+
+impl TopicImage {
+    /// Returns the tier and the settings of the topic's partitions, if the topic has a tier id.
+    pub(crate) const fn tiering(&self) -> Option<PartitionTiering> {
+        self.partition_tiering
+    }
+
+    /// Returns `true` for every topic except the one that stores the state of transactions.
+    pub(crate) fn belongs_in_catalog(&self) -> bool {
+        self.name == OFFSETS_TOPIC || !is_internal(&self.name)
+    }
+}
+
+impl MetadataImage {
+    /// Returns `None` if no topic was ever tiered.
+    pub(crate) fn bucket(&self) -> Option<BucketIdentity> {
+        self.bucket.as_ref().map(|bucket| bucket.identity)
+    }
+
+    /// Returns the metadata version of a catalog that describes this image. It is 0 without a bucket.
+    pub(crate) fn catalog_version(&self) -> u64 {
+        self.bucket.as_ref().map_or(0, |bucket| bucket.catalog_version)
+    }
+
+    /// Returns the tiers that the catalog has yet to list as deleted.
+    pub(crate) fn retired_tiers(&self) -> &[TierId] {
+        match &self.bucket {
+            Some(bucket) => &bucket.retired,
+            None => &[],
+        }
+    }
+
+    /// Returns `false` for a read replica or a rehearsed restore.
+    pub(crate) fn may_write_to_bucket(&self) -> bool {
+        match self.bucket() {
+            Some(identity) => identity.access == BucketAccess::Owner,
+            None => true,
+        }
+    }
+
+    /// Returns the topics whose remote storage is enabled, with or without a tier id.
+    pub(crate) fn remote_topics(&self) -> impl Iterator<Item = &TopicImage> {
+        self.topics().filter(|topic| topic.config.tiering.is_enabled)
+    }
+
+    /// Returns the topics that wait for a tier id. The committed offsets need one as long as any topic does.
+    pub(crate) fn topics_without_tier(&self) -> Vec<&TopicImage> {
+        if !self.may_write_to_bucket() {
+            return Vec::new();
+        }
+        let mut topics: Vec<_> = self.remote_topics().collect();
+        if !topics.is_empty() {
+            topics.extend(self.topic(OFFSETS_TOPIC));
+        }
+        topics.retain(|topic| topic.tier.is_none());
+        topics
+    }
+
+    /// Returns the events that restore the tiers and the bucket from a snapshot.
+    pub(super) fn tier_events(&self) -> Vec<Event> {
+        let mut tiers = Vec::new();
+        for topic in self.topics() {
+            if let Some(tier) = topic.tier {
+                tiers.push((topic.id, tier));
+            }
+        }
+        let mut events = Vec::new();
+        if !tiers.is_empty() {
+            events.push(Event::Tier(TierEvent::TiersAssigned(tiers)));
+        }
+        // This comes last, because the other event would increase the catalog version.
+        if let Some(bucket) = &self.bucket {
+            events.push(Event::Tier(TierEvent::BucketChanged(bucket.clone())));
+        }
+        events
+    }
+
+    pub(super) fn apply_tier_event(&mut self, event: &TierEvent) {
+        match event {
+            TierEvent::BucketChanged(bucket) => {
+                self.bucket = Some(bucket.clone());
+                self.derive_partition_tiering();
+            }
+            TierEvent::TiersAssigned(tiers) => {
+                for &(id, tier) in tiers {
+                    self.update(id, |topic| topic.tier = Some(tier));
+                }
+            }
+        }
+    }
+
+    /// Applies the consequences that `event`, which was just applied, has for the tiers and the catalog.
+    pub(super) fn update_tiers_after(&mut self, event: &Event) {
+        if self.bucket.is_none() {
+            return;
+        }
+        match event {
+            Event::ConfigChanged { .. } | Event::TopicDeleted { .. } => self.retire_disabled_tiers(),
+            Event::TopicCreated { .. }
+            | Event::PartitionsAdded { .. }
+            | Event::ClusterEnabled { .. }
+            | Event::Tier(TierEvent::TiersAssigned(_)) => {}
+            _ => return,
+        }
+        if let Some(bucket) = &mut self.bucket {
+            bucket.catalog_version = bucket.catalog_version.saturating_add(1);
+        }
+        self.derive_partition_tiering();
+    }
+
+    /// Takes a topic's tier id away, if it has one.
+    pub(super) fn retire_tier(&mut self, id: TopicId) {
+        let Some(tier) = self.topic_by_id(id).and_then(|topic| topic.tier) else { return };
+        self.update(id, |topic| topic.tier = None);
+        if let Some(bucket) = &mut self.bucket
+            && bucket.identity.access == BucketAccess::Owner
+        {
+            bucket.retired.push(tier);
+        }
+    }
+
+    fn retire_disabled_tiers(&mut self) {
+        let offsets_settings = self.offsets_settings();
+        let mut disabled = Vec::new();
+        for topic in self.topics() {
+            if topic.tier.is_some() && !settings_of(topic, offsets_settings).is_enabled {
+                disabled.push(topic.id);
+            }
+        }
+        for id in disabled {
+            self.retire_tier(id);
+        }
+    }
+
+    /// Brings [`TopicImage::tiering`] up to date. Unaffected topics stay shared with earlier images.
+    fn derive_partition_tiering(&mut self) {
+        let Some(BucketIdentity { access, .. }) = self.bucket() else { return };
+        let offsets_settings = self.offsets_settings();
+        let mut changes = Vec::new();
+        for topic in self.topics() {
+            let settings = settings_of(topic, offsets_settings);
+            let tiering = topic.tier.map(|id| PartitionTiering { id, access, settings });
+            if tiering != topic.partition_tiering {
+                changes.push((topic.id, tiering));
+            }
+        }
+        for (id, tiering) in changes {
+            self.update(id, |topic| topic.partition_tiering = tiering);
+        }
+    }
+
+    /// The committed offsets are uploaded as often as the records of any topic.
+    fn offsets_settings(&self) -> TopicTiering {
+        match self.remote_topics().map(|topic| topic.config.tiering.upload_interval).min() {
+            Some(upload_interval) => TopicTiering { is_enabled: true, upload_interval, ..TopicTiering::DEFAULT },
+            None => TopicTiering::DEFAULT,
+        }
+    }
+}
+
+fn settings_of(topic: &TopicImage, offsets_settings: TopicTiering) -> TopicTiering {
+    if topic.name == OFFSETS_TOPIC { offsets_settings } else { topic.config.effective_tiering() }
+}

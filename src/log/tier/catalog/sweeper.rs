@@ -1,0 +1,185 @@
+//! Deletes the objects of the tiers that the catalog lists as deleted.
+//!
+//! A stale leader or a late request can add objects to such a tier. It is therefore swept at growing intervals, and
+//! leaves the catalog only when it has been empty for a day.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use super::CatalogClient;
+use crate::clock::{ClockReading, MonotonicTime};
+use crate::error::{Result, TierProblem};
+use crate::log::tier::remote::Remote;
+use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::tiering::format::{CATALOG_KEY, Catalog, DeletedTier, PROBE_KEY, tier_prefix};
+use crate::types::{TierId, Timestamp};
+use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::Notify;
+
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// The time for which a tier must stay empty.
+const QUIET_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_REPORTED_PREFIXES: usize = 10;
+
+/// Lets the writer wake the sweeper.
+#[derive(Default)]
+pub(super) struct SweepTrigger {
+    is_requested: AtomicBool,
+    requested: Notify,
+}
+
+impl SweepTrigger {
+    pub(super) fn request_sweep(&self) {
+        self.is_requested.store(true, Ordering::Release);
+        self.requested.notify();
+    }
+}
+
+/// Runs until the future is dropped. Sends no request before the first trigger.
+pub(super) async fn run(client: CatalogClient<'_>, trigger: &SweepTrigger) {
+    let executor = client.gate.remote.executor();
+    let mut sweeper = Sweeper { client, schedules: SortedMap::new(), has_listed_prefixes: false };
+    loop {
+        let requested = trigger.requested.until_true(|| trigger.is_requested.load(Ordering::Acquire));
+        match sweeper.schedules.values().map(|schedule| schedule.next_sweep).min() {
+            Some(deadline) => {
+                executor.timeout_at(deadline, requested).await;
+            }
+            None => requested.await,
+        }
+        trigger.is_requested.store(false, Ordering::Release);
+        let mut backoff = StoreBackoff::default();
+        while let Err(error) = sweeper.run_round().await {
+            client.back_off("remove deleted topics from the object store", &error, &mut backoff).await;
+        }
+    }
+}
+
+struct Sweeper<'a> {
+    client: CatalogClient<'a>,
+    schedules: SortedMap<TierId, Schedule>,
+    has_listed_prefixes: bool,
+}
+
+impl Sweeper<'_> {
+    async fn run_round(&mut self) -> Result<()> {
+        loop {
+            let Some(Stored { value: mut catalog, version }) = self.client.load().await? else { return Ok(()) };
+            let mut remaining = Vec::new();
+            for tier in &catalog.deleted {
+                remaining.extend(self.sweep_if_due(tier).await?);
+            }
+            let is_stored = if remaining == catalog.deleted {
+                true
+            } else {
+                catalog.deleted = remaining;
+                self.client.replace(catalog.clone(), Some(version)).await?
+            };
+            if is_stored {
+                self.schedules.retain(|id, _| catalog.deleted.iter().any(|tier| tier.id == *id));
+                return self.report_unknown_prefixes_once(&catalog).await;
+            }
+        }
+    }
+
+    /// Returns the tier's new entry in the catalog, or `None` if it needs no more sweeps.
+    async fn sweep_if_due(&mut self, tier: &DeletedTier) -> Result<Option<DeletedTier>> {
+        let remote = &self.client.gate.remote;
+        let now = remote.env().now();
+        let schedule = self.schedules.entry(tier.id).or_insert(Schedule::new(now, tier.empty_since));
+        if schedule.next_sweep <= now.monotonic {
+            loop {
+                let prefix = tier_prefix(tier.id);
+                let keys = remote.call(move |bucket| bucket.list(&prefix, None)).await?;
+                if keys.is_empty() {
+                    break;
+                }
+                *schedule = Schedule::new(remote.env().now(), None);
+                remote.call(move |bucket| bucket.delete(&keys)).await?;
+            }
+            if schedule.ends_at <= now.monotonic {
+                return Ok(None);
+            }
+            schedule.advance(remote.executor().now());
+        }
+        Ok(Some(DeletedTier { id: tier.id, empty_since: Some(schedule.empty_since) }))
+    }
+
+    async fn report_unknown_prefixes_once(&mut self, catalog: &Catalog) -> Result<()> {
+        if self.has_listed_prefixes {
+            return Ok(());
+        }
+        let remote = &self.client.gate.remote;
+        let mut unknown = find_unknown_prefixes(remote, &known_prefixes(catalog)).await?;
+        // A topic may have been created during the listing.
+        if !unknown.is_empty()
+            && let Some(latest) = self.client.load().await?
+        {
+            let known = known_prefixes(&latest.value);
+            unknown.retain(|prefix| !known.contains(prefix));
+        }
+        for prefix in &unknown {
+            let detail = "this log does not know these objects, and leaves them alone";
+            let error = remote.bucket.error(prefix, TierProblem::OtherLog, detail);
+            remote.env().background_errors().report("account for all objects", &error);
+        }
+        self.has_listed_prefixes = true;
+        Ok(())
+    }
+}
+
+/// The remaining sweeps of one tier. They follow the monotonic clock.
+struct Schedule {
+    empty_since: Timestamp,
+    interval: Duration,
+    next_sweep: MonotonicTime,
+    ends_at: MonotonicTime,
+}
+
+impl Schedule {
+    /// `empty_since` is what an earlier controller has recorded. Either wall clock may be wrong, so this controller
+    /// watches the tier for at least [`MAX_INTERVAL`] itself.
+    fn new(now: ClockReading, empty_since: Option<Timestamp>) -> Self {
+        let empty_since = empty_since.unwrap_or(now.wall).min(now.wall);
+        let elapsed = Duration::from_millis(now.wall.0.abs_diff(empty_since.0));
+        let remaining = QUIET_PERIOD.saturating_sub(elapsed).max(MAX_INTERVAL);
+        Self { empty_since, interval: MIN_INTERVAL, next_sweep: now.monotonic, ends_at: now.monotonic.after(remaining) }
+    }
+
+    fn advance(&mut self, now: MonotonicTime) {
+        self.next_sweep = now.after(self.interval).min(self.ends_at);
+        self.interval = (self.interval * 2).min(MAX_INTERVAL);
+    }
+}
+
+/// Returns the keys and prefixes that may exist at the top level of the bucket.
+fn known_prefixes(catalog: &Catalog) -> SortedSet<String> {
+    let mut known = SortedSet::new();
+    known.extend([CATALOG_KEY, PROBE_KEY].map(str::to_owned));
+    known.extend(catalog.topics.iter().filter_map(|topic| topic.tier).map(tier_prefix));
+    known.extend(catalog.deleted.iter().map(|tier| tier_prefix(tier.id)));
+    known
+}
+
+/// Lists the top level of the bucket, with at most one request for each prefix.
+async fn find_unknown_prefixes(remote: &Remote, known: &SortedSet<String>) -> Result<SortedSet<String>> {
+    let mut unknown = SortedSet::new();
+    let mut after: Option<String> = None;
+    while unknown.len() < MAX_REPORTED_PREFIXES {
+        let keys = remote.call(move |bucket| bucket.list("", after.as_deref())).await?;
+        for key in &keys {
+            let prefix = key.split_inclusive('/').next().unwrap_or_default().to_owned();
+            if !known.contains(&prefix) && unknown.len() < MAX_REPORTED_PREFIXES {
+                unknown.insert(prefix);
+            }
+        }
+        let Some(last) = keys.last() else { break };
+        after = match last.split_once('/') {
+            // The character `0` follows `/`, so this skips the rest of the prefix.
+            Some((name, _)) => Some(format!("{name}0")),
+            None => Some(last.clone()),
+        };
+    }
+    Ok(unknown)
+}

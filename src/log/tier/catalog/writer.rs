@@ -1,0 +1,98 @@
+//! Assigns tier ids, and writes the catalog whenever the topics change.
+
+use super::CatalogClient;
+use super::sweeper::SweepTrigger;
+use crate::error::Result;
+use crate::log::metadata::state_machine::{BucketIdentity, Command, MetadataImage};
+use crate::log::runtime::environment::mix_seed;
+use crate::log::runtime::executor::race;
+use crate::log::tier::catalog_check::describe_topics;
+use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::tiering::format::{Catalog, DeletedTier};
+
+/// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
+pub(super) async fn run(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
+    race(assign_tiers(client), write_changes(client, sweeper)).await;
+}
+
+async fn assign_tiers(client: CatalogClient<'_>) {
+    let controller = client.controller;
+    let env = client.gate.remote.env();
+    let mut backoff = StoreBackoff::default();
+    loop {
+        controller.changed().until_true(|| !controller.image().topics_without_tier().is_empty()).await;
+        // Two logs must get different ids even if the application fixes the seed.
+        let seed = mix_seed(env.next_seed(), env.clock().wall().0.cast_unsigned());
+        match controller.execute(Command::AssignMissingTiers { seed }).await {
+            Ok(_) => backoff = StoreBackoff::default(),
+            Err(error) => client.back_off("assign a tier id", &error, &mut backoff).await,
+        }
+    }
+}
+
+async fn write_changes(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
+    let controller = client.controller;
+    let mut written_version = 0;
+    let mut backoff = StoreBackoff::default();
+    loop {
+        let next_change = || {
+            let image = controller.image();
+            let identity = image.bucket()?;
+            let is_due = image.may_write_to_bucket() && image.catalog_version() > written_version;
+            if is_due { Some((image, identity)) } else { None }
+        };
+        let (image, identity) = controller.changed().until(next_change).await;
+        let mut result = write(client, &image, identity).await;
+        if result.is_ok() {
+            if written_version == 0 || !image.retired_tiers().is_empty() {
+                sweeper.request_sweep();
+            }
+            result = confirm(client, &image, identity).await;
+            client.gate.invalidate();
+        }
+        match result {
+            Ok(()) => {
+                written_version = image.catalog_version();
+                backoff = StoreBackoff::default();
+            }
+            Err(error) => client.back_off("update the topics in the object store", &error, &mut backoff).await,
+        }
+    }
+}
+
+/// Makes the catalog describe `image`, unless it does already.
+async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: BucketIdentity) -> Result<()> {
+    loop {
+        let (mut deleted, expected) = match client.load().await? {
+            Some(stored) if stored.value.metadata_version >= image.catalog_version() => return Ok(()),
+            Some(Stored { value, version }) => (value.deleted, Some(version)),
+            None => (Vec::new(), None),
+        };
+        for &id in image.retired_tiers() {
+            if deleted.iter().all(|tier| tier.id != id) {
+                deleted.push(DeletedTier { id, empty_since: None });
+            }
+        }
+        let catalog = Catalog {
+            log_id: identity.log_id,
+            generation: identity.generation,
+            metadata_version: image.catalog_version(),
+            write_id: 0,
+            topics: describe_topics(image),
+            deleted,
+        };
+        let is_written = client.replace(catalog, expected).await?;
+        if is_written {
+            return Ok(());
+        }
+    }
+}
+
+/// Records in the metadata that the catalog exists and has the retired tiers of `image`.
+async fn confirm(client: CatalogClient<'_>, image: &MetadataImage, identity: BucketIdentity) -> Result<()> {
+    let deleted = image.retired_tiers().to_vec();
+    if !identity.is_published || !deleted.is_empty() {
+        client.controller.execute(Command::ConfirmCatalog { deleted }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Compares the catalog with the metadata.
+
+use crate::error::{Result, TierProblem};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::log::tier::remote::Remote;
+use crate::tiering::bucket::{Bucket, Stored};
+use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic};
+
+/// Reads the catalog, and fails if it contradicts `image`. Returns `None` if the catalog was never written.
+///
+/// The image must precede the request. A later one may have forgotten a retired tier that the response still lists.
+pub(crate) async fn load(remote: &Remote, image: &MetadataImage) -> Result<Option<Stored<Catalog>>> {
+    let fail = |problem, detail: &str| Err(remote.bucket.error(CATALOG_KEY, problem, detail));
+    let Some(identity) = image.bucket() else { return Ok(None) };
+    let Some(stored) = remote.call(Bucket::catalog).await? else {
+        if identity.is_published {
+            return fail(TierProblem::Missing, "this log has written the object, but it does not exist");
+        }
+        return Ok(None);
+    };
+    let catalog = &stored.value;
+    if catalog.log_id != identity.log_id {
+        return fail(TierProblem::OtherLog, "the object belongs to another log");
+    }
+    if catalog.generation > identity.generation {
+        return fail(TierProblem::Fenced, "a restore has taken over the bucket");
+    }
+    if catalog.generation < identity.generation {
+        return fail(TierProblem::Diverged, "the object is older than the restore that created this log");
+    }
+    if let Some(detail) = find_contradiction(catalog, image) {
+        return fail(TierProblem::Diverged, &detail);
+    }
+    Ok(Some(stored))
+}
+
+/// Fails if the catalog describes later metadata than `latest`, the controller's image after the catalog was read.
+pub(crate) fn check_not_ahead(bucket: &Bucket, catalog: &Catalog, latest: &MetadataImage) -> Result<()> {
+    if catalog.metadata_version > latest.catalog_version() {
+        return Err(bucket.error(CATALOG_KEY, TierProblem::Diverged, "the object is newer than this log's metadata"));
+    }
+    Ok(())
+}
+
+/// Returns the topics of a catalog that describes `image`.
+pub(super) fn describe_topics(image: &MetadataImage) -> Vec<CatalogTopic> {
+    let mut topics = Vec::new();
+    for topic in image.topics().filter(|topic| topic.belongs_in_catalog()) {
+        let config = topic.config.clone();
+        topics.push(CatalogTopic { name: topic.name.clone(), id: topic.id, tier: topic.tier, config });
+    }
+    topics
+}
+
+/// Returns why `image` cannot have developed from the metadata that the catalog describes. A newer catalog cannot be
+/// judged.
+fn find_contradiction(catalog: &Catalog, image: &MetadataImage) -> Option<String> {
+    if catalog.metadata_version > image.catalog_version() {
+        return None;
+    }
+    for listed in &catalog.topics {
+        let Some(tier) = listed.tier else { continue };
+        let is_known = match image.topic_by_id(listed.id) {
+            Some(topic) if topic.tier == Some(tier) => listed.config.partitions <= topic.config.partitions,
+            _ => image.retired_tiers().contains(&tier),
+        };
+        if !is_known {
+            return Some(format!("the bucket has partitions of topic {} that this log does not know", listed.name));
+        }
+    }
+    for topic in image.topics() {
+        if catalog.deleted.iter().any(|deleted| topic.tier == Some(deleted.id)) {
+            return Some(format!("the uploaded records of topic {} were deleted, but not by this log", topic.name));
+        }
+    }
+    if catalog.metadata_version == image.catalog_version() && catalog.topics != describe_topics(image) {
+        return Some("a copy of this log has made other changes to the topics".to_owned());
+    }
+    None
+}
