@@ -41,7 +41,7 @@ impl TierProblem {
         }
     }
 
-    pub(super) const fn remedy(self) -> &'static str {
+    pub(crate) const fn remedy(self) -> &'static str {
         match self {
             Self::Unavailable => "check the store's address and health, and retry",
             Self::AccessDenied => "check that the credentials may read, write, list and delete under this prefix",

@@ -27,10 +27,14 @@ impl Replica {
             let changed = changed.clone();
             partition.set_observer(Box::new(move || changed.notify()));
         }
+        #[cfg(feature = "tiering")]
+        partition.notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: None })
     }
 
     pub(crate) fn with_role(partition: Partition, changed: Notify, role: Arc<dyn ReplicaRole>) -> Arc<Self> {
+        #[cfg(feature = "tiering")]
+        partition.notify_after_downloads(&changed);
         Arc::new(Self { partition, changed, role: Some(role) })
     }
 
@@ -110,8 +114,8 @@ impl Replica {
     }
 
     /// Returns a notification that fires when the log start offset, the high watermark, the last stable offset, the
-    /// role or the ISR changes, and when the replica fails or is repaired. A standalone replica needs the `wire`
-    /// feature for this.
+    /// role or the ISR changes, when the replica fails or is repaired, and after a download that a reader needs. A
+    /// standalone replica needs the `wire` feature for this.
     pub(crate) const fn changed(&self) -> &Notify {
         &self.changed
     }

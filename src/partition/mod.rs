@@ -104,6 +104,12 @@ pub(crate) use tier::{
 };
 pub(crate) use write::quota::DiskFullHandler;
 
+#[cfg(feature = "tiering")]
+pub(crate) use self::tier::{
+    remote_chunk::RemoteChunk,
+    remote_read::{ChunkSource, ReadMode, RemoteLog, RemoteRange},
+};
+
 #[cfg(feature = "cluster")]
 pub(crate) use self::{
     corruption::segment_repair::{Patch, RepairStep, SegmentRepair, WantedRange},
@@ -353,6 +359,8 @@ struct Components {
     user_metadata: Mutex<UserMetadata>,
     /// Set if the partition belongs to a log.
     disk_full_handler: OnceLock<Weak<dyn DiskFullHandler>>,
+    #[cfg(feature = "tiering")]
+    remote_reads: tier::remote_read::RemoteReads,
 }
 
 impl Components {
@@ -386,6 +394,8 @@ impl Components {
             append_counter,
             user_metadata: Mutex::new(UserMetadata::Unknown),
             disk_full_handler: OnceLock::new(),
+            #[cfg(feature = "tiering")]
+            remote_reads: tier::remote_read::RemoteReads::default(),
         }
     }
 

@@ -210,7 +210,7 @@ fn without_records(partition: &Partition) -> RawFetch {
     RawFetch {
         high_watermark: state.high_watermark,
         last_stable_offset: state.last_stable,
-        log_start_offset: state.local_log_start,
+        log_start_offset: state.log_start,
         ..RawFetch::default()
     }
 }

@@ -7,6 +7,8 @@ use super::context::RequestContext;
 use super::security::Operation;
 use crate::error::{ClusterError, Error, Result};
 use crate::log::fetch::read_service::PartitionQuery;
+#[cfg(feature = "tiering")]
+use crate::log::fetch::read_service::remote_search::RemoteSearch;
 use crate::log::manager::local_topics::Topic;
 use crate::log::metadata::state_machine::is_internal;
 use crate::partition::{OffsetAndTimestamp, Partition};
@@ -21,9 +23,9 @@ use crate::util::collections::SortedSet;
 
 /// Requests the record with the largest timestamp (KIP-734).
 const MAX_TIMESTAMP: i64 = -3;
-/// Requests the first offset that is not in tiered storage (KIP-405), which is always the log start offset.
+/// Requests the first offset that is on the leader's disk (KIP-405).
 const EARLIEST_LOCAL_TIMESTAMP: i64 = -4;
-/// Requests the last offset in tiered storage (KIP-1005), which never exists.
+/// Requests the last offset in tiered storage (KIP-1005).
 const LATEST_TIERED_TIMESTAMP: i64 = -5;
 
 pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRequest) -> ListOffsetsResponse {
@@ -58,6 +60,11 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
     let uses_end = |timestamp| !matches!(timestamp, EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP);
     let find = move |partition: &Partition, timestamp| find_offset(partition, timestamp, isolation);
     let results = context.node().reads().look_up(&queries, uses_end, find).await;
+    #[cfg(feature = "tiering")]
+    let results = {
+        let start_search = |partition, timestamp, local: &_| remote_search(partition, timestamp, *local);
+        context.node().reads().search_remote(&queries, results, start_search, Some).await
+    };
 
     // There is one result for each partition that has no error yet.
     let partitions = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
@@ -83,10 +90,17 @@ pub(super) async fn list_offsets(context: RequestContext, request: ListOffsetsRe
 fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
     let state = partition.log_state();
     let offset = match timestamp {
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => state.local_log_start,
-        LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.local_log_start),
-        LATEST_TIMESTAMP => state.high_watermark.max(state.local_log_start),
+        EARLIEST_TIMESTAMP => state.log_start,
+        EARLIEST_LOCAL_TIMESTAMP => state.local_log_start,
+        LATEST_TIMESTAMP if isolation == IsolationLevel::ReadCommitted => state.last_stable.max(state.log_start),
+        LATEST_TIMESTAMP => state.high_watermark.max(state.log_start),
         MAX_TIMESTAMP => return find_max_timestamp(partition, isolation),
+        #[cfg(feature = "tiering")]
+        LATEST_TIERED_TIMESTAMP => match partition.tiered_offset() {
+            Some(end) if end > state.log_start => Offset(end.0 - 1),
+            _ => return Ok(None),
+        },
+        #[cfg(not(feature = "tiering"))]
         LATEST_TIERED_TIMESTAMP => return Ok(None),
         ..0 => return Err(codes::UNSUPPORTED_VERSION),
         _ => return partition.offset_for_timestamp_with(Timestamp(timestamp), isolation),
@@ -95,24 +109,78 @@ fn find_offset(partition: &Partition, timestamp: i64, isolation: IsolationLevel)
     Ok(Some(OffsetAndTimestamp { timestamp: Timestamp(-1), offset, leader_epoch }))
 }
 
-/// Finds the first visible record with the largest timestamp, by bisecting the range of timestamps. The steps that try
-/// a timestamp above the largest one are cheap, because they read no records.
+/// Finds the first visible record with the largest timestamp in the segments.
 fn find_max_timestamp(partition: &Partition, isolation: IsolationLevel) -> Result<Option<OffsetAndTimestamp>> {
-    let mut low = 0;
-    let mut high = i64::MAX;
-    let mut best = None;
-    while low <= high {
-        let middle = low + (high - low) / 2;
-        match partition.offset_for_timestamp_with(Timestamp(middle), isolation)? {
-            Some(found) if found.timestamp.0 == i64::MAX => return Ok(Some(found)),
-            Some(found) => {
-                low = found.timestamp.0.max(middle).saturating_add(1);
-                best = Some(found);
-            }
-            None => high = middle - 1,
+    let mut search = MaxTimestampSearch::at_least(Timestamp(0));
+    while let Some(target) = search.next_target() {
+        search.record(target, partition.offset_for_timestamp_with(target, isolation)?);
+    }
+    Ok(search.best)
+}
+
+/// Starts the search for a remote record that takes precedence over `local`, the result of [`find_offset`].
+#[cfg(feature = "tiering")]
+fn remote_search(partition: Partition, timestamp: i64, local: Option<OffsetAndTimestamp>) -> Option<RemoteSearch> {
+    match timestamp {
+        MAX_TIMESTAMP => {
+            let min = local.map_or(Timestamp(0), |found| found.timestamp);
+            Some(Box::pin(find_remote_max_timestamp(partition, min)))
+        }
+        0.. => Some(Box::pin(async move { partition.search_remote(Timestamp(timestamp)).await })),
+        _ => None,
+    }
+}
+
+/// Finds the first remote record with the largest timestamp, if that is at least `min`.
+#[cfg(feature = "tiering")]
+async fn find_remote_max_timestamp(partition: Partition, min: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+    // The manifest usually has the answer. Trying it first saves the downloads of the other steps.
+    let mut likely = min;
+    if let Some(manifest) = partition.manifest() {
+        for page in &manifest.pages {
+            likely = likely.max(page.max_timestamp);
+        }
+        for object in &manifest.objects {
+            likely = likely.max(object.max_timestamp);
         }
     }
-    Ok(best)
+    let mut search = MaxTimestampSearch::at_least(min);
+    search.record(likely, partition.search_remote(likely).await?);
+    while let Some(target) = search.next_target() {
+        search.record(target, partition.search_remote(target).await?);
+    }
+    Ok(search.best)
+}
+
+/// Finds the largest timestamp by bisecting the range of timestamps. The steps that try a timestamp above the largest
+/// one are cheap, because they read no records.
+struct MaxTimestampSearch {
+    /// The timestamps above this one, up to and including `high`, remain to be tried.
+    low: i64,
+    high: i64,
+    best: Option<OffsetAndTimestamp>,
+}
+
+impl MaxTimestampSearch {
+    /// `min` must not be negative.
+    const fn at_least(min: Timestamp) -> Self {
+        Self { low: min.0 - 1, high: i64::MAX, best: None }
+    }
+
+    const fn next_target(&self) -> Option<Timestamp> {
+        if self.low < self.high { Some(Timestamp(self.high.midpoint(self.low + 1))) } else { None }
+    }
+
+    /// Records the result of a lookup of `target`.
+    fn record(&mut self, target: Timestamp, found: Option<OffsetAndTimestamp>) {
+        match found {
+            Some(found) => {
+                self.low = found.timestamp.max(target).0;
+                self.best = Some(found);
+            }
+            None => self.high = target.0 - 1,
+        }
+    }
 }
 
 pub(super) async fn offset_for_leader_epoch(

@@ -587,7 +587,7 @@ impl ClusterReplica {
                 .up_to(ReadLimit::LogEnd)
                 .isolation_level(IsolationLevel::ReadUncommitted)
                 .max_bytes(max_bytes.min(fetch.max_bytes as usize));
-            response.records = self.partition.read_raw(offset, None, options)?.records;
+            response.records = self.partition.read_local_raw(offset, None, options)?.records;
         }
         // The horizon is the offset below which compaction may have removed tombstones. Read it after the records, so
         // that it covers every tombstone that is missing from them.

@@ -41,7 +41,8 @@ pub(crate) enum RetryPolicy {
     BestEffort,
 }
 
-/// The client of a standalone log, which leads all partitions. Results are ready on the first poll.
+/// The client of a standalone log, which leads all partitions. Results are ready on the first poll, unless they need
+/// the object store.
 pub(crate) struct LocalPartitionClient(pub(crate) Arc<ReadService>);
 
 impl PartitionClient for LocalPartitionClient {

@@ -29,7 +29,7 @@ use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 #[cfg(feature = "tiering")]
-use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::{catalog_gate::CatalogGate, reader::downloader::Downloader};
 use crate::partition::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -68,6 +68,8 @@ pub(crate) struct LogManager {
     metrics: LogMetrics,
     #[cfg(feature = "tiering")]
     tier: Option<Arc<CatalogGate>>,
+    #[cfg(feature = "tiering")]
+    downloader: Option<Arc<Downloader>>,
 }
 
 /// The settings and resources that apply to all partitions.
@@ -126,6 +128,8 @@ impl LogManager {
             reserve,
             reclaimer: Arc::new(reclaimer),
             metrics,
+            #[cfg(feature = "tiering")]
+            downloader: options.tier.as_ref().map(|tier| Downloader::new(&tier.remote)),
             #[cfg(feature = "tiering")]
             tier: options.tier,
         }
@@ -697,6 +701,10 @@ impl LogManager {
             .open()?;
         flusher.attach(&partition);
         partition.set_journal(&self.journal);
+        #[cfg(feature = "tiering")]
+        if let Some(downloader) = &self.downloader {
+            partition.set_chunk_source(Arc::downgrade(downloader) as _);
+        }
         partition.set_disk_full_handler(Arc::downgrade(&self.reclaimer) as _);
         if let Some(usage) = &self.quota {
             partition.set_quota(QuotaShare::new(usage, is_internal(&name.topic)));

@@ -6,6 +6,7 @@ mod catalog_check;
 pub(crate) mod catalog_gate;
 pub(crate) mod manager;
 pub(crate) mod rate_limit;
+pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;
 mod shared_request;

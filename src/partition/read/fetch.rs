@@ -418,6 +418,8 @@ impl FusedIterator for FetchedRecords<'_> {}
 impl Partition {
     /// Reads batches starting at `offset`, waiting up to [`ReadOptions::max_wait`] if none are available.
     ///
+    /// If the records are only in the object store, waits for their download regardless of `max_wait`.
+    ///
     /// # Errors
     ///
     /// - [`Error::OffsetOutOfRange`] if `offset` is below the log start offset or above the log end offset.
@@ -427,11 +429,12 @@ impl Partition {
     /// - [`Error::PartitionOffline`] if the partition is [offline](Partition::is_offline), or
     ///   [`ClusterError::ReplicaUnderRepair`] while a replica in a cluster restores corrupt data.
     /// - [`Error::Io`] if a file cannot be read.
+    /// - [`Error::Tier`] if the object store denies access, lacks the manifest, or is unavailable for 30 seconds.
     /// - [`Error::Poisoned`] if a flush performed while waiting fails, or the call would wait in a log that has failed.
     /// - [`Error::Closed`] or [`Error::Forked`] if the partition can no longer be used.
     #[doc(alias = "fetch")]
     pub fn read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        let fetched = self.try_read(offset, options)?;
+        let fetched = self.read_existing(offset, options)?;
         if !fetched.is_empty() || options.max_wait.is_zero() || fetched.next_offset > offset {
             return Ok(fetched);
         }
@@ -441,16 +444,28 @@ impl Partition {
         if self.inner.health.has_log_failed() {
             self.inner.health.check_open()?;
         }
-        self.try_read(offset, options)
+        self.read_existing(offset, options)
+    }
+
+    /// Reads without waiting for new records.
+    fn read_existing(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let result = self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options));
+        #[cfg(feature = "tiering")]
+        if let Some(offset) = Self::remote_offset(&result) {
+            return self.read_remote(offset, options);
+        }
+        result
     }
 
     /// Reads the batches available at `offset` without waiting.
+    ///
+    /// If they must be downloaded from the object store first, starts the download and returns no batches.
     ///
     /// # Errors
     ///
     /// Fails like [`Partition::read`].
     pub fn try_read(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        self.with_view(|view, offsets| read_view(self.name(), view, offsets, offset, options))
+        self.try_read_with_epoch(offset, None, options)
     }
 
     /// Reads like [`Partition::try_read`], after checking that the record before `offset` still has leader epoch
@@ -466,15 +481,35 @@ impl Partition {
         epoch: Option<LeaderEpoch>,
         options: ReadOptions,
     ) -> Result<FetchData> {
-        self.with_view(|view, offsets| {
+        let result = self.with_view(|view, offsets| {
             check_epoch(self.name(), view, offsets, offset, epoch)?;
             read_view(self.name(), view, offsets, offset, options)
-        })
+        });
+        #[cfg(feature = "tiering")]
+        if let Some(offset) = Self::remote_offset(&result) {
+            return self.try_read_remote(offset, options);
+        }
+        result
     }
 
     /// Reads like [`Self::try_read_with_epoch`], for another node. Verifies checksums, but does not decode or
     /// decompress the records.
     pub(crate) fn read_raw(
+        &self,
+        offset: Offset,
+        epoch: Option<LeaderEpoch>,
+        options: ReadOptions,
+    ) -> Result<RawFetch> {
+        let result = self.read_local_raw(offset, epoch, options);
+        #[cfg(feature = "tiering")]
+        if let Some(offset) = Self::remote_offset(&result) {
+            return self.read_remote_raw(offset, options);
+        }
+        result
+    }
+
+    /// Like [`Self::read_raw`], but an offset that is only in the object store is out of range.
+    pub(crate) fn read_local_raw(
         &self,
         offset: Offset,
         epoch: Option<LeaderEpoch>,
@@ -496,7 +531,7 @@ impl Partition {
                 leader_epoch: fetched.leader_epoch,
                 high_watermark: offsets.high_watermark,
                 last_stable_offset: offsets.last_stable,
-                log_start_offset: view.local_log_start,
+                log_start_offset: view.log_start(),
             })
         })
     }
@@ -512,10 +547,16 @@ impl Partition {
     #[doc(alias = "offsetsForTimes")]
     #[doc(alias = "ListOffsets")]
     pub fn offset_for_timestamp(&self, timestamp: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
-        self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted)
+        let local = self.offset_for_timestamp_with(timestamp, IsolationLevel::ReadCommitted);
+        #[cfg(feature = "tiering")]
+        if let Some(found) = self.wait_for_remote_search(timestamp)? {
+            return Ok(Some(found));
+        }
+        local
     }
 
     /// Searches like [`Self::offset_for_timestamp`], up to the offset at which reads with `isolation_level` stop.
+    /// Searches only the segments, and so never waits for the object store.
     pub(crate) fn offset_for_timestamp_with(
         &self,
         timestamp: Timestamp,
@@ -628,7 +669,7 @@ fn read_segments(
         fetch_offset: offset,
         next_offset: offset,
         high_watermark: offsets.high_watermark,
-        log_start_offset: view.local_log_start,
+        log_start_offset: view.log_start(),
         ..FetchData::default()
     };
     let mut index = view.segment_index(offset);
@@ -694,12 +735,18 @@ pub(crate) fn find_truncation(
     Some((epoch, diverges_at))
 }
 
-fn check_range(partition: &TopicPartition, view: &LogSegments, offsets: LogOffsets, offset: Offset) -> Result<()> {
+/// Fails unless the segments can serve `offset`. For a remote offset, the caller then turns to the object store.
+pub(super) fn check_range(
+    partition: &TopicPartition,
+    view: &LogSegments,
+    offsets: LogOffsets,
+    offset: Offset,
+) -> Result<()> {
     if offset < view.local_log_start || offset > offsets.log_end {
         return Err(Error::OffsetOutOfRange {
             partition: partition.clone(),
             requested: offset,
-            log_start_offset: view.local_log_start,
+            log_start_offset: view.log_start(),
             log_end_offset: offsets.log_end,
         });
     }

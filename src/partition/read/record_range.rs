@@ -8,7 +8,7 @@ use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::{Bound, Range, RangeBounds};
 
-use super::fetch::{FetchData, ReadOptions, read_view};
+use super::fetch::{FetchData, ReadOptions, check_range, read_view};
 use crate::error::{Error, Result};
 use crate::partition::Partition;
 use crate::partition::published::{LogOffsets, LogSegments, ReadLimit};
@@ -49,18 +49,22 @@ impl Partition {
     /// mistaken for one that was never written. Fails like [`Partition::read`] if the batch is unreadable or the
     /// partition can no longer be used.
     pub fn get(&self, offset: Offset) -> Result<Option<OwnedRecord>> {
-        self.with_view(|view, offsets| {
+        let options = ReadOptions::new().max_bytes(0).up_to(ReadLimit::LogEnd);
+        let result = self.with_view(|view, offsets| {
             // During `reset_to`, the log end offset can be below the log start offset.
             let is_beyond_log = offset >= offsets.log_end.max(view.local_log_start);
             if is_beyond_log {
                 return Ok(None);
             }
-            let options = ReadOptions::new().max_bytes(0).up_to(ReadLimit::LogEnd);
             let fetched = read_view(self.name(), view, offsets, offset, options)?;
-            let mut found = None;
-            for_each_record(&fetched, &(offset..offset.plus(1)), |record| found = Some(record));
-            Ok(found)
-        })
+            Ok(record_at(&fetched, offset))
+        });
+        #[cfg(feature = "tiering")]
+        if Self::remote_offset(&result).is_some() {
+            let fetched = self.read_remote(offset, options)?;
+            return Ok(record_at(&fetched, offset));
+        }
+        result
     }
 
     /// Returns the oldest record, or `None` if there is none. See [`Partition::get`] for which records are visible.
@@ -182,6 +186,13 @@ fn for_each_record(fetched: &FetchData, range: &Range<Offset>, mut visit: impl F
     }
 }
 
+#[inline]
+fn record_at(fetched: &FetchData, offset: Offset) -> Option<OwnedRecord> {
+    let mut found = None;
+    for_each_record(fetched, &(offset..offset.plus(1)), |record| found = Some(record));
+    found
+}
+
 /// Collects the visible records of `fetched` that have the given offsets.
 fn collect_records(fetched: &FetchData, offsets: Range<Offset>) -> RecordRun {
     let mut records = Vec::new();
@@ -260,6 +271,15 @@ impl RecordRange<'_> {
     /// Refills the buffer on `side`, which must be empty.
     fn fetch(&mut self, side: Side) -> Result<()> {
         let result = self.partition.with_view(|view, offsets| self.read(view, offsets, side));
+        #[cfg(feature = "tiering")]
+        let result = match Partition::remote_offset(&result) {
+            Some(offset) => match self.read_remote(offset, side) {
+                // The start of the log has moved, so the next fetch must check the range again.
+                Ok(None) | Err(Error::OffsetOutOfRange { .. }) => return Ok(()),
+                result => result,
+            },
+            None => result,
+        };
         self.check_unchanged()?;
         let Some(run) = result? else {
             self.start = Some(self.end);
@@ -277,16 +297,46 @@ impl RecordRange<'_> {
 
     /// Reads batches at one side of the remaining offsets. Returns `None` if nothing remains.
     fn read(&self, view: &LogSegments, offsets: LogOffsets, side: Side) -> Result<Option<RecordRun>> {
-        let start = self.start.unwrap_or(view.local_log_start);
+        let start = self.start.unwrap_or(view.log_start());
         let end = self.end.min(offsets.log_end);
-        view.check_not_deleted(self.partition.name(), start, offsets.log_end)?;
+        if start < view.log_start() {
+            check_range(self.partition.name(), view, offsets, start)?;
+        }
         if start >= end {
             return Ok(None);
         }
+        #[cfg(feature = "tiering")]
+        let start = {
+            let next = match side {
+                Side::Front => start,
+                Side::Back => Offset(end.0 - 1),
+            };
+            check_range(self.partition.name(), view, offsets, next)?;
+            start.max(view.local_log_start)
+        };
         match side {
             Side::Front => self.read_front(view, offsets, start..end),
             Side::Back => self.read_back(view, offsets, start..end).map(Some),
         }
+    }
+
+    /// Reads from the object store. `next` is the first or the last remaining offset, depending on `side`. Returns
+    /// `None` if that offset is no longer remote.
+    #[cfg(feature = "tiering")]
+    fn read_remote(&self, next: Offset, side: Side) -> Result<Option<RecordRun>> {
+        let fetched = match side {
+            Side::Front => {
+                let options = ReadOptions::new().max_bytes(self.fetch_bytes).up_to(ReadLimit::LogEnd);
+                Some(self.partition.read_remote(next, options)?)
+            }
+            Side::Back => {
+                let start = self.start.unwrap_or_default().max(self.partition.log_start_offset());
+                self.partition.read_remote_back(start..next.plus(1), self.fetch_bytes)?
+            }
+        };
+        let Some(fetched) = fetched else { return Ok(None) };
+        let end = fetched.next_offset().min(self.end);
+        Ok(Some(collect_records(&fetched, fetched.fetch_offset()..end)))
     }
 
     /// Reads the first batches in `range`. Returns `None` if the read makes no progress.

@@ -4,6 +4,8 @@
 //! end offsets are out of date. Before it returns a result that depends on those offsets, it therefore *confirms* its
 //! leadership, from its followers' fetches or the controller's metadata.
 
+#[cfg(feature = "tiering")]
+pub(crate) mod remote_search;
 mod stats;
 
 use std::sync::Arc;
@@ -131,7 +133,10 @@ impl ReadService {
     ) -> Vec<Result<Offset>> {
         let find = move |partition: &Partition, spec| find_offset(partition, spec, isolation);
         let depends_on_end = |spec| spec != OffsetSpec::Earliest;
-        self.look_up(queries, depends_on_end, find).await
+        let results = self.look_up(queries, depends_on_end, find).await;
+        #[cfg(feature = "tiering")]
+        let results = self.search_remote_offsets(queries, results).await;
+        results
     }
 
     /// Calls `find` with the local leader of each query. `depends_on_end` tells whether a query's result depends on the

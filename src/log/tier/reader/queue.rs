@@ -1,0 +1,487 @@
+//! Decides which job runs next, and which readers to wake.
+//!
+//! A read that misses the cache leaves a *request* for its offset. One job locates the chunk, the request waits for
+//! room in the cache, and another job downloads the chunk. After a failure, the request starts over. Readers are
+//! anonymous: they are woken through their partition, and then ask again. A request is never removed without that.
+//!
+//! # Stalls
+//!
+//! The cache can be full of chunks whose readers have left. While requests wait for room, periodic *stall checks* wake
+//! their readers. If those keep asking while no chunk is read or downloaded, all reservations end. A consumer that is
+//! merely slow does not cause this, because each of its polls also reads a chunk.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::chunk_cache::{ChunkCache, Content, PREFETCH_RESERVATION, Position, RESERVATION};
+use super::objects::{ChunkLocation, ChunkQuery};
+use super::retry::Retry;
+use crate::clock::MonotonicTime;
+use crate::config::TieringConfig;
+use crate::error::{Error, Result};
+use crate::log::runtime::next_deadline::earlier;
+use crate::log::tier::rate_limit::RateLimit;
+use crate::partition::{ReadMode, RemoteChunk, RemoteRange, WeakPartition};
+use crate::tiering::format::Chunk;
+use crate::types::Offset;
+use crate::util::collections::{SortedMap, SortedSet};
+
+/// The number of consecutive stall checks after which the unread chunks count as abandoned.
+const STALLED_CHECKS: u32 = 2;
+/// The time after which a failing request ends, if no reader has asked for it.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(60);
+/// The largest prefetch, in chunks per thread. It keeps the threads busy while the next index is downloaded.
+const MAX_WINDOW_PER_THREAD: usize = 3;
+
+pub(super) struct DownloadQueue {
+    cache: ChunkCache,
+    requests: SortedMap<Position, Request>,
+    /// The requests in [`Stage::Due`], in the order of their times.
+    due: SortedSet<(MonotonicTime, Position)>,
+    /// The requests in [`Stage::Located`] that may need room, oldest first. Other positions are ignored.
+    waiting_for_room: VecDeque<Position>,
+    /// The chunks that readers wait for. This queue and the next ignore any chunk that is not [`Content::Queued`].
+    awaited_chunks: VecDeque<Position>,
+    prefetched_chunks: VecDeque<Position>,
+    threads: usize,
+    running_jobs: usize,
+    rate_limit: RateLimit,
+    throttled_until: Option<MonotonicTime>,
+    stall: Stall,
+    effects: Effects,
+}
+
+/// What the owner of the queue must do after it has released its lock.
+#[derive(Default)]
+pub(super) struct Effects {
+    pub(super) jobs: Vec<Job>,
+    pub(super) partitions_to_wake: Vec<WeakPartition>,
+    pub(super) errors: Vec<Error>,
+}
+
+pub(super) enum Job {
+    Locate(Position, ChunkQuery),
+    Download(ChunkLocation),
+    CheckStall,
+}
+
+/// One attempt to read a chunk.
+pub(super) struct Read<'a> {
+    pub(super) partition: WeakPartition,
+    pub(super) range: &'a RemoteRange,
+    pub(super) mode: ReadMode,
+    /// See [`Retry::is_inline`].
+    pub(super) is_inline: bool,
+}
+
+struct Request {
+    partition: WeakPartition,
+    stage: Stage,
+    /// `None` if only a prefetch needs the chunk.
+    last_asked: Option<MonotonicTime>,
+    /// The prefetch that continues once the chunk is located.
+    prefetch: Option<Prefetch>,
+    retry: Retry,
+    /// The error for the next reader. The attempts continue meanwhile, so that it is never out of date for long.
+    error: Option<Error>,
+}
+
+enum Stage {
+    Due(MonotonicTime),
+    Locating,
+    Located(ChunkLocation),
+}
+
+struct Prefetch {
+    partition: WeakPartition,
+    /// The number of chunks from the reader's position.
+    window: usize,
+    remaining: usize,
+    /// The local log start offset.
+    end: Offset,
+}
+
+#[derive(Default)]
+struct Stall {
+    is_check_pending: bool,
+    /// Whether a reader has asked for a chunk that has no room, since the last check or progress.
+    has_waiting_reader: bool,
+    stalled_checks: u32,
+}
+
+impl Stall {
+    const fn record_progress(&mut self) {
+        self.has_waiting_reader = false;
+        self.stalled_checks = 0;
+    }
+}
+
+impl DownloadQueue {
+    pub(super) fn new(config: &TieringConfig, cache_bytes: u64) -> Self {
+        Self {
+            cache: ChunkCache::new(cache_bytes),
+            requests: SortedMap::new(),
+            due: SortedSet::new(),
+            waiting_for_room: VecDeque::new(),
+            awaited_chunks: VecDeque::new(),
+            prefetched_chunks: VecDeque::new(),
+            threads: config.reader_threads,
+            running_jobs: 0,
+            rate_limit: RateLimit::new(config.max_fetch_bytes_per_second),
+            throttled_until: None,
+            stall: Stall::default(),
+            effects: Effects::default(),
+        }
+    }
+
+    /// Returns the chunk that `read` needs, or requests it.
+    pub(super) fn read(&mut self, read: Read<'_>, now: MonotonicTime) -> Result<Option<Arc<RemoteChunk>>> {
+        let position = Position { log: read.range.log, offset: read.range.offsets.start };
+        if read.mode != ReadMode::Lookup {
+            self.prefetch_if_sequential(position, &read, now);
+        }
+        if let Some(entry) = self.cache.get(position)
+            && let Content::Ready(chunk) = &entry.content
+        {
+            let chunk = Arc::clone(chunk);
+            entry.reserve_until(now.after(RESERVATION));
+            let window = if read.mode == ReadMode::Lookup { 0 } else { entry.window };
+            self.renew_prefetched_chunks(position, window, now);
+            self.stall.record_progress();
+            return Ok(Some(chunk));
+        }
+        self.record_miss(position, read, now)?;
+        Ok(None)
+    }
+
+    pub(super) fn release(&mut self, range: &RemoteRange, mode: ReadMode, now: MonotonicTime) {
+        if let Some(entry) = self.cache.get(Position { log: range.log, offset: range.offsets.start }) {
+            entry.release();
+            entry.is_finished |= mode != ReadMode::Lookup;
+        }
+        self.admit_requests(now);
+    }
+
+    /// Completes a [`Job::Locate`]. `None` means that the offset is no longer in the log.
+    pub(super) fn finish_locate(&mut self, position: Position, location: Option<ChunkLocation>, now: MonotonicTime) {
+        self.running_jobs -= 1;
+        let Some(request) = self.requests.get_mut(&position) else { return };
+        let prefetch = request.prefetch.take();
+        match &location {
+            Some(location) if request.last_asked.is_some() => self.await_chunk(position, location.clone(), now),
+            _ => self.remove_request(position),
+        }
+        if let Some(prefetch) = prefetch
+            && location.is_some()
+        {
+            self.prefetch(position, location, prefetch, now);
+        }
+    }
+
+    pub(super) fn fail_locate(&mut self, position: Position, error: &Error, now: MonotonicTime, random: u64) {
+        self.running_jobs -= 1;
+        self.fail_request(position, error, now, random);
+    }
+
+    pub(super) fn finish_download(&mut self, location: &ChunkLocation, chunk: RemoteChunk, now: MonotonicTime) {
+        self.running_jobs -= 1;
+        let waiting = self.requests_within(location);
+        if let Some(entry) = self.cache.get(Position::start_of(location)) {
+            entry.content = Content::Ready(Arc::new(chunk));
+            let reservation = if waiting.is_empty() { PREFETCH_RESERVATION } else { RESERVATION };
+            entry.reserve_until(now.after(reservation));
+        }
+        for position in waiting {
+            self.remove_request(position);
+        }
+        self.stall.record_progress();
+        self.admit_or_check_stall(now);
+    }
+
+    pub(super) fn fail_download(&mut self, location: &ChunkLocation, error: &Error, now: MonotonicTime, random: u64) {
+        self.running_jobs -= 1;
+        self.cache.remove(Position::start_of(location));
+        for position in self.requests_within(location) {
+            if let Some(Request { stage: Stage::Located(_), .. }) = self.requests.get(&position) {
+                self.fail_request(position, error, now, random);
+            }
+        }
+        self.admit_or_check_stall(now);
+    }
+
+    pub(super) fn finish_stall_check(&mut self, now: MonotonicTime) {
+        self.stall.is_check_pending = false;
+        if self.stall.has_waiting_reader {
+            self.stall.has_waiting_reader = false;
+            self.stall.stalled_checks += 1;
+        }
+        if self.stall.stalled_checks >= STALLED_CHECKS {
+            self.stall.record_progress();
+            self.cache.release_all();
+            // The readers that have left must not fill the cache again. The others repeat their requests.
+            for position in mem::take(&mut self.waiting_for_room) {
+                self.remove_request(position);
+            }
+        }
+        for position in &self.waiting_for_room {
+            if let Some(request) = self.requests.get(position) {
+                self.effects.partitions_to_wake.push(request.partition.clone());
+            }
+        }
+        self.admit_requests(now);
+    }
+
+    /// Starts jobs on the free threads, and returns them with the other effects of the previous calls.
+    pub(super) fn take_effects(&mut self, now: MonotonicTime) -> Effects {
+        while self.running_jobs < self.threads {
+            let Some(job) = self.start_job(now) else { break };
+            self.running_jobs += 1;
+            self.effects.jobs.push(job);
+        }
+        mem::take(&mut self.effects)
+    }
+
+    /// Returns the time at which [`Self::take_effects`] can start another job.
+    pub(super) fn deadline(&self) -> Option<MonotonicTime> {
+        if self.running_jobs >= self.threads {
+            return None;
+        }
+        earlier(self.due.first().map(|(time, _)| *time), self.throttled_until)
+    }
+
+    /// Frees the chunks, and starts no more downloads.
+    pub(super) fn close(&mut self) {
+        self.threads = 0;
+        self.cache = ChunkCache::new(0);
+        self.requests.clear();
+    }
+
+    fn record_miss(&mut self, position: Position, read: Read<'_>, now: MonotonicTime) -> Result<()> {
+        let known_location = self.cache.get(position).map(|entry| entry.location.clone());
+        let request = self.request(position, read.partition, now);
+        let is_new = request.last_asked.is_none();
+        request.last_asked = Some(now);
+        let becomes_inline = read.is_inline && !request.retry.is_inline;
+        if becomes_inline {
+            request.retry = Retry::new(now, true);
+            request.error = None;
+        }
+        if let Some(error) = request.error.take() {
+            // Keep the backoff while the store is unavailable. After any other error, the next read starts anew.
+            if !request.retry.waits_after(&error) {
+                self.remove_request(position);
+            }
+            return Err(error);
+        }
+        match (&request.stage, known_location) {
+            (Stage::Due(_), Some(location)) if is_new => self.await_chunk(position, location, now),
+            (Stage::Due(_), _) if becomes_inline => self.set_stage(position, Stage::Due(now)),
+            (Stage::Located(_), None) => {
+                self.stall.has_waiting_reader = true;
+                if !self.stall.is_check_pending {
+                    self.admit_or_check_stall(now);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the request for `position`, after creating it if necessary.
+    fn request(&mut self, position: Position, partition: WeakPartition, now: MonotonicTime) -> &mut Request {
+        if !self.requests.contains_key(&position) {
+            self.due.insert((now, position));
+        }
+        let request = self.requests.entry(position).or_insert_with(|| Request {
+            partition: partition.clone(),
+            stage: Stage::Due(now),
+            last_asked: None,
+            prefetch: None,
+            retry: Retry::new(now, false),
+            error: None,
+        });
+        // The replica may have been replaced since the request was created.
+        request.partition = partition;
+        request
+    }
+
+    fn set_stage(&mut self, position: Position, stage: Stage) {
+        let Some(request) = self.requests.get_mut(&position) else { return };
+        if let Stage::Due(time) = request.stage {
+            self.due.remove(&(time, position));
+        }
+        if let Stage::Due(time) = stage {
+            self.due.insert((time, position));
+        }
+        request.stage = stage;
+    }
+
+    fn remove_request(&mut self, position: Position) {
+        let Some(request) = self.requests.remove(&position) else { return };
+        if let Stage::Due(time) = request.stage {
+            self.due.remove(&(time, position));
+        }
+        if request.last_asked.is_some() {
+            self.effects.partitions_to_wake.push(request.partition);
+        }
+    }
+
+    fn fail_request(&mut self, position: Position, error: &Error, now: MonotonicTime, random: u64) {
+        let Some(request) = self.requests.get_mut(&position) else { return };
+        let is_needed = match request.last_asked {
+            // The first error is always delivered, however long its attempt took.
+            Some(time) => request.error.is_none() || now.since(time) < REQUEST_LIFETIME,
+            None => false,
+        };
+        if !is_needed || matches!(error, Error::Closed { .. }) {
+            self.remove_request(position);
+            return;
+        }
+        let decision = request.retry.record_failure(error, now, random);
+        if decision.should_report {
+            request.error = Some(error.clone());
+            self.effects.errors.push(error.clone());
+            self.effects.partitions_to_wake.push(request.partition.clone());
+        }
+        self.set_stage(position, Stage::Due(now.after(decision.delay)));
+    }
+
+    fn requests_within(&self, location: &ChunkLocation) -> Vec<Position> {
+        let requests = self.requests.range(Position::start_of(location)..Position::end_of(location));
+        requests.map(|(position, _)| *position).collect()
+    }
+
+    /// Makes a request wait for the download of its chunk.
+    fn await_chunk(&mut self, position: Position, location: ChunkLocation, now: MonotonicTime) {
+        self.set_stage(position, Stage::Located(location));
+        match self.cache.get(position).map(|entry| &entry.content) {
+            Some(Content::Ready(_)) => self.remove_request(position),
+            Some(Content::Downloading) => {}
+            Some(Content::Queued) => self.awaited_chunks.push_back(position),
+            None => {
+                self.waiting_for_room.push_back(position);
+                self.admit_or_check_stall(now);
+            }
+        }
+    }
+
+    fn admit_requests(&mut self, now: MonotonicTime) {
+        while let Some(&position) = self.waiting_for_room.front() {
+            if let Some(Request { stage: Stage::Located(location), .. }) = self.requests.get(&position)
+                && self.cache.get(position).is_none()
+            {
+                let is_admitted = self.cache.admit(location, now);
+                if !is_admitted {
+                    return;
+                }
+                self.awaited_chunks.push_back(position);
+            }
+            self.waiting_for_room.pop_front();
+        }
+    }
+
+    fn admit_or_check_stall(&mut self, now: MonotonicTime) {
+        self.admit_requests(now);
+        // If downloads occupy the whole cache, the first of them to end comes here again.
+        if !self.waiting_for_room.is_empty() && !self.stall.is_check_pending && self.cache.has_unread_chunks(now) {
+            self.stall.is_check_pending = true;
+            self.effects.jobs.push(Job::CheckStall);
+        }
+    }
+
+    fn start_job(&mut self, now: MonotonicTime) -> Option<Job> {
+        match self.due.first() {
+            Some(&(time, position)) if time <= now => self.start_locate(position),
+            _ => self.start_download(now),
+        }
+    }
+
+    fn start_locate(&mut self, position: Position) -> Option<Job> {
+        self.set_stage(position, Stage::Locating);
+        let request = self.requests.get(&position)?;
+        let query = ChunkQuery {
+            partition: request.partition.clone(),
+            range: RemoteRange { log: position.log, offsets: position.offset..position.offset.plus(1) },
+            min_timestamp: Chunk::NO_TIMESTAMP,
+            should_reload_manifest: request.retry.should_reload_manifest(),
+        };
+        Some(Job::Locate(position, query))
+    }
+
+    fn start_download(&mut self, now: MonotonicTime) -> Option<Job> {
+        self.throttled_until = None;
+        loop {
+            let queue =
+                if self.awaited_chunks.is_empty() { &mut self.prefetched_chunks } else { &mut self.awaited_chunks };
+            let position = *queue.front()?;
+            let allowed_at = self.rate_limit.reserve(0, now);
+            if allowed_at > now && !self.requests.values().any(|request| request.retry.is_inline) {
+                self.throttled_until = Some(allowed_at);
+                return None;
+            }
+            queue.pop_front();
+            if let Some(entry) = self.cache.get(position)
+                && let Content::Queued = entry.content
+            {
+                entry.content = Content::Downloading;
+                self.rate_limit.reserve(entry.location.download_bytes(), now);
+                return Some(Job::Download(entry.location.clone()));
+            }
+        }
+    }
+
+    /// Prefetches from `position` if a reader has just finished the chunk that ends there.
+    fn prefetch_if_sequential(&mut self, position: Position, read: &Read<'_>, now: MonotonicTime) {
+        let Some(previous_offset) = position.offset.0.checked_sub(1) else { return };
+        let Some(previous) = self.cache.get(Position { offset: Offset(previous_offset), ..position }) else { return };
+        if !previous.is_finished || Position::end_of(&previous.location) != position {
+            return;
+        }
+        previous.is_finished = false;
+        let location = previous.location.next();
+        let window = (previous.window + self.threads).min(self.threads * MAX_WINDOW_PER_THREAD);
+        let prefetch =
+            Prefetch { partition: read.partition.clone(), window, remaining: window, end: read.range.offsets.end };
+        self.prefetch(position, location, prefetch, now);
+    }
+
+    /// Queues the chunks from `position` on, while there is room. `location` is that of the first, if it is known.
+    fn prefetch(
+        &mut self,
+        mut position: Position,
+        mut location: Option<ChunkLocation>,
+        mut prefetch: Prefetch,
+        now: MonotonicTime,
+    ) {
+        while prefetch.remaining > 0 && position.offset < prefetch.end && self.waiting_for_room.is_empty() {
+            if let Some(entry) = self.cache.get(position) {
+                entry.window = prefetch.window;
+                entry.reserve_until(now.after(PREFETCH_RESERVATION));
+                position = Position::end_of(&entry.location);
+                location = entry.location.next();
+                prefetch.remaining -= 1;
+            } else if let Some(location) = &location {
+                let is_admitted = self.cache.admit_prefetch(location, now);
+                if !is_admitted {
+                    return;
+                }
+                self.prefetched_chunks.push_back(position);
+            } else {
+                let request = self.request(position, prefetch.partition.clone(), now);
+                request.prefetch = Some(prefetch);
+                return;
+            }
+        }
+    }
+
+    /// Keeps the chunks after a reader's position reserved for as long as it reads.
+    fn renew_prefetched_chunks(&mut self, mut position: Position, window: usize, now: MonotonicTime) {
+        for _ in 0..window {
+            let Some(entry) = self.cache.get(position) else { return };
+            entry.reserve_until(now.after(PREFETCH_RESERVATION));
+            position = Position::end_of(&entry.location);
+        }
+    }
+}

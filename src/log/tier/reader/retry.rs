@@ -1,0 +1,53 @@
+//! Decides when to repeat a failed read of the store, and when to report its error.
+
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+use crate::error::{Error, ErrorKind};
+use crate::tiering::bucket::{RETRY_TIME, StoreBackoff};
+
+/// The attempts before an object counts as missing or corrupt. A transfer can end early, and the manifest that listed
+/// the object can be out of date.
+const CORRUPT_ATTEMPTS: u32 = 5;
+
+/// The failures of one read.
+pub(super) struct Retry {
+    /// Whether the reader's own thread runs the jobs. It then waits for no timer, because the clock may be a manual one
+    /// that only this thread advances.
+    pub(super) is_inline: bool,
+    started_at: MonotonicTime,
+    corrupt_attempts: u32,
+    backoff: StoreBackoff,
+}
+
+pub(super) struct RetryDecision {
+    pub(super) should_report: bool,
+    /// The time until the next attempt.
+    pub(super) delay: Duration,
+}
+
+impl Retry {
+    pub(super) fn new(now: MonotonicTime, is_inline: bool) -> Self {
+        Self { is_inline, started_at: now, corrupt_attempts: 0, backoff: StoreBackoff::default() }
+    }
+
+    pub(super) const fn should_reload_manifest(&self) -> bool {
+        self.corrupt_attempts > 0
+    }
+
+    pub(super) fn record_failure(&mut self, error: &Error, now: MonotonicTime, random: u64) -> RetryDecision {
+        if error.kind() == ErrorKind::Corruption {
+            self.corrupt_attempts += 1;
+            if self.corrupt_attempts < CORRUPT_ATTEMPTS {
+                return RetryDecision { should_report: false, delay: Duration::ZERO };
+            }
+        }
+        let should_report = !self.waits_after(error) || now.since(self.started_at) >= RETRY_TIME;
+        RetryDecision { should_report, delay: self.backoff.next_delay(random) }
+    }
+
+    /// Returns whether the reader waits for the cause of `error` to go away.
+    pub(super) fn waits_after(&self, error: &Error) -> bool {
+        error.kind() == ErrorKind::Retriable && !self.is_inline
+    }
+}

@@ -1,0 +1,320 @@
+//! Reads the *remote* records: those between the log start offset and the local log start offset.
+//!
+//! Every read tries the segments first. If they reject an offset that is within the log, it continues here, and holds
+//! no view. An error of the object store therefore never starts a repair, and a wait never keeps deleted files.
+
+use std::ops::Range;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Context, Poll, ready};
+
+use super::remote_chunk::RemoteChunk;
+use crate::error::{CloseReason, Error, Result, TierProblem};
+use crate::partition::Partition;
+use crate::partition::read::fetch::{FetchData, OffsetAndTimestamp, ReadOptions};
+use crate::partition::read::raw_fetch::RawFetch;
+use crate::tiering::format::{ObjectId, PartitionPrefix};
+use crate::types::{IsolationLevel, Offset, Timestamp};
+use crate::util::sync::Notify;
+
+/// Downloads and caches chunks for the partitions of a node.
+pub(crate) trait ChunkSource: Send + Sync {
+    /// Returns the chunk that contains the first offset of `range`. If it is not cached, returns `None`, and calls
+    /// [`Partition::wake_remote_readers`] when it is time to ask again. Does not block.
+    fn chunk(&self, partition: &Partition, range: &RemoteRange, mode: ReadMode) -> Result<Option<Arc<RemoteChunk>>>;
+
+    /// Reports that a reader no longer needs the chunk that [`Self::chunk`] has returned for `range`.
+    fn release(&self, range: &RemoteRange, mode: ReadMode);
+
+    /// Returns an offset below which `range` has no record with a timestamp at or after `timestamp`. The offset is in
+    /// the first chunk that may have one, or else it is the end of the range.
+    fn skip_older<'a>(
+        &'a self,
+        partition: &'a Partition,
+        range: &'a RemoteRange,
+        timestamp: Timestamp,
+    ) -> Pin<Box<dyn Future<Output = Result<Offset>> + Send + 'a>>;
+
+    /// Blocks an application's thread until `poll` is ready. Fails if the log closes first.
+    fn block_on(&self, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<Result<()>>) -> Result<()>;
+}
+
+/// The remote offsets of a partition, from the position of a reader onwards. There is at least one.
+#[derive(Clone, Debug)]
+pub(crate) struct RemoteRange {
+    pub(crate) log: RemoteLog,
+    pub(crate) offsets: Range<Offset>,
+}
+
+/// Identifies a partition's uploaded records in the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RemoteLog {
+    pub(crate) prefix: PartitionPrefix,
+    /// The first entry in the manifest of a compacted partition. It changes when the partition is uploaded again. Older
+    /// chunks must not be used after that, because the tombstones of their records may be gone.
+    first_entry: Option<ObjectId>,
+}
+
+/// How a reader uses a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadMode {
+    /// It reads forwards, and does not wait for downloads.
+    Poll,
+    /// It reads forwards, and waits.
+    Scan,
+    /// It waits, and is not expected to read the following records.
+    Lookup,
+}
+
+/// A partition's connection to the node's downloads.
+#[derive(Default)]
+pub(in crate::partition) struct RemoteReads {
+    source: OnceLock<Weak<dyn ChunkSource>>,
+    /// Wakes the calls in this file.
+    downloaded: Notify,
+    /// Wakes the fetches that wait for the partition's replica.
+    replica_changed: OnceLock<Notify>,
+}
+
+/// The outcome of a request for the chunk at an offset.
+enum Availability {
+    Cached(RemoteRange, Arc<RemoteChunk>),
+    Downloading,
+    /// The offset is local, or no longer in the log.
+    NotRemote,
+}
+
+/// Undecoded batches, and the chunk that they were copied from, if any.
+struct RemoteFetch {
+    raw: RawFetch,
+    chunk: Option<Arc<RemoteChunk>>,
+}
+
+impl Partition {
+    pub(crate) fn set_chunk_source(&self, source: Weak<dyn ChunkSource>) {
+        self.inner.remote_reads.source.get_or_init(|| source);
+    }
+
+    /// Makes [`Self::wake_remote_readers`] also fire `changed`.
+    pub(crate) fn notify_after_downloads(&self, changed: &Notify) {
+        self.inner.remote_reads.replica_changed.get_or_init(|| changed.clone());
+    }
+
+    /// Wakes everything that may have found a chunk missing. The caller must hold no locks.
+    pub(crate) fn wake_remote_readers(&self) {
+        self.inner.published.changed().notify();
+        self.inner.remote_reads.downloaded.notify();
+        if let Some(changed) = self.inner.remote_reads.replica_changed.get() {
+            changed.notify();
+        }
+    }
+
+    /// If a read of the segments has failed only because it needs a remote offset, returns that offset.
+    pub(in crate::partition) fn remote_offset<T>(local_result: &Result<T>) -> Option<Offset> {
+        let Err(Error::OffsetOutOfRange { requested, log_start_offset, log_end_offset, .. }) = local_result else {
+            return None;
+        };
+        if (log_start_offset..log_end_offset).contains(&requested) { Some(*requested) } else { None }
+    }
+
+    /// Implements [`Self::try_read`] for a remote offset.
+    pub(in crate::partition) fn try_read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let fetched = self.fetch_remote(offset, options, ReadMode::Poll)?;
+        self.decode_remote(fetched, offset, options)
+    }
+
+    /// Implements [`Self::read_raw`] for a remote offset.
+    pub(in crate::partition) fn read_remote_raw(&self, offset: Offset, options: ReadOptions) -> Result<RawFetch> {
+        Ok(self.fetch_remote(offset, options, ReadMode::Poll)?.raw)
+    }
+
+    /// Reads at a remote offset, and waits for the download. A read of a single batch counts as a lookup.
+    pub(in crate::partition) fn read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let mode = if options.max_bytes == 0 { ReadMode::Lookup } else { ReadMode::Scan };
+        let fetched = self.fetch_remote(offset, options, mode)?;
+        self.decode_remote(fetched, offset, options)
+    }
+
+    /// Reads about `max_bytes` of batches that reach the end of `range`. Returns `None` if its last offset is no longer
+    /// remote.
+    pub(in crate::partition) fn read_remote_back(
+        &self,
+        range: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<Option<FetchData>> {
+        let last = Offset(range.end.0 - 1);
+        let Availability::Cached(remote, chunk) = self.request_chunk(last, ReadMode::Lookup)? else { return Ok(None) };
+        self.chunk_source()?.release(&remote, ReadMode::Lookup);
+        let mut from = chunk.offset_before(last, max_bytes).max(range.start).min(last);
+        loop {
+            let fetched = RemoteFetch { raw: chunk.read(from..range.end, usize::MAX), chunk: Some(Arc::clone(&chunk)) };
+            // Decoding can stop early. The later records must be returned first.
+            match self.decode_remote(fetched, from, ReadOptions::new()) {
+                Ok(fetched) if fetched.next_offset() < range.end => from = fetched.next_offset(),
+                Err(Error::Corrupt { offsets, .. }) if offsets.end < range.end => from = offsets.end,
+                result => return result.map(Some),
+            }
+        }
+    }
+
+    /// Blocks on [`Self::search_remote`].
+    pub(in crate::partition) fn wait_for_remote_search(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        if self.log_start_offset() >= self.local_log_start_offset() {
+            return Ok(None);
+        }
+        self.block_on_download(self.search_remote(target))
+    }
+
+    /// Returns the first remote record whose timestamp is at or after `target`.
+    ///
+    /// Search the segments first. In the opposite order, records that leave the disk in between would be missed.
+    pub(crate) async fn search_remote(&self, target: Timestamp) -> Result<Option<OffsetAndTimestamp>> {
+        let end = self.local_log_start_offset();
+        let mut from = Offset::ZERO;
+        loop {
+            from = from.max(self.log_start_offset());
+            if from >= end.min(self.local_log_start_offset()) {
+                return Ok(None);
+            }
+            let Some(range) = self.remote_range(from)? else { continue };
+            let source = self.chunk_source()?;
+            from = source.skip_older(self, &range, target).await?;
+            if from >= end {
+                return Ok(None);
+            }
+            let Availability::Cached(range, chunk) = self.downloaded_chunk(from, ReadMode::Lookup).await? else {
+                continue;
+            };
+            let found = chunk.search(&range.offsets, target, self.inner.settings.max_decompressed_bytes());
+            source.release(&range, ReadMode::Lookup);
+            if let Some(found) = found? {
+                return Ok(Some(found));
+            }
+            from = chunk.end();
+        }
+    }
+
+    /// Reads the first batches at or after `offset`. After a gap in the offsets, they can be local.
+    fn fetch_remote(&self, offset: Offset, options: ReadOptions, mode: ReadMode) -> Result<RemoteFetch> {
+        let mut raw = RawFetch { next_offset: offset, ..RawFetch::default() };
+        let mut last_chunk = None;
+        let max_offset = options.max_offset(self.inner.published.offsets());
+        while raw.records.is_empty() && raw.next_offset < max_offset {
+            match self.request_chunk(raw.next_offset, mode)? {
+                Availability::Cached(range, chunk) => {
+                    let end = range.offsets.end.min(max_offset).min(chunk.end());
+                    raw = chunk.read(range.offsets.start..end, options.max_bytes);
+                    if raw.next_offset >= end || mode == ReadMode::Lookup {
+                        self.chunk_source()?.release(&range, mode);
+                    }
+                    last_chunk = Some(chunk);
+                }
+                Availability::Downloading => break,
+                Availability::NotRemote => {
+                    let result = self.read_local_raw(raw.next_offset, None, options);
+                    if Self::remote_offset(&result).is_none() {
+                        return Ok(RemoteFetch { raw: result?, chunk: None });
+                    }
+                }
+            }
+        }
+
+        let (view, offsets) = self.inner.published.load();
+        raw.high_watermark = offsets.high_watermark;
+        raw.last_stable_offset = offsets.last_stable;
+        raw.log_start_offset = view.log_start();
+        if raw.records.is_empty() && raw.next_offset > offset {
+            raw.leader_epoch = view.epoch_before(raw.next_offset);
+        }
+        if options.isolation_level == IsolationLevel::ReadUncommitted {
+            raw.aborted.clear();
+        }
+        Ok(RemoteFetch { raw, chunk: last_chunk })
+    }
+
+    fn decode_remote(&self, fetched: RemoteFetch, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+        let RemoteFetch { mut raw, chunk } = fetched;
+        // The read has applied its own limit, which can be the log end offset.
+        raw.last_stable_offset = Offset::MAX;
+        let max_decompressed_bytes = self.inner.settings.max_decompressed_bytes();
+        let result = FetchData::from_raw(raw, offset, options.isolation_level, max_decompressed_bytes);
+        match (result, chunk) {
+            (Err(Error::InvalidBatch { reason, .. }), Some(chunk)) => Err(chunk.corrupt_batch(offset, reason)),
+            (result, _) => result,
+        }
+    }
+
+    /// Asks for the chunk at `offset`, and waits for it unless the mode is [`ReadMode::Poll`].
+    fn request_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+        match self.poll_chunk(offset, mode)? {
+            Availability::Downloading if mode != ReadMode::Poll => {
+                self.block_on_download(self.downloaded_chunk(offset, mode))
+            }
+            availability => Ok(availability),
+        }
+    }
+
+    async fn downloaded_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+        let check = || match self.poll_chunk(offset, mode) {
+            Ok(Availability::Downloading) => None,
+            result => Some(result),
+        };
+        self.inner.remote_reads.downloaded.until(check).await
+    }
+
+    fn poll_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+        let Some(range) = self.remote_range(offset)? else { return Ok(Availability::NotRemote) };
+        match self.chunk_source()?.chunk(self, &range, mode)? {
+            Some(chunk) => Ok(Availability::Cached(range, chunk)),
+            None => Ok(Availability::Downloading),
+        }
+    }
+
+    fn block_on_download<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+        self.inner.health.check_readable()?;
+        let mut future = pin!(future);
+        let mut output = None;
+        self.chunk_source()?.block_on(&mut |context| {
+            self.inner.health.check_readable()?;
+            output = Some(ready!(future.as_mut().poll(context)));
+            Poll::Ready(Ok(()))
+        })?;
+        output.expect("the future has finished")
+    }
+
+    /// Returns the remote offsets from `offset` on, or `None` if it is not one of them.
+    fn remote_range(&self, offset: Offset) -> Result<Option<RemoteRange>> {
+        self.inner.health.check_readable()?;
+        self.inner.dir.check_online()?;
+        let tiering = self.tiering();
+        let view = self.inner.published.view();
+        if offset < view.log_start() || offset >= view.local_log_start {
+            return Ok(None);
+        }
+        let tier = tiering.ok_or_else(|| self.no_store_error())?.id;
+        let prefix = PartitionPrefix { tier, partition: self.name().partition };
+        let mut log = RemoteLog { prefix, first_entry: None };
+        if self.inner.settings.is_compacted()
+            && let Some(manifest) = self.manifest()
+        {
+            log.first_entry = match manifest.pages.first() {
+                Some(page) => Some(page.id),
+                None => manifest.objects.first().map(|object| object.id),
+            };
+        }
+        Ok(Some(RemoteRange { log, offsets: offset..view.local_log_start }))
+    }
+
+    fn chunk_source(&self) -> Result<Arc<dyn ChunkSource>> {
+        let source = self.inner.remote_reads.source.get().ok_or_else(|| self.no_store_error())?;
+        source.upgrade().ok_or_else(|| Error::closed(self.path(), CloseReason::LogClosed))
+    }
+
+    fn no_store_error(&self) -> Error {
+        Error::Tier {
+            location: self.path().display().to_string(),
+            problem: TierProblem::NoStore,
+            detail: "the requested records are only in the object store".to_owned(),
+        }
+    }
+}
