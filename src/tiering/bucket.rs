@@ -170,6 +170,16 @@ impl Bucket {
         Ok(point)
     }
 
+    /// Writes a page or a data object. Its key is never used for other bytes, so the write needs no condition.
+    pub(crate) fn create(&self, key: &str, parts: &[Bytes]) -> Result<()> {
+        match self.put(key, parts, &PutCondition::Always)? {
+            PutOutcome::Written(_) => Ok(()),
+            PutOutcome::ConditionFailed => {
+                Err(self.error(key, TierProblem::Unavailable, "another write is in progress"))
+            }
+        }
+    }
+
     pub(crate) fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> Result<PutOutcome> {
         self.request("write", key, &|| self.store.put(key, parts, condition))
     }

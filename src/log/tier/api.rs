@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::TieringConfig;
-use crate::error::Result;
+use crate::error::{Error, Result, TierProblem};
 use crate::log::handle::{Log, LogBuilder};
 use crate::tiering::ObjectStore;
 
@@ -35,9 +35,16 @@ impl Log {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Tier`](crate::Error::Tier) if the log has no store or cannot use it, or if `timeout` passes.
+    /// Returns [`Error::Tier`] if the log has no store or cannot use it, or if `timeout` passes.
     /// The uploads then continue in the background, so a timeout of zero starts them without waiting.
+    /// Returns [`ClusterError::NotLeader`](crate::error::ClusterError::NotLeader) if a leader changes meanwhile.
     pub fn upload(&self, timeout: Duration) -> Result<()> {
-        todo!("me")
+        let node = self.node();
+        node.check_open()?;
+        let Some(uploads) = node.uploads() else {
+            let location = node.directory().display().to_string();
+            return Err(Error::Tier { location, problem: TierProblem::NoStore, detail: "cannot upload".to_owned() });
+        };
+        node.scheduler().block_on(uploads.upload(timeout))?
     }
 }

@@ -1,1 +1,180 @@
 //! Runs an uploader for each tiered partition that this node leads.
+
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::catalog_gate::CatalogGate;
+use super::upload::copier::CopyResources;
+use super::upload::led_partition::LedPartition;
+use super::upload::uploader::Uploader;
+use crate::clock::MonotonicTime;
+use crate::config::BucketAccess;
+use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
+use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
+use crate::log::runtime::executor::Task;
+use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
+use crate::types::Offset;
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+
+/// The interval at which the uploaders look for new records. Appends do not wake them, and so cost nothing extra.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts and stops the uploaders as topics and leaders change. Kafka: the leader tasks of `RemoteLogManager`.
+pub(crate) struct UploadManager {
+    gate: Arc<CatalogGate>,
+    topics: Arc<LocalTopics>,
+    resources: Arc<CopyResources>,
+    uploaders: Mutex<SortedMap<PartitionPrefix, RunningUploader>>,
+}
+
+struct RunningUploader {
+    led: Arc<LedPartition>,
+    _task: Task<()>,
+}
+
+impl UploadManager {
+    pub(crate) fn start(gate: &Arc<CatalogGate>, topics: &Arc<LocalTopics>) -> Arc<Self> {
+        let manager = Arc::new(Self {
+            gate: Arc::clone(gate),
+            topics: Arc::clone(topics),
+            resources: Arc::new(CopyResources::new(&gate.remote)),
+            uploaders: Mutex::default(),
+        });
+        gate.remote.executor().spawn(Arc::clone(&manager).run()).detach();
+        manager
+    }
+
+    async fn run(self: Arc<Self>) {
+        let executor = self.gate.remote.executor();
+        loop {
+            let version = self.topics.version();
+            for led in self.update_uploaders() {
+                led.poll();
+            }
+            let topics_changed = self.topics.changed().until_true(|| self.topics.version() != version);
+            executor.timeout_at(executor.now().after(POLL_INTERVAL), topics_changed).await;
+        }
+    }
+
+    /// Makes the uploaders match the topics, and returns their partitions.
+    fn update_uploaders(&self) -> Vec<Arc<LedPartition>> {
+        let mut uploaders = self.uploaders.lock();
+        let mut previous = mem::take(&mut *uploaders);
+        for topic in self.topics.snapshot().values() {
+            for route in &topic.routes {
+                if let Some(uploader) = self.take_or_start(&mut previous, topic, route) {
+                    uploaders.insert(uploader.led.prefix, uploader);
+                }
+            }
+        }
+        for stopped in previous.values() {
+            stopped.led.end();
+        }
+        uploaders.values().map(|uploader| Arc::clone(&uploader.led)).collect()
+    }
+
+    /// Returns the uploader of a partition, or `None` if this node should not have one.
+    fn take_or_start(
+        &self,
+        running: &mut SortedMap<PartitionPrefix, RunningUploader>,
+        topic: &Topic,
+        route: &Route,
+    ) -> Option<RunningUploader> {
+        let Target::Local(replica) = route.target() else { return None };
+        let tiering = replica.partition().tiering()?;
+        if tiering.access != BucketAccess::Owner {
+            return None;
+        }
+        let prefix = PartitionPrefix { tier: tiering.id, partition: replica.partition().name().partition };
+        let epoch = route.state.leader_epoch;
+        if let Some(uploader) = running.get(&prefix)
+            && uploader.led.epoch == epoch
+            && Arc::ptr_eq(&uploader.led.replica, replica)
+        {
+            return running.remove(&prefix);
+        }
+        let remote = &self.gate.remote;
+        let is_compacted = topic.config.partition.cleanup_policy.compacts();
+        let led = Arc::new(LedPartition::new(Arc::clone(remote), Arc::clone(replica), prefix, epoch, is_compacted));
+        let uploader = Uploader::new(Arc::clone(&led), Arc::clone(&self.gate), Arc::clone(&self.resources));
+        Some(RunningUploader { led, _task: remote.executor().spawn(uploader.run()) })
+    }
+
+    /// Implements [`Log::upload`](crate::Log::upload).
+    pub(crate) async fn upload(&self, timeout: Duration) -> Result<()> {
+        let started = self.gate.remote.executor().now();
+        let deadline = started.after(timeout);
+        // A new topic has no uploaders until the catalog lists it. The others need not wait for that.
+        self.request_uploads();
+        self.wait_for_catalog(deadline).await?;
+        for (led, offsets) in self.request_uploads() {
+            wait_for_commit(&led, &offsets, started, deadline).await?;
+        }
+        Ok(())
+    }
+
+    fn request_uploads(&self) -> Vec<(Arc<LedPartition>, Range<Offset>)> {
+        let mut requests = Vec::new();
+        for led in self.update_uploaders() {
+            let offsets = led.request_upload();
+            requests.push((led, offsets));
+        }
+        requests
+    }
+
+    async fn wait_for_catalog(&self, deadline: MonotonicTime) -> Result<()> {
+        let remote = &self.gate.remote;
+        let mut last_error =
+            remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, "timed out updating the topics");
+        let mut backoff = StoreBackoff::default();
+        let wait = async {
+            loop {
+                match self.gate.is_current().await {
+                    Ok(true) => return Ok(()),
+                    Ok(false) => self.gate.wait_for_change().await,
+                    Err(error) if error.kind() == ErrorKind::Retriable => {
+                        last_error = error;
+                        remote.back_off("read the catalog", &last_error, &mut backoff).await;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        let result = remote.executor().timeout_at(deadline, wait).await;
+        result.unwrap_or(Err(last_error))
+    }
+}
+
+/// Waits until the manifest has reached `offsets`, or an attempt after `started` has failed in a way that needs an
+/// operator. The cause of an earlier failure may have been fixed already.
+async fn wait_for_commit(
+    led: &LedPartition,
+    offsets: &Range<Offset>,
+    started: MonotonicTime,
+    deadline: MonotonicTime,
+) -> Result<()> {
+    let has_failed = || match led.blocking_failure() {
+        Some(failure) => failure.time >= started && failure.error.kind() != ErrorKind::Retriable,
+        None => false,
+    };
+    let decided = led.changed.until_true(|| led.has_committed(offsets) || led.has_ended() || has_failed());
+    led.remote.executor().timeout_at(deadline, decided).await;
+    let partition = led.partition().name().clone();
+    if led.has_committed(offsets) {
+        Ok(())
+    } else if led.has_ended() && led.replica.is_standalone() {
+        // The topic was deleted, or is no longer tiered.
+        Ok(())
+    } else if led.has_ended() {
+        Err(Error::Cluster(ClusterError::NotLeader { partition }))
+    } else if let Some(failure) = led.blocking_failure() {
+        Err(failure.error)
+    } else {
+        let detail = format!("timed out uploading {partition} up to offset {}", offsets.end);
+        Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
+    }
+}

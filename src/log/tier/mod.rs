@@ -10,3 +10,4 @@ pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;
 mod shared_request;
+pub(crate) mod upload;

@@ -1,16 +1,45 @@
 //! Prepares a replica's restart from the tier.
 
+use std::sync::Arc;
+
 use super::catalog_gate::CatalogGate;
-use crate::tiering::bucket::RestartPoint;
+use super::upload::claim::{Claimable, manifest_gone};
+use crate::error::Result;
+use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
 use crate::tiering::format::PartitionPrefix;
 use crate::types::LeaderEpoch;
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> RestartPoint {
-    todo!("me")
+    let read = move |bucket: &Bucket| {
+        let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
+        bucket.restart_point(prefix, Arc::new(stored.value))
+    };
+    let mut backoff = StoreBackoff::default();
+    loop {
+        match gate.remote.call(read).await {
+            Ok(point) => return point,
+            Err(error) => gate.remote.back_off("restart a replica from the tier", &error, &mut backoff).await,
+        }
+    }
 }
 
 /// Like [`load`], but first claims the manifest, so that no leader of an epoch before `epoch` can extend it.
 pub(crate) async fn fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> RestartPoint {
-    todo!("me")
+    let mut backoff = StoreBackoff::default();
+    loop {
+        match try_fence_and_load(gate, prefix, epoch).await {
+            Ok(point) => return point,
+            Err(error) => gate.remote.back_off("take over after an unclean election", &error, &mut backoff).await,
+        }
+    }
+}
+
+async fn try_fence_and_load(gate: &CatalogGate, prefix: PartitionPrefix, epoch: LeaderEpoch) -> Result<RestartPoint> {
+    loop {
+        let claimable = Claimable::read(gate, prefix, epoch).await?;
+        if let Some(claimed) = claimable.claim(&gate.remote).await? {
+            return gate.remote.call(move |bucket| bucket.restart_point(prefix, Arc::new(claimed.value))).await;
+        }
+    }
 }

@@ -1,0 +1,85 @@
+//! Makes a leader the only writer of a manifest.
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result, TierProblem};
+use crate::log::tier::catalog_gate::CatalogGate;
+use crate::log::tier::remote::Remote;
+use crate::tiering::ObjectVersion;
+use crate::tiering::bucket::{Bucket, Replacement, Stored};
+use crate::tiering::format::{Manifest, PartitionPrefix, Writer};
+use crate::types::LeaderEpoch;
+
+/// A manifest that a leader has read, and is entitled to claim.
+pub(crate) struct Claimable {
+    prefix: PartitionPrefix,
+    writer: Writer,
+    pub(crate) manifest: Arc<Manifest>,
+    /// `None` if the partition has no manifest yet.
+    pub(crate) version: Option<ObjectVersion>,
+}
+
+impl Claimable {
+    /// Waits until the catalog lists the partition, and reads its manifest. Fails if a later leader has claimed it.
+    pub(crate) async fn read(gate: &CatalogGate, prefix: PartitionPrefix, leader_epoch: LeaderEpoch) -> Result<Self> {
+        let generation = loop {
+            match gate.authorize(prefix).await? {
+                Some(generation) => break generation,
+                None => gate.wait_for_change().await,
+            }
+        };
+        let remote = &gate.remote;
+        let writer = Writer { generation, leader_epoch, id: remote.env().next_seed() };
+        let Some(stored) = remote.call(move |bucket| read_unless_new(bucket, prefix)).await? else {
+            return Ok(Self { prefix, writer, manifest: Arc::default(), version: None });
+        };
+        if writer.is_fenced_by(stored.value.writer) {
+            return Err(fenced(&remote.bucket, prefix, writer, stored.value.writer));
+        }
+        Ok(Self { prefix, writer, manifest: Arc::new(stored.value), version: Some(stored.version) })
+    }
+
+    /// Claims the manifest. Returns `None` if it has changed since it was read.
+    ///
+    /// After an error, start over. If the write has taken effect, the next claim supersedes it.
+    pub(crate) async fn claim(self, remote: &Remote) -> Result<Option<Stored<Manifest>>> {
+        let claimed = self.manifest.claimed_by(self.writer);
+        let key = self.prefix.manifest_key();
+        let write = move |bucket: &Bucket| match bucket.replace(&key, &claimed, self.version.as_ref())? {
+            Replacement::Written(version) => Ok(Some(Stored { value: claimed, version })),
+            Replacement::Conflict(_) => Ok(None),
+        };
+        remote.call(write).await
+    }
+}
+
+/// Returns the manifest, or `None` if the partition has no objects at all.
+fn read_unless_new(bucket: &Bucket, prefix: PartitionPrefix) -> Result<Option<Stored<Manifest>>> {
+    if let Some(stored) = bucket.manifest(prefix)? {
+        return Ok(Some(stored));
+    }
+    // The manifest is written before any other object. An empty one in its place would cause their deletion.
+    if bucket.list(&prefix.to_string(), None)?.is_empty() {
+        return Ok(None);
+    }
+    match bucket.manifest(prefix)? {
+        Some(created_meanwhile) => Ok(Some(created_meanwhile)),
+        None => Err(manifest_gone(bucket, prefix)),
+    }
+}
+
+pub(crate) fn manifest_gone(bucket: &Bucket, prefix: PartitionPrefix) -> Error {
+    bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest existed before, but is gone")
+}
+
+/// Returns the error of `writer` after it has lost a manifest to `successor`.
+pub(crate) fn fenced(bucket: &Bucket, prefix: PartitionPrefix, writer: Writer, successor: Writer) -> Error {
+    let claimant = if successor.generation > writer.generation {
+        format!("the restored log of generation {}", successor.generation)
+    } else if successor.leader_epoch > writer.leader_epoch {
+        format!("the leader of epoch {}", successor.leader_epoch)
+    } else {
+        "a copy of this log".to_owned()
+    };
+    bucket.error(&prefix.manifest_key(), TierProblem::Fenced, format!("{claimant} has claimed the manifest"))
+}

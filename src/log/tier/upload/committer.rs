@@ -1,0 +1,177 @@
+//! Commits uploaded objects and the log start offset to the manifest.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::claim::{fenced, manifest_gone};
+use super::draft::Draft;
+use super::led_partition::{Activity, LedPartition};
+use super::objects::ClaimObjects;
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result, TierProblem};
+use crate::tiering::ObjectVersion;
+use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff, Stored};
+use crate::tiering::format::{Encoded, Manifest};
+use crate::types::Offset;
+use crate::util::mutants;
+use crate::util::sync::Mutex;
+
+/// Google Cloud Storage allows one write per second to the same object.
+const MIN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Writes the manifest of one partition under one claim. Its methods fail only if the claim is lost.
+pub(crate) struct Committer {
+    led: Arc<LedPartition>,
+    objects: Arc<Mutex<ClaimObjects>>,
+    draft: Draft,
+    version: ObjectVersion,
+    next_commit: MonotonicTime,
+}
+
+impl Committer {
+    pub(crate) fn new(led: Arc<LedPartition>, objects: Arc<Mutex<ClaimObjects>>, claimed: Stored<Manifest>) -> Self {
+        let draft = Draft::new(led.prefix, claimed.value);
+        let next_commit = led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
+        Self { led, objects, draft, version: claimed.version, next_commit }
+    }
+
+    /// Replaces all objects in one commit, once the copier has uploaded the offsets from `start` to `end` again.
+    pub(crate) async fn replace_objects(&mut self, start: Offset, end: Offset) -> Result<()> {
+        self.draft.clear(start);
+        while self.draft.manifest.end < end {
+            self.led.changed.until_true(|| self.has_changes()).await;
+            self.update_draft().await;
+        }
+        self.commit().await
+    }
+
+    /// Keeps the manifest up to date. Returns `Ok` once it is [worth replacing](is_worth_replacing).
+    pub(crate) async fn run(&mut self) -> Result<()> {
+        let mut backoff = StoreBackoff::default();
+        loop {
+            self.publish();
+            let prepared = self.prepare_retention().await;
+            if let Err(error) = &prepared {
+                self.led.back_off(Activity::Expire, error, &mut backoff).await;
+            } else {
+                self.led.clear_failure(Activity::Expire);
+                backoff = StoreBackoff::default();
+                self.wait_for_work().await;
+            }
+            if self.has_changes() {
+                let is_urgent = self.led.changed.until_true(|| !self.led.has_committed(&self.led.requested()));
+                self.led.remote.executor().timeout_at(self.next_commit, is_urgent).await;
+                self.update_draft().await;
+                self.commit().await?;
+            }
+            if is_worth_replacing(&self.led, &self.draft.manifest) {
+                self.publish();
+                return Ok(());
+            }
+        }
+    }
+
+    async fn wait_for_work(&self) {
+        let partition = self.led.partition();
+        let manifest = &self.draft.manifest;
+        let poll_count = self.led.poll_count();
+        // A partition forgets the manifest when it is reopened, and its high watermark limits its log start offset.
+        let is_out_of_date = || partition.manifest().is_none() || partition.log_start_offset() < manifest.log_start;
+        let needs_attention = || is_out_of_date() || is_worth_replacing(&self.led, manifest);
+        let has_work = || self.has_changes() || (self.led.poll_count() != poll_count && needs_attention());
+        self.led.changed.until_true(has_work).await;
+    }
+
+    fn has_changes(&self) -> bool {
+        let has_expired_records = self.led.partition().log_start_offset() > self.draft.manifest.log_start;
+        let has_uploads = self.objects.lock().is_oldest_upload_finished();
+        (has_expired_records || has_uploads) && self.led.is_leading()
+    }
+
+    /// Tells the partition about the committed manifest.
+    fn publish(&self) {
+        if !self.led.is_leading() {
+            return;
+        }
+        let manifest = Arc::new(self.draft.manifest.clone());
+        let offsets = manifest.log_start..manifest.end;
+        self.led.partition().set_manifest(self.led.prefix.tier, manifest, self.draft.first_page.clone());
+        self.led.set_committed(Some(offsets));
+    }
+
+    /// Gives the partition an earlier leader's log start offset, and the oldest entries.
+    async fn prepare_retention(&mut self) -> Result<()> {
+        let prefix = self.led.prefix;
+        let log_start = self.draft.manifest.log_start;
+        if self.led.partition().log_start_offset() < log_start {
+            self.led.with_partition(move |partition| partition.adopt_log_start(prefix.tier, log_start)).await?;
+        }
+        if let Some(entry) = self.draft.unread_first_page() {
+            let page = self.led.remote.call(move |bucket| bucket.page(prefix, &entry)).await?;
+            self.draft.set_first_page(Arc::new(page));
+            self.publish();
+        }
+        Ok(())
+    }
+
+    async fn update_draft(&mut self) {
+        let uploaded = self.objects.lock().take_finished_uploads();
+        self.led.changed.notify();
+        for object in uploaded {
+            self.draft.add_object(object);
+        }
+        let log_start = self.led.partition().log_start_offset();
+        if self.led.is_leading() {
+            self.draft.advance_log_start(log_start);
+        }
+        while let Some(page) = self.draft.full_page(self.led.remote.config.page_entries()) {
+            let id = self.objects.lock().new_id(page.objects[0].id.start);
+            let key = self.led.prefix.page_key(id);
+            let bytes = page.encode(&key);
+            self.led.retry_request(Activity::Commit, move |bucket| bucket.create(&key, &[bytes])).await;
+            self.draft.add_page(id, page);
+        }
+    }
+
+    /// Writes the draft. Nothing else happens to it until the outcome of that write is known.
+    async fn commit(&mut self) -> Result<()> {
+        mutants::inject!(
+            TIER_DELETES_BEFORE_COMMIT,
+            self.objects.lock().add_garbage(mem::take(&mut self.draft.garbage))
+        );
+        self.draft.manifest.sequence += 1;
+        let manifest = Arc::new(self.draft.manifest.clone());
+        let key = self.led.prefix.manifest_key();
+        let expected = self.version.clone();
+        let written = Arc::clone(&manifest);
+        let write = move |bucket: &Bucket| {
+            mutants::inject!(CLUSTER_TIER_UNCONDITIONAL_COMMIT, bucket.create(&key, &[written.encode(&key)])?);
+            bucket.replace(&key, &*written, Some(&expected))
+        };
+        match self.led.retry_request(Activity::Commit, write).await {
+            Replacement::Written(version) => self.version = version,
+            Replacement::Conflict(current) => return Err(self.explain_conflict(current)),
+        }
+        self.next_commit = self.led.remote.executor().now().after(MIN_COMMIT_INTERVAL);
+        let added = mem::take(&mut self.draft.added);
+        let garbage = mem::take(&mut self.draft.garbage);
+        self.objects.lock().record_commit(manifest, &added, garbage);
+        Ok(())
+    }
+
+    fn explain_conflict(&self, current: Option<Stored<Manifest>>) -> Error {
+        let bucket = &self.led.remote.bucket;
+        let prefix = self.led.prefix;
+        let Some(current) = current else { return manifest_gone(bucket, prefix) };
+        if current.value.claim > self.draft.manifest.claim {
+            return fenced(bucket, prefix, self.draft.manifest.writer, current.value.writer);
+        }
+        bucket.error(&prefix.manifest_key(), TierProblem::Diverged, "the manifest was replaced by a copy")
+    }
+}
+
+/// Returns whether compaction has shrunk the partition to less than half of its copy in the store.
+pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
+    led.is_compacted && manifest.bytes() / 2 > led.partition().stats().bytes
+}

@@ -1,0 +1,178 @@
+//! Decides when to cut a data object, and uploads it.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::led_partition::{Activity, Backlog, LedPartition};
+use super::objects::{ClaimObjects, NewObject};
+use super::slots::{Slot, Slots};
+use crate::error::Result;
+use crate::log::runtime::request_pool::RequestPool;
+use crate::log::tier::rate_limit::RateLimit;
+use crate::log::tier::remote::Remote;
+use crate::partition::{Upload, UploadReader};
+use crate::tiering::bucket::StoreBackoff;
+use crate::tiering::format::ObjectEntry;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// The threads, memory and bandwidth that the copiers of a node share.
+pub(crate) struct CopyResources {
+    pool: Arc<RequestPool>,
+    slots: Arc<Slots>,
+    rate_limit: RateLimit,
+}
+
+impl CopyResources {
+    pub(crate) fn new(remote: &Remote) -> Self {
+        Self {
+            pool: RequestPool::new(&remote.scheduler, "taffrail-copy", remote.config.copier_threads),
+            slots: Slots::new(remote.config.copier_threads),
+            rate_limit: RateLimit::new(remote.config.max_copy_bytes_per_second),
+        }
+    }
+
+    /// Writes a data object. Retries with the same bytes until it succeeds.
+    async fn put(&self, led: &LedPartition, entry: ObjectEntry, parts: Arc<[Bytes]>) {
+        let executor = led.remote.executor();
+        executor.sleep_until(self.rate_limit.reserve(entry.bytes, executor.now())).await;
+        let bucket = led.remote.bucket.clone();
+        let key = led.prefix.data_key(entry.id);
+        let put = move || bucket.create(&key, &parts);
+        led.retry(Activity::Upload, || self.pool.call(put.clone())).await;
+    }
+}
+
+/// Uploads the records of one partition under one claim.
+pub(crate) struct Copier {
+    led: Arc<LedPartition>,
+    resources: Arc<CopyResources>,
+    objects: Arc<Mutex<ClaimObjects>>,
+    reader: Arc<Mutex<UploadReader>>,
+    /// The end of the latest object.
+    next: Offset,
+    /// The records below this offset do not wait for their object to fill.
+    due_end: Offset,
+    /// The offsets that were last found to be too few for an object.
+    too_few: Range<Offset>,
+    backlog: Backlog,
+}
+
+impl Copier {
+    /// Creates a copier that starts by uploading the offsets in `due`.
+    pub(crate) fn new(
+        led: Arc<LedPartition>,
+        resources: Arc<CopyResources>,
+        objects: Arc<Mutex<ClaimObjects>>,
+        due: Range<Offset>,
+    ) -> Self {
+        Self {
+            led,
+            resources,
+            objects,
+            reader: Arc::default(),
+            next: due.start,
+            due_end: due.end,
+            too_few: Range::default(),
+            backlog: Backlog::default(),
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let changed = self.led.changed.clone();
+        let mut backoff = StoreBackoff::default();
+        loop {
+            let waiting = changed.until(|| self.find_work()).await;
+            match self.upload_if_ready(waiting).await {
+                Ok(()) => {
+                    self.led.clear_failure(Activity::ReadLog);
+                    backoff = StoreBackoff::default();
+                }
+                Err(error) => self.led.back_off(Activity::ReadLog, &error, &mut backoff).await,
+            }
+        }
+    }
+
+    /// Returns the offsets that wait for their upload, if they are due or may fill an object.
+    fn find_work(&mut self) -> Option<Range<Offset>> {
+        let settings = self.led.copy_settings()?;
+        let wanted = self.led.wanted_offsets();
+        let waiting = self.next.max(wanted.start)..wanted.end;
+        let now = self.led.remote.executor().now();
+        let Some(since) = self.backlog.update(waiting.clone(), now) else {
+            // Records that could not be read may have expired since.
+            self.led.clear_failure(Activity::ReadLog);
+            return None;
+        };
+        if !self.led.is_leading() || !self.objects.lock().has_room_for_upload() {
+            return None;
+        }
+        // If earlier objects are still on their way, they may be all that the partition waits for.
+        let is_awaited = self.led.partition().is_waiting_for_upload() && !self.objects.lock().has_uncommitted();
+        if is_awaited || now.since(since) >= settings.upload_interval {
+            self.due_end = self.due_end.max(waiting.end);
+        }
+        self.due_end = self.due_end.max(self.led.requested().end);
+        if waiting.start < self.due_end || waiting != self.too_few { Some(waiting) } else { None }
+    }
+
+    async fn upload_if_ready(&mut self, waiting: Range<Offset>) -> Result<()> {
+        let start = waiting.start;
+        let config = self.led.remote.config;
+        if start >= self.due_end {
+            let bytes = self.led.with_partition(move |partition| partition.stable_bytes_from(start)).await?;
+            if bytes < config.object_bytes {
+                self.too_few = waiting;
+                self.pause().await;
+                return Ok(());
+            }
+        }
+        let slot = self.resources.slots.acquire().await;
+        let reader = Arc::clone(&self.reader);
+        let partition = self.led.partition().clone();
+        let upload = self.resources.pool.call(move || reader.lock().read(&partition, start, &config)).await?;
+        // A replica that has resigned may have received the records of another leader.
+        let mut is_full = false;
+        match upload {
+            Some(upload) if self.led.is_leading() => {
+                is_full = upload.object.offsets.end < waiting.end;
+                self.start_upload(upload, slot);
+            }
+            _ => drop(slot),
+        }
+        if !is_full {
+            self.pause().await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the next poll or request, so that continuous appends do not keep the copier busy.
+    async fn pause(&self) {
+        let count = self.led.poll_count();
+        let has_new_request = || self.led.requested().end > self.due_end;
+        self.led.changed.until_true(|| self.led.poll_count() != count || has_new_request()).await;
+    }
+
+    fn start_upload(&mut self, upload: Upload, slot: Slot) {
+        let Upload { object, epochs, last_batch_checksum } = upload;
+        let mut objects = self.objects.lock();
+        let id = objects.new_id(object.offsets.start);
+        let (entry, parts) = object.encode(self.led.prefix, id, self.led.remote.env().now().wall);
+        self.next = entry.end;
+
+        let led = Arc::clone(&self.led);
+        let resources = Arc::clone(&self.resources);
+        let owner = Arc::downgrade(&self.objects);
+        let task = self.led.remote.executor().spawn(async move {
+            resources.put(&led, entry, parts.into()).await;
+            drop(slot);
+            if let Some(objects) = owner.upgrade() {
+                objects.lock().finish_upload(id);
+            }
+            led.changed.notify();
+        });
+        objects.start_upload(NewObject { entry, epochs, last_batch_checksum }, task);
+    }
+}

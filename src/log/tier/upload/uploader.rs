@@ -1,0 +1,124 @@
+//! Claims the manifest of a partition, and runs the tasks that need the claim.
+
+use std::sync::Arc;
+
+use super::claim::{Claimable, manifest_gone};
+use super::committer::{Committer, is_worth_replacing};
+use super::copier::{Copier, CopyResources};
+use super::led_partition::{Activity, LedPartition};
+use super::objects::ClaimObjects;
+use super::sweeper::Sweeper;
+use crate::error::{Error, Result, TierProblem};
+use crate::log::replica::ReplicaRole;
+use crate::log::tier::catalog_gate::CatalogGate;
+use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::tiering::format::Manifest;
+use crate::types::Offset;
+use crate::util::sync::Mutex;
+
+/// The task that exists for as long as this node leads a tiered partition in one epoch.
+pub(crate) struct Uploader {
+    led: Arc<LedPartition>,
+    gate: Arc<CatalogGate>,
+    resources: Arc<CopyResources>,
+    /// The end of the records that the leader found in its log. They are uploaded at once, because frequent restarts or
+    /// elections could otherwise keep the upload interval from ever passing.
+    inherited_end: Offset,
+}
+
+/// What a leader does with the objects that it has claimed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Plan {
+    Extend,
+    /// Upload a compacted partition again.
+    Replace,
+}
+
+impl Uploader {
+    pub(crate) fn new(led: Arc<LedPartition>, gate: Arc<CatalogGate>, resources: Arc<CopyResources>) -> Self {
+        let inherited_end = led.partition().log_end_offset();
+        Self { led, gate, resources, inherited_end }
+    }
+
+    pub(crate) async fn run(self) {
+        let mut backoff = StoreBackoff::default();
+        let fenced = loop {
+            self.led.changed.until_true(|| self.led.is_leading()).await;
+            let Err(error) = self.claim_and_upload().await else { continue };
+            self.led.set_committed(None);
+            if matches!(error, Error::Tier { problem: TierProblem::Fenced, .. }) {
+                break error;
+            }
+            self.led.back_off(Activity::Claim, &error, &mut backoff).await;
+        };
+        // Never claim again, or two copies of a log would take turns. The error stays listed while it is repeated.
+        loop {
+            self.led.back_off(Activity::Claim, &fenced, &mut backoff).await;
+        }
+    }
+
+    /// Returns `Ok` if the manifest should be claimed again at once.
+    async fn claim_and_upload(&self) -> Result<()> {
+        let claimable = Claimable::read(&self.gate, self.led.prefix, self.led.epoch).await?;
+        let plan = self.plan(&claimable).await?;
+        let Some(claimed) = claimable.claim(&self.led.remote).await? else { return Ok(()) };
+        self.led.clear_all_failures();
+        self.upload(claimed, plan).await
+    }
+
+    /// Compares the manifest with the log. Fails if the manifest must not be claimed.
+    async fn plan(&self, claimable: &Claimable) -> Result<Plan> {
+        let led = &self.led;
+        if claimable.version.is_none() && led.partition().tiered_offset() > Some(Offset::ZERO) {
+            return Err(manifest_gone(&led.remote.bucket, led.prefix));
+        }
+        let manifest = &claimable.manifest;
+        let compared = Arc::clone(manifest);
+        let contradiction = led.with_partition(move |partition| partition.contradiction_with(&compared)).await?;
+        if let Some(contradiction) = contradiction {
+            if led.is_compacted && self.was_loss_accepted_after(manifest) {
+                return Ok(Plan::Replace);
+            }
+            let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
+            return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
+        }
+        // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
+        let may_lack_tombstones =
+            led.is_compacted && !manifest.objects.is_empty() && manifest.end < led.partition().tombstone_horizon();
+        if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
+    }
+
+    /// Returns whether an unclean election has followed the last uploaded record.
+    fn was_loss_accepted_after(&self, manifest: &Manifest) -> bool {
+        let loss_epoch = self.led.replica.role().and_then(ReplicaRole::accepted_loss_epoch);
+        let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
+        loss_epoch > last_epoch
+    }
+
+    async fn upload(&self, claimed: Stored<Manifest>, plan: Plan) -> Result<()> {
+        let led = &self.led;
+        let executor = led.remote.executor();
+        let tiered_offset = claimed.value.end;
+        let objects = Arc::new(Mutex::new(ClaimObjects::new(Arc::new(claimed.value.clone()))));
+        let sweeper = Sweeper { led: Arc::clone(led), objects: Arc::clone(&objects) };
+        let _sweeper = executor.spawn(sweeper.run());
+        let start_copier = |due| {
+            let copier = Copier::new(Arc::clone(led), Arc::clone(&self.resources), Arc::clone(&objects), due);
+            executor.spawn(copier.run())
+        };
+        let mut committer = Committer::new(Arc::clone(led), Arc::clone(&objects), claimed);
+        if plan == Plan::Extend {
+            let _copier = start_copier(tiered_offset..self.inherited_end);
+            return committer.run().await;
+        }
+
+        // Compaction could remove a tombstone after the record that it deletes has been uploaded.
+        let hold = led.with_partition(|partition| partition.pin(partition.log_start_offset())).await?;
+        let start = led.partition().log_start_offset();
+        let log_end = led.partition().log_end_offset();
+        let _copier = start_copier(start..log_end);
+        committer.replace_objects(start, tiered_offset.min(log_end)).await?;
+        drop(hold);
+        committer.run().await
+    }
+}
