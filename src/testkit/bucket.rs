@@ -8,6 +8,14 @@ use crate::tiering::ObjectStore;
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{CATALOG_KEY, PROBE_KEY, PartitionPrefix};
 use crate::types::{Offset, TopicId, TopicPartition};
+use crate::config::TieringConfig;
+use crate::error::Result;
+use crate::log::tier::upload::draft::Draft;
+use crate::log::tier::upload::objects::NewObject;
+use crate::tiering::ObjectStore;
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{CATALOG_KEY, Encoded, Manifest, ObjectEntry, ObjectId, PartitionPrefix};
+use crate::types::{Offset, TierId, Timestamp, TopicId, TopicPartition};
 
 /// What the catalog and the manifests of a bucket list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,4 +106,29 @@ pub fn list_bucket(store: Arc<dyn ObjectStore>) -> Result<BucketListing> {
     }
     listing.keys.sort();
     Ok(listing)
+}
+
+/// Returns the largest size that a manifest has while it grows to `objects` entries, with the default settings.
+#[must_use]
+pub fn largest_manifest_bytes(objects: u64) -> usize {
+    let prefix = PartitionPrefix { tier: TierId([0; 16]), partition: 0 };
+    let size = |draft: &Draft| draft.manifest.encode(&prefix.manifest_key()).len();
+    let mut draft = Draft::new(prefix, Manifest::default());
+    let mut largest = 0;
+    for number in 0..objects {
+        let entry = ObjectEntry {
+            id: ObjectId { start: Offset(number), claim: 1, number },
+            end: Offset(number + 1),
+            bytes: 64 << 20,
+            index_bytes: 0,
+            snapshot_bytes: 0,
+            max_timestamp: Timestamp(0),
+        };
+        draft.add_object(NewObject { entry, epochs: Vec::new(), last_batch_checksum: Some(0) });
+        if let Some(page) = draft.full_page(TieringConfig::new().page_entries()) {
+            largest = largest.max(size(&draft));
+            draft.add_page(page.objects[0].id, page);
+        }
+    }
+    largest.max(size(&draft))
 }

@@ -1,1 +1,275 @@
-//! uploads
+//! Claims, uploads, commits and sweeps in a standalone log.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use taffrail::config::TieringConfig;
+use taffrail::error::TierProblem;
+use taffrail::testkit::bucket::{ListedPartition, largest_manifest_bytes};
+use taffrail::tiering::{ObjectStore, PutCondition, StoreFault, StoreMethod};
+use taffrail::{CleanupPolicy, Error, Log, Offset};
+
+use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn listed(fixture: &Fixture) -> ListedPartition {
+    fixture.listing().partitions.into_iter().find(|partition| partition.name.topic == TOPIC).unwrap()
+}
+
+fn local_start(log: &Log) -> Offset {
+    log.partition((TOPIC, 0)).unwrap().local_log_start_offset()
+}
+
+/// Returns a log whose first `count` records are only in the store.
+fn evicted_log(fixture: &Fixture, count: u64) -> Log {
+    let log = fixture.open(tiered_topic());
+    append(&log, 0..count);
+    fixture.run(&log, 5);
+    assert_eq!(local_start(&log), Offset(count), "{:?}", log.background_errors());
+    log
+}
+
+fn record_requests(fixture: &Fixture) -> Arc<Mutex<Vec<StoreMethod>>> {
+    let methods = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&methods);
+    fixture.store.intercept(move |request| {
+        recorded.lock().push(request.method);
+        None
+    });
+    methods
+}
+
+#[track_caller]
+fn assert_reports(log: &Log, expected: TierProblem, key: &str) {
+    let errors = log.background_errors();
+    let is_expected = |error: &Error| match error {
+        Error::Tier { problem, location, .. } => *problem == expected && location.ends_with(key),
+        _ => false,
+    };
+    assert!(errors.iter().any(is_expected), "{errors:?}");
+}
+
+#[track_caller]
+fn assert_no_orphans(fixture: &Fixture) {
+    assert_eq!(fixture.store.keys(), fixture.listing().keys);
+}
+
+#[test]
+fn records_are_uploaded_evicted_and_read_back_after_a_restart() {
+    let fixture = Fixture::new();
+    evicted_log(&fixture, 100).close().unwrap();
+    let log = fixture.open(tiered_topic());
+    append(&log, 100..110);
+    fixture.run(&log, 5);
+    assert_eq!(listed(&fixture).offsets, Offset(0)..Offset(110));
+    assert_eq!(listed(&fixture).claim, 2);
+    assert_eq!(read_all(&log), Vec::from_iter(0..110));
+    assert_no_orphans(&fixture);
+}
+
+#[test]
+fn partial_object_waits_for_the_interval_or_a_request() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().local_retention_bytes(None).upload_interval(Duration::from_secs(60)));
+    fixture.run(&log, 2);
+    append(&log, 0..2);
+    fixture.run(&log, 58);
+    assert_eq!(listed(&fixture).offsets.end, Offset(0));
+    fixture.run(&log, 4);
+    assert_eq!(listed(&fixture).offsets.end, Offset(2));
+
+    append(&log, 2..3);
+    log.upload(DAY).unwrap();
+    assert_eq!(listed(&fixture).offsets.end, Offset(3));
+}
+
+#[test]
+fn full_objects_do_not_wait_and_share_commits() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().local_retention_bytes(None).upload_interval(DAY).index_interval_bytes(0));
+    fixture.run(&log, 2);
+    append(&log, 0..100);
+    fixture.run(&log, 5);
+    let manifest = listed(&fixture);
+    assert!(manifest.offsets.end > Offset(90), "{manifest:?}");
+    // The claim, the first object, and all others one second later.
+    assert_eq!(manifest.sequence, 3);
+}
+
+#[test]
+fn uploads_keep_to_the_rate_limit() {
+    let fixture = Fixture::new();
+    let config = TieringConfig::new().object_bytes(1024).max_copy_bytes_per_second(Some(1000));
+    let log = fixture.builder("/log").tiering(config).open().unwrap();
+    log.create_topic(TOPIC, tiered_topic()).unwrap();
+    append(&log, 0..100);
+    fixture.run(&log, 10);
+    let bytes: u64 = listed(&fixture).objects.iter().map(|object| object.bytes).sum();
+    assert!((7000..11_000).contains(&bytes), "{bytes}");
+}
+
+#[test]
+fn idle_partition_sends_only_the_daily_sweep() {
+    let fixture = Fixture::new();
+    let log = evicted_log(&fixture, 10);
+    let requests = record_requests(&fixture);
+    fixture.run(&log, 1000);
+    assert_eq!(*requests.lock(), []);
+    fixture.clock.advance(DAY);
+    fixture.run(&log, 10);
+    assert!(requests.lock().contains(&StoreMethod::List));
+    assert!(!requests.lock().contains(&StoreMethod::Put));
+}
+
+#[test]
+fn sweep_keeps_later_claims_and_unknown_keys() {
+    let fixture = Fixture::new();
+    evicted_log(&fixture, 60).close().unwrap();
+    let prefix = listed(&fixture).key.replace("manifest", "");
+    let mut expected = fixture.store.keys();
+    for (name, is_kept) in [("1-99.data", false), ("1-98.page", false), ("3-0.data", true), ("notes.txt", true)] {
+        let key = format!("{prefix}{:020}-{name}", 7);
+        fixture.store.put(&key, &[Bytes::new()], &PutCondition::Always).unwrap();
+        if is_kept {
+            expected.push(key);
+        }
+    }
+    expected.sort();
+    fixture.run(&fixture.open(tiered_topic()), 3);
+    assert_eq!(fixture.store.keys(), expected);
+}
+
+#[test]
+fn objects_are_deleted_only_after_the_new_start_is_committed() {
+    for start in [3, 30, 77, 100, 105] {
+        let fixture = Fixture::new();
+        let log = evicted_log(&fixture, 100);
+        let keys = fixture.store.keys();
+        fixture.store.intercept(|request| match request.method {
+            StoreMethod::Put => Some(StoreFault::Fail(io::ErrorKind::PermissionDenied)),
+            _ => None,
+        });
+        append(&log, 100..110);
+        log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(start))).unwrap();
+        fixture.run(&log, 10);
+        assert_eq!(fixture.store.keys(), keys);
+        assert_reports(&log, TierProblem::AccessDenied, "manifest");
+
+        fixture.store.intercept(|_| None);
+        fixture.run(&log, 10);
+        assert_eq!(listed(&fixture).offsets, Offset(start)..Offset(110));
+        assert_eq!(read_all(&log), Vec::from_iter(start..110));
+        assert_no_orphans(&fixture);
+    }
+}
+
+#[test]
+fn fault_in_any_request_loses_nothing_and_leaves_no_orphan() {
+    for fault in [StoreFault::LoseReply, StoreFault::Delay, StoreFault::ShortRead] {
+        for faulty in 0.. {
+            let fixture = Fixture::new();
+            let count = Arc::new(AtomicUsize::new(0));
+            let counter = Arc::clone(&count);
+            fixture.store.intercept(move |_| {
+                let index = counter.fetch_add(1, Ordering::Relaxed);
+                if index == faulty { Some(fault) } else { None }
+            });
+            evicted_log(&fixture, 40).close().unwrap();
+            let log = fixture.open(tiered_topic());
+            log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(30))).unwrap();
+            fixture.run(&log, 5);
+            fixture.store.intercept(|_| None);
+            if fixture.store.delayed_count() > 0 {
+                fixture.store.complete_delayed(0);
+            }
+            fixture.clock.advance(DAY);
+            fixture.run(&log, 2);
+            assert_eq!(read_all(&log), Vec::from_iter(30..40), "{fault:?} in request {faulty}");
+            assert_eq!(listed(&fixture).offsets, Offset(30)..Offset(40));
+            assert_no_orphans(&fixture);
+            if count.load(Ordering::Relaxed) <= faulty {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn lost_or_corrupt_manifest_stops_uploads_until_it_is_recovered() {
+    for problem in [TierProblem::Missing, TierProblem::Corrupt] {
+        let fixture = Fixture::new();
+        let log = evicted_log(&fixture, 20);
+        let key = listed(&fixture).key;
+        let original = fixture.store.get(&key, None).unwrap().unwrap().bytes;
+        if problem == TierProblem::Missing {
+            fixture.store.delete(std::slice::from_ref(&key)).unwrap();
+        } else {
+            fixture.store.put(&key, &[original.slice(..40)], &PutCondition::Always).unwrap();
+        }
+        append(&log, 20..30);
+        fixture.run(&log, 5);
+        let changes = fixture.store.change_count();
+        fixture.run(&log, 60);
+        assert_reports(&log, problem, &key);
+        assert_eq!(fixture.store.change_count(), changes);
+        assert_eq!(local_start(&log), Offset(20));
+
+        fixture.store.put(&key, &[original], &PutCondition::Always).unwrap();
+        fixture.run(&log, 15);
+        assert_eq!(local_start(&log), Offset(30));
+        assert_eq!(read_all(&log), Vec::from_iter(0..30));
+        assert_no_orphans(&fixture);
+    }
+}
+
+#[test]
+fn copies_of_a_directory_never_mix_their_records() {
+    // The same history on two disks stands for a copy of the directory.
+    let fixture = Fixture::new();
+    let original = evicted_log(&fixture, 10);
+    let mut copied = Fixture::new();
+    evicted_log(&copied, 10).close().unwrap();
+    copied.store = Arc::new(fixture.store.connect());
+    let copy = copied.open(tiered_topic());
+    append(&copy, 10..12);
+    copied.run(&copy, 5);
+
+    append(&original, 500..520);
+    fixture.run(&original, 60);
+    assert_reports(&original, TierProblem::Fenced, "manifest");
+    original.close().unwrap();
+    let original = fixture.open(tiered_topic());
+    fixture.run(&original, 60);
+    assert_reports(&original, TierProblem::Diverged, "manifest");
+    assert_eq!(listed(&fixture).claim, 2);
+    assert_eq!(local_start(&original), Offset(10));
+    assert_eq!(read_all(&copy), Vec::from_iter(0..12));
+}
+
+#[test]
+fn compacted_copy_is_replaced_in_one_commit() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().cleanup_policy(CleanupPolicy::Compact));
+    append(&log, 0..200);
+    log.upload(DAY).unwrap();
+    let before = listed(&fixture);
+    log.compact((TOPIC, 0)).unwrap();
+    fixture.run(&log, 10);
+
+    let after = listed(&fixture);
+    assert_eq!(after.offsets, before.offsets);
+    assert_eq!(after.sequence, before.sequence + 2, "one claim and one commit");
+    let bytes: u64 = after.objects.iter().map(|object| object.bytes).sum();
+    assert_eq!(bytes, log.partition((TOPIC, 0)).unwrap().stats().bytes);
+    assert_no_orphans(&fixture);
+}
+
+#[test]
+fn manifest_for_a_week_of_the_largest_partition_is_small() {
+    assert!(largest_manifest_bytes(500_000) <= 128 << 10);
+}

@@ -1,0 +1,108 @@
+//! The cost of uploading, and the time to move a partition.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use taffrail::cluster::ReassignmentPlan;
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, TopicConfig};
+
+use crate::memory::touch_free_memory;
+use crate::setup::{TIMEOUT, TOPIC, builder, create_topic, produce};
+use crate::store::SlowStore;
+use crate::{BenchResult, Comparison};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Untiered,
+    Uploading,
+    Hung,
+}
+
+pub(crate) fn produce_rates() -> BenchResult<()> {
+    let mut uploading = Comparison::default();
+    let mut hung = Comparison::default();
+    let mut order = [Mode::Untiered, Mode::Uploading, Mode::Hung];
+    for _ in 0..5 {
+        let mut rates = [0.0; 3];
+        for mode in order {
+            rates[mode as usize] = produce_rate(mode)?;
+        }
+        uploading.add(rates[Mode::Uploading as usize], rates[Mode::Untiered as usize]);
+        hung.add(rates[Mode::Hung as usize], rates[Mode::Untiered as usize]);
+        order.rotate_left(1);
+    }
+    uploading.print("Produce rate while uploading / untiered", "≥ 0.8", "events/s");
+    hung.print("Produce rate with the store hung / untiered", "≥ 0.95", "events/s");
+    Ok(())
+}
+
+/// Returns the events per second. There are few partitions, so that their objects fill up during the run.
+fn produce_rate(mode: Mode) -> BenchResult<f64> {
+    const EVENTS: u64 = 1_500_000;
+    let directory = tempfile::tempdir()?;
+    let store = Arc::new(SlowStore::write_only());
+    let log = builder(directory.path(), &store).open()?;
+    create_topic(&log, TopicConfig::new().partitions(2).remote_storage(mode != Mode::Untiered))?;
+    store.set_hung(mode == Mode::Hung);
+    touch_free_memory(3 << 30)?;
+    // Start measuring when uploads are under way.
+    produce(&log, EVENTS / 3)?;
+    let started = Instant::now();
+    produce(&log, EVENTS)?;
+    let elapsed = started.elapsed();
+    log.close()?;
+    store.set_hung(false);
+    Ok(EVENTS as f64 / elapsed.as_secs_f64())
+}
+
+pub(crate) fn move_time() -> BenchResult<()> {
+    let short = move_millis(5_000)?;
+    let long = move_millis(500_000)?;
+    let mut comparison = Comparison::default();
+    for (long, short) in long.into_iter().zip(short) {
+        comparison.add(long, short);
+    }
+    comparison.print("Move time with 100 times the history", "≤ 1.5", "ms");
+    Ok(())
+}
+
+/// Moves a partition back and forth between two nodes, with 5,000 events that are not uploaded yet each time.
+fn move_millis(history: u64) -> BenchResult<Vec<f64>> {
+    let nodes = [NodeId(0), NodeId(1)];
+    let root = tempfile::tempdir()?;
+    let store = Arc::new(SlowStore::default());
+    let network = InProcessNetwork::new();
+    let config = ClusterConfig::new("bench", [nodes[0]]);
+    let path = |id: NodeId| root.path().join(id.to_string());
+    let open = |id| builder(&path(id), &store).cluster(id, config.clone(), network.join(id)).open();
+    Log::format(path(nodes[0]), nodes[0], &config)?;
+    let first = open(nodes[0])?;
+    let cluster = first.cluster()?;
+    cluster.wait_for_nodes(1, TIMEOUT)?;
+    create_topic(&first, TopicConfig::new().remote_storage(true))?;
+    produce(&first, history)?;
+    let second = open(nodes[1])?;
+    cluster.wait_for_nodes(2, TIMEOUT)?;
+
+    let mut millis = Vec::new();
+    for round in 1..=5 {
+        first.upload(TIMEOUT)?;
+        second.upload(TIMEOUT)?;
+        produce(&first, 5_000)?;
+        let target = nodes[round % 2];
+        let started = Instant::now();
+        cluster.reassign(&ReassignmentPlan::new().assign((TOPIC, 0), [target]))?;
+        for log in [&first, &second] {
+            while log.partition_states(TOPIC)?[0].replicas != [target] {
+                if started.elapsed() > TIMEOUT {
+                    return Err("the move did not finish".into());
+                }
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        millis.push(started.elapsed().as_secs_f64() * 1e3);
+    }
+    second.close()?;
+    first.close()?;
+    Ok(millis)
+}
