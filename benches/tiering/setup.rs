@@ -45,7 +45,7 @@ pub(crate) fn evict(log: &Log, config: TopicConfig) -> BenchResult<u64> {
         if partition.local_log_start_offset() != partition.log_end_offset() {
             return Err("records stayed on the disk".into());
         }
-        bytes += partition.stats().remote_bytes;
+        bytes += partition.stats().tier.and_then(|tier| tier.remote_bytes).ok_or("the remote size is unknown")?;
     }
     Ok(bytes)
 }

@@ -28,6 +28,7 @@
 //! | `LeaderAppender` | appends for producers in a cluster, and the verification of their transactions |
 //! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
 //! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
+//! | `UploadManager` | with an object store, the uploads of the partitions that this node leads |
 //! | [`Admin`] | requests to create, change and delete topics |
 //!
 //! Calls to a component further down the table, and calls to clients, go through weak references to traits such as
@@ -86,6 +87,8 @@ use super::runtime::environment::Environment;
 use super::runtime::scheduler::{NodeTasks, Scheduler};
 use super::runtime::thread_wait::ThreadWait;
 use super::startup::{BaseComponents, NodeOptions, open_standalone};
+#[cfg(feature = "tiering")]
+use super::tier::manager::UploadManager;
 use crate::clock::Clock;
 use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
@@ -116,6 +119,8 @@ pub(crate) struct Node {
     groups: Arc<GroupClient>,
     transactions: Arc<TransactionClient>,
     maintenance: Arc<Maintenance>,
+    #[cfg(feature = "tiering")]
+    uploads: Option<Arc<UploadManager>>,
     /// Held for the duration of [`Node::close`]. The `ProcessLocal` wrapper lets `drop` detect a forked child.
     close_lock: ProcessLocal<Mutex<()>>,
     /// The last thread that acquired `close_lock` without waiting.
@@ -225,6 +230,8 @@ impl Node {
         let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), holding_groups);
         let maintenance =
             Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
+        #[cfg(feature = "tiering")]
+        let uploads = log_manager.tier().map(|gate| UploadManager::start(gate, topics));
         Self {
             env,
             scheduler,
@@ -239,6 +246,8 @@ impl Node {
             groups,
             transactions,
             maintenance,
+            #[cfg(feature = "tiering")]
+            uploads,
             close_lock: ProcessLocal::new(Mutex::new(())),
             closing_thread: Mutex::new(None),
         }
@@ -455,6 +464,12 @@ impl Node {
         self.maintenance.retention()
     }
 
+    /// Returns `None` if the node has no object store.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn uploads(&self) -> Option<&UploadManager> {
+        self.uploads.as_deref()
+    }
+
     pub(crate) fn admin(&self) -> Admin<'_> {
         Admin {
             controller: &self.controller,
@@ -467,12 +482,14 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if self.close_lock.is_inherited() {
-            // Leak the components, so that a forked child runs none of their destructors. These four hold references to
+            // Leak the components, so that a forked child runs none of their destructors. These hold references to
             // all the other components.
             mem::forget(Arc::clone(&self.maintenance));
             mem::forget(Arc::clone(&self.partitions));
             mem::forget(Arc::clone(&self.groups));
             mem::forget(Arc::clone(&self.transactions));
+            #[cfg(feature = "tiering")]
+            mem::forget(self.uploads.clone());
         } else if self.check_open().is_ok() || self.env.failure().is_some() {
             // `check_open` also fails after a fatal error, but such a node still has threads to stop and files to
             // close. A destructor cannot return the error, and `close_with` logs it.

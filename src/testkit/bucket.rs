@@ -3,18 +3,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::error::{Result, TierProblem};
-use crate::tiering::ObjectStore;
-use crate::tiering::bucket::Bucket;
-use crate::tiering::format::{CATALOG_KEY, PROBE_KEY, PartitionPrefix};
-use crate::types::{Offset, TopicId, TopicPartition};
 use crate::config::TieringConfig;
-use crate::error::Result;
+use crate::error::{Result, TierProblem};
 use crate::log::tier::upload::draft::Draft;
 use crate::log::tier::upload::objects::NewObject;
 use crate::tiering::ObjectStore;
 use crate::tiering::bucket::Bucket;
-use crate::tiering::format::{CATALOG_KEY, Encoded, Manifest, ObjectEntry, ObjectId, PartitionPrefix};
+use crate::tiering::format::{CATALOG_KEY, Encoded, Manifest, ObjectEntry, ObjectId, PROBE_KEY, PartitionPrefix};
 use crate::types::{Offset, TierId, Timestamp, TopicId, TopicPartition};
 
 /// What the catalog and the manifests of a bucket list.

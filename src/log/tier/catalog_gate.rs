@@ -76,6 +76,24 @@ impl CatalogGate {
         self.metadata.changed()
     }
 
+    /// Returns a future that ends after the next [change](Self::changed), or when it is time to check whether another
+    /// node has updated the catalog. Call this before the check that it should follow.
+    pub(crate) fn next_change(&self) -> impl Future<Output = ()> {
+        let invalidations = self.invalidations.load(Ordering::Acquire);
+        let image = self.metadata.image();
+        let has_changed =
+            move || self.invalidations.load(Ordering::Acquire) != invalidations || !self.metadata.is_latest(&image);
+        async move {
+            let executor = self.remote.executor();
+            executor.timeout_at(executor.now().after(MAX_AGE), self.changed().until_true(has_changed)).await;
+        }
+    }
+
+    /// Returns the number of restores that preceded this log.
+    pub(crate) fn generation(&self) -> u64 {
+        self.metadata.image().bucket().map_or(0, |identity| identity.generation)
+    }
+
     /// Discards the earlier reads, including one in progress, after this node has updated the catalog.
     pub(super) fn invalidate(&self) {
         self.invalidations.fetch_add(1, Ordering::AcqRel);

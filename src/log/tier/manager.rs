@@ -133,9 +133,10 @@ impl UploadManager {
         let mut backoff = StoreBackoff::default();
         let wait = async {
             loop {
+                let changed = self.gate.next_change();
                 match self.gate.is_current().await {
                     Ok(true) => return Ok(()),
-                    Ok(false) => self.gate.wait_for_change().await,
+                    Ok(false) => changed.await,
                     Err(error) if error.kind() == ErrorKind::Retriable => {
                         last_error = error;
                         remote.back_off("read the catalog", &last_error, &mut backoff).await;

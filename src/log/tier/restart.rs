@@ -3,16 +3,20 @@
 use std::sync::Arc;
 
 use super::catalog_gate::CatalogGate;
-use super::upload::claim::{Claimable, manifest_gone};
+use super::upload::claim::{Claimable, fenced, manifest_gone};
 use crate::error::Result;
 use crate::tiering::bucket::{Bucket, RestartPoint, StoreBackoff};
-use crate::tiering::format::PartitionPrefix;
+use crate::tiering::format::{PartitionPrefix, Writer};
 use crate::types::LeaderEpoch;
 
 /// Returns the current end of a partition's manifest. Reports errors and retries until it succeeds.
 pub(crate) async fn load(gate: &CatalogGate, prefix: PartitionPrefix) -> RestartPoint {
+    let reader = Writer { generation: gate.generation(), ..Writer::default() };
     let read = move |bucket: &Bucket| {
         let stored = bucket.manifest(prefix)?.ok_or_else(|| manifest_gone(bucket, prefix))?;
+        if stored.value.writer.generation > reader.generation {
+            return Err(fenced(bucket, prefix, reader, stored.value.writer));
+        }
         bucket.restart_point(prefix, Arc::new(stored.value))
     };
     let mut backoff = StoreBackoff::default();

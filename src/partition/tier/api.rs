@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::contradiction;
-use super::state::{TierState, UploadStatus};
+use super::state::{CompactionSuspension, TierState, UploadStatus};
 use crate::config::PartitionTiering;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::producers::snapshot_codec;
@@ -81,6 +81,11 @@ impl Partition {
     /// Records the progress of the uploader, for statistics and alerts. Does not block.
     pub(crate) fn set_upload_status(&self, status: UploadStatus) {
         self.inner.dir.tier.with_state(|state| state.upload_status = status);
+    }
+
+    /// Keeps compaction from changing the log until the result is dropped. Unlike a pin, this allows deletions.
+    pub(crate) fn suspend_compaction(&self) -> CompactionSuspension {
+        self.inner.dir.tier.suspend_compaction()
     }
 
     /// Returns the uploaded segments that may leave the disk, each with a time that never decreases along the log.

@@ -50,7 +50,13 @@ pub(crate) struct TierTracker {
     flag: Mutex<Flag>,
     /// The tier that the directory had when it was opened.
     initial_tier: Option<TierId>,
+    /// Compaction is suspended while this has any clones.
+    suspension: CompactionSuspension,
 }
+
+/// Suspends a partition's compaction until it is dropped.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CompactionSuspension(Arc<()>);
 
 /// The bit in the partition's flags that requires the tier file.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,6 +72,7 @@ impl TierTracker {
             files: Mutex::new(TierFiles::new(entries)),
             flag: Mutex::new(Flag::default()),
             initial_tier: TierFile::find(entries).map(|file| file.id),
+            suspension: CompactionSuspension::default(),
         }
     }
 
@@ -88,10 +95,17 @@ impl TierTracker {
 
     /// Returns the offset at which compaction must stop, so that the copy in the bucket misses no tombstone or marker.
     pub(crate) fn cleanable_end(&self) -> Offset {
+        if Arc::strong_count(&self.suspension.0) > 1 {
+            return Offset::ZERO;
+        }
         match &*self.state.lock() {
             Some(state) if state.config.access == BucketAccess::Owner => state.tiered_offset,
             _ => Offset::MAX,
         }
+    }
+
+    pub(crate) fn suspend_compaction(&self) -> CompactionSuspension {
+        self.suspension.clone()
     }
 
     pub(crate) fn requires_file(&self) -> bool {

@@ -23,9 +23,10 @@ impl Claimable {
     /// Waits until the catalog lists the partition, and reads its manifest. Fails if a later leader has claimed it.
     pub(crate) async fn read(gate: &CatalogGate, prefix: PartitionPrefix, leader_epoch: LeaderEpoch) -> Result<Self> {
         let generation = loop {
+            let changed = gate.next_change();
             match gate.authorize(prefix).await? {
                 Some(generation) => break generation,
-                None => gate.wait_for_change().await,
+                None => changed.await,
             }
         };
         let remote = &gate.remote;

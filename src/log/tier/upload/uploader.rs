@@ -113,12 +113,12 @@ impl Uploader {
         }
 
         // Compaction could remove a tombstone after the record that it deletes has been uploaded.
-        let hold = led.with_partition(|partition| partition.pin(partition.log_start_offset())).await?;
+        let suspension = led.partition().suspend_compaction();
         let start = led.partition().log_start_offset();
         let log_end = led.partition().log_end_offset();
         let _copier = start_copier(start..log_end);
         committer.replace_objects(start, tiered_offset.min(log_end)).await?;
-        drop(hold);
+        drop(suspension);
         committer.run().await
     }
 }
