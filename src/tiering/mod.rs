@@ -7,6 +7,7 @@
 pub(crate) mod bucket;
 pub(crate) mod format;
 mod probe;
+pub(crate) mod manifest_reader;
 pub(crate) mod store;
 
 /// The `object_store` crate, whose stores [`CloudStore`] wraps.

@@ -1,0 +1,132 @@
+//! Reads the batches that a manifest lists, on the calling thread.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::bucket::Bucket;
+use super::format::{Chunk, Manifest, ObjectEntry, ObjectId, ObjectIndex, PartitionPrefix};
+use crate::error::{Corruption, Error, Result, TierProblem};
+use crate::record::header::{BatchHeader, verify_checksum};
+use crate::types::Offset;
+
+/// Reads one version of a manifest with blocking requests.
+///
+/// It keeps the latest page, index and chunk, so reading in offset order downloads everything once.
+#[derive(Debug)]
+pub(crate) struct ManifestReader {
+    bucket: Bucket,
+    pub(crate) prefix: PartitionPrefix,
+    pub(crate) manifest: Arc<Manifest>,
+    page_id: Option<ObjectId>,
+    page: Vec<ObjectEntry>,
+    index: Option<(ObjectId, Arc<ObjectIndex>)>,
+    chunk: Option<Arc<VerifiedChunk>>,
+}
+
+/// A downloaded chunk whose batches have valid checksums and offsets.
+#[derive(Debug)]
+pub(crate) struct VerifiedChunk {
+    pub(crate) offsets: Range<Offset>,
+    /// The first batch starts below `offsets` only if the log does.
+    pub(crate) batches: Vec<(BatchHeader, Bytes)>,
+}
+
+impl ManifestReader {
+    pub(crate) const fn new(bucket: Bucket, prefix: PartitionPrefix, manifest: Arc<Manifest>) -> Self {
+        Self { bucket, prefix, manifest, page_id: None, page: Vec::new(), index: None, chunk: None }
+    }
+
+    /// Returns the entries of the page that covers `offset`, or else the manifest's newest objects.
+    pub(crate) fn entries_around(&mut self, offset: Offset) -> Result<&[ObjectEntry]> {
+        let Some(entry) = self.manifest.pages.iter().find(|page| offset < page.end) else {
+            return Ok(&self.manifest.objects);
+        };
+        if self.page_id != Some(entry.id) {
+            self.page = self.bucket.page(self.prefix, entry)?.objects;
+            self.page_id = Some(entry.id);
+        }
+        Ok(&self.page)
+    }
+
+    /// Returns the object that covers `offset`.
+    pub(crate) fn object_at(&mut self, offset: Offset) -> Result<ObjectEntry> {
+        let entries = self.entries_around(offset)?;
+        let object = entries.iter().find(|object| (object.id.start..object.end).contains(&offset)).copied();
+        object.ok_or_else(|| self.unlisted(offset))
+    }
+
+    pub(crate) fn index(&mut self, object: &ObjectEntry) -> Result<Arc<ObjectIndex>> {
+        if let Some((id, index)) = &self.index
+            && *id == object.id
+        {
+            return Ok(Arc::clone(index));
+        }
+        let index = Arc::new(self.bucket.index(self.prefix, object)?);
+        self.index = Some((object.id, Arc::clone(&index)));
+        Ok(index)
+    }
+
+    /// Returns the index entry of the chunk that covers `offset`, and its object.
+    pub(crate) fn locate(&mut self, offset: Offset) -> Result<(ObjectEntry, Chunk)> {
+        let object = self.object_at(offset)?;
+        let index = self.index(&object)?;
+        match index.chunks.iter().find(|chunk| chunk.offsets.contains(&offset)) {
+            Some(chunk) => Ok((object, chunk.clone())),
+            None => Err(self.unlisted(offset)),
+        }
+    }
+
+    /// Returns the chunk that covers `offset`. The next one starts at the end of its offsets.
+    pub(crate) fn chunk_at(&mut self, offset: Offset) -> Result<Arc<VerifiedChunk>> {
+        if let Some(chunk) = &self.chunk
+            && chunk.offsets.contains(&offset)
+        {
+            return Ok(Arc::clone(chunk));
+        }
+        let (object, entry) = self.locate(offset)?;
+        let bytes = self.bucket.chunk(self.prefix, &object, &entry)?;
+        let chunk = VerifiedChunk::parse(entry.offsets, bytes).map_err(|reason| {
+            let detail = format!("a batch in the bytes {:?} is corrupt: {reason}", entry.bytes);
+            self.bucket.error(&self.prefix.data_key(object.id), TierProblem::Corrupt, detail)
+        })?;
+        let chunk = Arc::new(chunk);
+        self.chunk = Some(Arc::clone(&chunk));
+        Ok(chunk)
+    }
+
+    fn unlisted(&self, offset: Offset) -> Error {
+        let Manifest { log_start, end, .. } = &*self.manifest;
+        let detail = format!("the manifest has the offsets {log_start}..{end}, but the log needs offset {offset}");
+        self.bucket.error(&self.prefix.manifest_key(), TierProblem::Diverged, detail)
+    }
+}
+
+impl VerifiedChunk {
+    fn parse(offsets: Range<Offset>, mut bytes: Bytes) -> std::result::Result<Self, Corruption> {
+        let mut batches = Vec::new();
+        let mut expected = offsets.start;
+        while !bytes.is_empty() {
+            let header = BatchHeader::parse(&bytes)?;
+            let batch = match usize::try_from(header.size()) {
+                Ok(size) if size <= bytes.len() => bytes.split_to(size),
+                _ => return Err(Corruption::Missing),
+            };
+            verify_checksum(&batch, &header)?;
+            let lowest = if batches.is_empty() { header.last_offset() } else { header.base_offset() };
+            if lowest < expected || header.next_offset() > offsets.end {
+                return Err(Corruption::UnexpectedBaseOffset { found: header.base_offset().to_i64(), expected });
+            }
+            expected = header.next_offset();
+            batches.push((header, batch));
+        }
+        Ok(Self { offsets, batches })
+    }
+
+    /// Returns the batches that end after `offset`.
+    pub(crate) fn batches_from(&self, offset: Offset) -> &[(BatchHeader, Bytes)] {
+        let skipped = self.batches.partition_point(|(header, _)| header.next_offset() <= offset);
+        &self.batches[skipped..]
+    }
+}
