@@ -95,6 +95,8 @@ fn start_member(
         Arc::clone(scheduler),
         Arc::clone(router),
         loaded.options.replication.clone(),
+        #[cfg(feature = "tiering")]
+        Arc::clone(log_manager),
     );
     handlers::replica_fetch::register(router, &replicas);
     let context = MemberContext { env, scheduler, router, metadata, log_manager, replicas: &replicas, disk };

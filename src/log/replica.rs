@@ -149,7 +149,5 @@ pub(crate) trait ReplicaRole: Any + fmt::Debug + Send + Sync {
 
     /// Returns the latest leader epoch that began with an unclean election or an accepted loss.
     #[cfg(feature = "tiering")]
-    fn accepted_loss_epoch(&self) -> Option<LeaderEpoch> {
-        todo!("cluster")
-    }
+    fn accepted_loss_epoch(&self) -> Option<LeaderEpoch>;
 }

@@ -6,8 +6,8 @@
 
 pub(crate) mod bucket;
 pub(crate) mod format;
-mod probe;
 pub(crate) mod manifest_reader;
+mod probe;
 pub(crate) mod store;
 
 /// The `object_store` crate, whose stores [`CloudStore`] wraps.

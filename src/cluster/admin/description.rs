@@ -65,7 +65,8 @@ pub struct DataLoss {
     /// The first offset that may be lost, which is where the elected replica's log ended. It decreases if another
     /// replica comes back online with a log that diverges earlier.
     ///
-    /// If the partition has a single replica, this field is `None` until that replica's node reports the offset.
+    /// With tiered storage, the elected replica first adopts the uploaded records, so the loss begins after them. In
+    /// that case, or if the partition has a single replica, this field is `None` until the leader reports the offset.
     pub first_offset: Option<Offset>,
     /// The offset after the last record that a replica has removed, or refuses to remove, to match the new leader. Some
     /// of the removed records may never have been committed.

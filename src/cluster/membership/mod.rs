@@ -509,6 +509,20 @@ impl ControllerChannel for ClusterMember {
         })
     }
 
+    #[cfg(feature = "tiering")]
+    fn report_loss(
+        &self,
+        (topic_id, partition): (TopicId, u32),
+        epoch: LeaderEpoch,
+        first_offset: crate::types::Offset,
+    ) -> BoxFuture<'_, Result<()>> {
+        let request = crate::protocol::ReportLossRequest { topic_id, partition, epoch, first_offset, end_offset: None };
+        Box::pin(async move {
+            self.connection.call(&request, self.connection.request_deadline()).await?;
+            Ok(())
+        })
+    }
+
     fn report_divergence(
         &self,
         (topic_id, partition): (TopicId, u32),

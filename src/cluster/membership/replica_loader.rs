@@ -458,7 +458,7 @@ impl ReplicaLoader {
             // the missing records from the leader.
             if let Some(first) = report.first_corrupt_offset() {
                 partition.truncate_at_corruption(first)?;
-            } else if partition.log_start_offset() == partition.log_end_offset() {
+            } else if partition.log_state().local_log_start == partition.log_end_offset() {
                 partition.truncate_fully_and_start_at(Offset::ZERO)?;
             }
         }

@@ -32,6 +32,8 @@ use super::leader::{LeaderReplica, SessionLink};
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
 use super::work_queue::{PartitionId, WorkQueue};
 use super::write_health::WriteHealth;
+#[cfg(feature = "tiering")]
+use super::{tier::TierAccess, tier_claim::TierClaim};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{ActiveNodes, FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
@@ -39,7 +41,11 @@ use crate::log::metadata::state_machine::Reassignment;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::next_deadline::earlier;
+#[cfg(feature = "tiering")]
+use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
+#[cfg(feature = "tiering")]
+use crate::tiering::{bucket::RestartPoint, format::PartitionPrefix};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
 use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Notify};
@@ -79,6 +85,9 @@ pub(crate) struct ControllerQueues {
     pub(crate) unwritable: WorkQueue,
     /// Unwritable replicas whose next probe is due.
     pub(crate) write_probes: WorkQueue,
+    /// Unclean leaders that must claim their manifest before they lead.
+    #[cfg(feature = "tiering")]
+    pub(crate) tier_claims: WorkQueue,
 }
 
 /// The metadata that determines a replica's role.
@@ -96,6 +105,9 @@ pub(crate) struct Assignment {
     pub(crate) is_offline: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
     pub(crate) active_nodes: Arc<ActiveNodes>,
+    /// Set if records can leave the disks for the object store, which means that the topic is tiered and not compacted.
+    #[cfg(feature = "tiering")]
+    pub(crate) evicting_tier: Option<PartitionPrefix>,
 }
 
 #[derive(Debug)]
@@ -115,6 +127,9 @@ struct State {
     should_discard: bool,
     /// The latest partition epoch in which the replica has asked to leave the ISR, because its writes fail.
     reported_unwritable_in: Option<u32>,
+    /// Set while the replica is elected, but stays inactive until it has the uploaded records.
+    #[cfg(feature = "tiering")]
+    tier_claim: Option<TierClaim>,
 }
 
 /// The offsets whose changes wake the tasks that wait for a replica.
@@ -149,6 +164,8 @@ impl ClusterReplica {
             last_truncation: None,
             accepted_loss_epoch: None,
             writes: WriteHealth::default(),
+            #[cfg(feature = "tiering")]
+            tier: TierAccess::default(),
         };
         let state = Mutex::new(State {
             log,
@@ -159,6 +176,8 @@ impl ClusterReplica {
             is_replaying: false,
             should_discard: false,
             reported_unwritable_in: None,
+            #[cfg(feature = "tiering")]
+            tier_claim: None,
         });
         Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
     }
@@ -222,7 +241,7 @@ impl ClusterReplica {
 
         let log = self.partition.log_state();
         let offsets = WatchedOffsets {
-            log_start: log.local_log_start,
+            log_start: log.log_start,
             high_watermark: log.high_watermark,
             last_stable: log.last_stable,
         };
@@ -261,6 +280,13 @@ impl ClusterReplica {
     pub(crate) fn lead(&self, assignment: &Assignment) {
         let epoch = assignment.state.leader_epoch;
         let mut state = self.state.lock();
+        #[cfg(feature = "tiering")]
+        if let Some(claim) = state.required_claim(assignment) {
+            self.wait_for_claim(&mut state, assignment, claim);
+            drop(state);
+            self.publish_role();
+            return;
+        }
         let is_new_epoch = match &state.role {
             Role::Leader(leader) => leader.epoch() != epoch,
             Role::Failed => false,
@@ -272,9 +298,7 @@ impl ClusterReplica {
         // Beginning an epoch blocks on the disk, so the lock is released meanwhile.
         if is_new_epoch {
             drop(state);
-            let is_only_replica = assignment.state.replicas.len() == 1;
-            let result =
-                LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica);
+            let result = self.begin_epoch(assignment);
             state = self.state.lock();
             match result {
                 Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
@@ -284,6 +308,12 @@ impl ClusterReplica {
         state.assign(assignment, self.executor.now());
         drop(state);
         self.publish_role();
+    }
+
+    fn begin_epoch(&self, assignment: &Assignment) -> Result<LeaderReplica> {
+        let epoch = assignment.state.leader_epoch;
+        let is_only_replica = assignment.state.replicas.len() == 1;
+        LeaderReplica::begin_epoch(&self.partition, epoch, assignment.accepted_loss_epoch, is_only_replica)
     }
 
     /// Becomes or remains a follower. `fetcher` is the work queue of the task that fetches from the leader. It is
@@ -642,9 +672,78 @@ impl ClusterReplica {
     }
 }
 
+#[cfg(feature = "tiering")]
+impl ClusterReplica {
+    pub(crate) fn connect_tier(&self, gate: Option<Arc<CatalogGate>>) {
+        self.state.lock().log.tier.gate = gate;
+    }
+
+    pub(crate) fn tier_access(&self) -> TierAccess {
+        self.state.lock().log.tier.clone()
+    }
+
+    pub(crate) fn tier_claim(&self) -> Option<TierClaim> {
+        self.state.lock().tier_claim
+    }
+
+    /// Keeps an elected replica inactive. The replication protocol learns of the election only when the replica leads.
+    fn wait_for_claim(&self, state: &mut State, assignment: &Assignment, claim: TierClaim) {
+        if state.tier_claim != Some(claim) {
+            state.set_role(Role::Inactive);
+            state.tier_claim = Some(claim);
+            self.controller.tier_claims.push(self.id);
+        }
+        state.store_assignment(assignment);
+    }
+
+    /// Waits until the replica leads, or no longer needs `claim`.
+    pub(crate) async fn until_claim_ends(&self, claim: TierClaim) {
+        self.changed.until_true(|| self.tier_claim() != Some(claim)).await;
+    }
+
+    /// Runs [`TierClaim::adopt`]. Returns `None` if the replica no longer needs the claim.
+    pub(crate) fn adopt_uploads(&self, claim: TierClaim, point: &RestartPoint) -> Result<Option<Offset>> {
+        let mut state = self.state.lock();
+        if state.tier_claim != Some(claim) {
+            return Ok(None);
+        }
+        match claim.adopt(&state.log, point) {
+            Ok(first_lost) => Ok(Some(first_lost)),
+            Err(error) => {
+                if matches!(error, Error::Io { .. }) {
+                    state.log.writes.on_failure(self.partition.path(), /* bytes */ 0, &error, self.executor.now());
+                    self.wake();
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Becomes the leader, unless the role has changed since the election. Blocks on the disk.
+    pub(crate) fn lead_after_claim(&self, claim: TierClaim) {
+        // This thread does not apply the metadata, so it must hold the lock throughout.
+        let mut state = self.state.lock();
+        if state.tier_claim != Some(claim) {
+            return;
+        }
+        let Some(assignment) = state.assignment.clone() else { return };
+        match self.begin_epoch(&assignment) {
+            Ok(leader) => state.set_role(Role::Leader(Box::new(leader))),
+            Err(error) => self.fail(&mut state, &error),
+        }
+        state.assign(&assignment, self.executor.now());
+        drop(state);
+        self.publish_role();
+    }
+}
+
 impl State {
     /// Replaces the role, unless the replica has failed.
     fn set_role(&mut self, role: Role) {
+        #[cfg(feature = "tiering")]
+        {
+            self.tier_claim = None;
+        }
         if !matches!(self.role, Role::Failed) {
             let previous = std::mem::replace(&mut self.role, role);
             match previous {
@@ -660,8 +759,7 @@ impl State {
 
     /// Stores `assignment`, and passes it to the role, the partition and the replication protocol.
     fn assign(&mut self, assignment: &Assignment, now: MonotonicTime) {
-        self.assignment = Some(assignment.clone());
-        self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
+        self.store_assignment(assignment);
         let Assignment { node_id, state, min_isr, reassignment, active_nodes, .. } = assignment;
         let other_members = state.isr.iter().filter(|member| *member != node_id).count();
         self.log.writes.set_dispensable(other_members >= *min_isr as usize);
@@ -680,6 +778,31 @@ impl State {
         partition.set_sole_replica(is_sole || will_be_sole);
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
+    }
+
+    fn store_assignment(&mut self, assignment: &Assignment) {
+        self.assignment = Some(assignment.clone());
+        self.log.accepted_loss_epoch = assignment.accepted_loss_epoch;
+        #[cfg(feature = "tiering")]
+        {
+            self.log.tier.prefix = assignment.evicting_tier;
+        }
+    }
+
+    /// Returns the claim that the replica needs before it may lead with `assignment`, if any.
+    #[cfg(feature = "tiering")]
+    fn required_claim(&self, assignment: &Assignment) -> Option<TierClaim> {
+        let claim = TierClaim {
+            prefix: assignment.evicting_tier?,
+            leader_epoch: assignment.state.leader_epoch,
+            loss_epoch: assignment.accepted_loss_epoch?,
+        };
+        let is_needed = match &self.role {
+            Role::Leader(leader) => leader.epoch() < claim.loss_epoch,
+            Role::Inactive | Role::Follower(_) => self.tier_claim.is_some() || claim.is_needed(&self.log.partition),
+            Role::Failed => false,
+        };
+        if is_needed { Some(claim) } else { None }
     }
 
     fn check_epoch(&self, expected: Option<LeaderEpoch>) -> Result<()> {
@@ -749,7 +872,12 @@ impl ReplicaRole for ClusterReplica {
                 slowest = slowest.min(fetch_offset);
             }
         }
-        Some(slowest.max(self.partition.log_start_offset()))
+        Some(slowest.max(self.partition.log_state().local_log_start))
+    }
+
+    #[cfg(feature = "tiering")]
+    fn accepted_loss_epoch(&self) -> Option<LeaderEpoch> {
+        self.state.lock().log.accepted_loss_epoch
     }
 }
 

@@ -21,12 +21,19 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
+use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, keep_records, view};
 use super::work_queue::{PartitionId, WorkQueue};
+#[cfg(feature = "tiering")]
+use super::{
+    tier::{LeaderTier, matching_end},
+    tier_follower::{Restart, TierFollower},
+};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FollowerAction};
 use crate::error::{ClusterError, Error, Result};
 use crate::partition::{CatchUpPoint, LogState, Partition, TruncateMode};
+#[cfg(feature = "tiering")]
+use crate::tiering::bucket::RestartPoint;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::{mutants, trace};
 
@@ -37,6 +44,9 @@ const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// The time for which a follower serves consumers while its high watermark is stuck below its log end offset.
 const MAX_HIGH_WATERMARK_DELAY: Duration = Duration::from_secs(1);
+/// The longest pause in fetching after a follower has requested a restart point from the object store.
+#[cfg(feature = "tiering")]
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(2);
 
 /// A follower's state within one leader epoch.
 #[derive(Debug)]
@@ -62,6 +72,8 @@ pub(super) struct Follower {
     has_logged_error: bool,
     /// Set while the high watermark is below the log end offset.
     awaiting_commit: Option<AwaitingCommit>,
+    #[cfg(feature = "tiering")]
+    tier: TierFollower,
 }
 
 /// A high watermark below the log end offset, and the time since which it has not changed.
@@ -102,6 +114,8 @@ impl Follower {
             backoff: MIN_BACKOFF,
             has_logged_error: false,
             awaiting_commit: None,
+            #[cfg(feature = "tiering")]
+            tier: TierFollower::new(),
         }
     }
 
@@ -141,6 +155,8 @@ impl Follower {
         }
         let offsets = log.partition.log_state();
         self.track_high_watermark(&offsets, now);
+        #[cfg(feature = "tiering")]
+        self.tier.follow_tiered_offset(&log.partition, &offsets);
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
             || self.reported_synced_offset != log.partition.synced_offset()
             || self.reported_standing_aside != log.writes.stands_aside()
@@ -171,6 +187,8 @@ impl Follower {
         fetcher: &Arc<WorkQueue>,
         now: MonotonicTime,
     ) -> Option<PartitionFetch> {
+        #[cfg(feature = "tiering")]
+        self.resume_after_download();
         if self.retry_at.is_some() || !Arc::ptr_eq(&self.fetcher, fetcher) {
             return None;
         }
@@ -261,6 +279,8 @@ impl Follower {
         if removes_all_epochs || log.partition.caught_up_epoch(&offsets, offset) < rank {
             keep_rank(&log.partition, offset)?;
         }
+        // A truncation below the local log moves the log start offset, which must not pass the uploaded records.
+        let offset = if offset < offsets.local_log_start { offset.min(offsets.log_start) } else { offset };
         log.partition.truncate_whole_batches(offset, TruncateMode::Force)?;
         Ok(true)
     }
@@ -288,14 +308,7 @@ impl Follower {
         let is_loss_accepted = caught_up_epoch < log.accepted_loss_epoch;
         if is_loss_accepted {
             // Records above the high watermark are kept too, because they may have been committed elsewhere.
-            partition.keep_segments_from(offset, self.epoch)?;
-            trace::warn(partition.path(), || {
-                format!(
-                    "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; \
-                     their segments are kept as *.epoch-{}.kept",
-                    offsets.log_end, self.epoch
-                )
-            });
+            keep_records(partition, offset, self.epoch)?;
         } else if offset < offsets.high_watermark {
             mutants::inject!(CLUSTER_TRUNCATES_COMMITTED, return Ok(true));
             self.refuse_truncation(partition, offset..offsets.high_watermark);
@@ -319,7 +332,7 @@ impl Follower {
     }
 
     fn can_advance_log_start(&self, offsets: &LogState) -> bool {
-        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.local_log_start
+        self.recheck_pins_at.is_none() && self.target_log_start.min(offsets.high_watermark) > offsets.log_start
     }
 
     /// Applies the response to `fetch`, unless the epoch or the log has changed since.
@@ -352,10 +365,15 @@ impl Follower {
     /// Takes the action that the replication protocol chooses for a response. The application can supply the protocol,
     /// so the match guards check that the action agrees with the response.
     fn apply(&mut self, log: &mut ReplicatedLog, response: &PartitionResponse) -> Result<NextFetch> {
-        let partition = &log.partition;
         let summary = &response.summary;
-        let before = partition.log_state();
-        match log.replication.on_fetch_response(summary, &view(&before)) {
+        let before = log.partition.log_state();
+        let action = log.replication.on_fetch_response(summary, &view(&before));
+        #[cfg(feature = "tiering")]
+        if let Some(next) = self.apply_tiered(log, response, action)? {
+            return Ok(next);
+        }
+        let partition = &log.partition;
+        match action {
             FollowerAction::Append { high_watermark, log_start_offset }
                 if summary.decision == FetchDecision::Serve
                     && high_watermark <= summary.high_watermark
@@ -367,6 +385,8 @@ impl Follower {
                 partition.update_high_watermark(high_watermark);
                 partition.set_fully_replicated_offset(response.fully_replicated_offset);
                 self.target_log_start = log_start_offset;
+                #[cfg(feature = "tiering")]
+                self.follow_tier(response.tier);
                 stored?;
             }
             FollowerAction::Truncate { offset } => {
@@ -374,7 +394,7 @@ impl Follower {
                 if !is_truncated {
                     return Ok(NextFetch::AfterBackoff);
                 }
-                log.record_truncation(&before, self.epoch);
+                log.record_truncation(&before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Restart { offset } if offset <= summary.log_end_offset => {
                 let is_restarted = self.restart(log, offset)?;
@@ -382,7 +402,7 @@ impl Follower {
                     return Ok(NextFetch::AfterBackoff);
                 }
                 partition.raise_tombstone_horizon(response.tombstone_horizon)?;
-                log.record_truncation(&before, self.epoch);
+                log.record_truncation(&before, partition.log_end_offset(), self.epoch);
             }
             FollowerAction::Retry => return Ok(NextFetch::AfterBackoff),
             FollowerAction::Append { .. } | FollowerAction::Restart { .. } => {
@@ -431,6 +451,102 @@ impl Follower {
     /// would treat the next fetch as proof that it still leads the partition.
     pub(super) fn resign(self, id: PartitionId) {
         self.fetcher.push(id);
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl Follower {
+    /// Records the offsets of a leader whose log this one matches.
+    fn follow_tier(&mut self, leader: Option<LeaderTier>) {
+        self.tier.set_matching_leader(leader);
+        if let Some(leader) = leader {
+            self.target_log_start = self.target_log_start.min(leader.log_start);
+        }
+    }
+
+    fn resume_after_download(&mut self) {
+        let has_finished = self.tier.poll_download();
+        if has_finished {
+            self.retry_at = None;
+        }
+    }
+
+    /// Replaces an action that ignores the tier, because the replication protocol sees only the local logs. Returns
+    /// `None` if the action applies as it is.
+    fn apply_tiered(
+        &mut self,
+        log: &mut ReplicatedLog,
+        response: &PartitionResponse,
+        action: FollowerAction,
+    ) -> Result<Option<NextFetch>> {
+        self.tier.set_matching_leader(None);
+        let Some(leader) = response.tier else {
+            self.tier.cancel_restart();
+            return Ok(None);
+        };
+        let summary = &response.summary;
+        let is_required = match action {
+            // An ordinary restart would move the log start offset, and delete history if this replica were elected.
+            FollowerAction::Restart { offset } if leader.log_start < offset && offset <= summary.log_end_offset => {
+                let has_evicted = leader.log_start < summary.log_start_offset;
+                if offset < log.partition.log_end_offset() || !has_evicted {
+                    let is_empty = self.start_over(log, offset, leader.log_start)?;
+                    if is_empty {
+                        log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                    }
+                    return Ok(Some(NextFetch::AfterBackoff));
+                }
+                true
+            }
+            FollowerAction::Append { .. } if self.tier.prefers_restart(log, leader) => false,
+            _ => {
+                self.tier.cancel_restart();
+                return Ok(None);
+            }
+        };
+        match self.tier.prepare_restart(log, &self.fetcher, self.epoch, leader, summary)? {
+            Restart::Requested => self.backoff = MAX_RESTART_PAUSE,
+            Restart::NotReady if is_required => {}
+            Restart::NotReady => return Ok(None),
+            Restart::Ready(point) => {
+                let is_restarted = self.restart_from_tier(log, &point)?;
+                if is_restarted {
+                    log.partition.raise_tombstone_horizon(response.tombstone_horizon)?;
+                    self.target_log_start = leader.log_start;
+                    self.reported = None;
+                    return Ok(Some(NextFetch::Immediately));
+                }
+            }
+        }
+        Ok(Some(NextFetch::AfterBackoff))
+    }
+
+    /// Continues with an empty log at the leader's `log_start`. Returns `false` if the follower must keep the records
+    /// from `matching_end` on.
+    fn start_over(&mut self, log: &mut ReplicatedLog, matching_end: Offset, log_start: Offset) -> Result<bool> {
+        let before = log.partition.log_state();
+        let may_remove = self.prepare_removal(log, matching_end)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, matching_end)?;
+        log.partition.truncate_fully_and_start_at(log_start)?;
+        log.record_truncation(&before, matching_end, self.epoch);
+        Ok(true)
+    }
+
+    /// Continues at the end of the manifest. Returns `false` if the follower must keep records that differ from it.
+    fn restart_from_tier(&mut self, log: &mut ReplicatedLog, point: &RestartPoint) -> Result<bool> {
+        let before = log.partition.log_state();
+        let matching_end = matching_end(&before, &point.manifest);
+        let may_remove = self.prepare_removal(log, matching_end)?;
+        if !may_remove {
+            return Ok(false);
+        }
+        keep_rank(&log.partition, matching_end)?;
+        log.partition.restart_from_tier(point)?;
+        log.record_truncation(&before, matching_end, self.epoch);
+        Ok(true)
     }
 }
 

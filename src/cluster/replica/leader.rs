@@ -17,6 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
+#[cfg(feature = "tiering")]
+use super::tier::LeaderTier;
 use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
@@ -237,7 +239,7 @@ impl LeaderReplica {
             None => None,
         };
         self.update_fully_replicated_offset(&log.partition, offsets.high_watermark);
-        self.wake_outdated_sessions(log.id, &offsets);
+        self.wake_outdated_sessions(log, &offsets);
         if let Some(rejected) = rejected {
             // The outcome changes the protocol's state, so ask to be polled again at once.
             log.replication.on_isr_outcome(&rejected, IsrOutcome::Rejected, now);
@@ -283,11 +285,11 @@ impl LeaderReplica {
     }
 
     /// Wakes the fetch sessions whose followers lack records or the latest offsets.
-    fn wake_outdated_sessions(&self, id: PartitionId, offsets: &LogState) {
-        let announcement = self.announcement(offsets);
+    fn wake_outdated_sessions(&self, log: &ReplicatedLog, offsets: &LogState) {
+        let announcement = self.announcement(&log.partition, offsets);
         for entry in self.session_entries() {
             if entry.needs_response(offsets.log_end, announcement) {
-                entry.session.changed.push(id);
+                entry.session.changed.push(log.id);
             }
         }
     }
@@ -352,11 +354,16 @@ impl LeaderReplica {
         follower: NodeId,
     ) -> Option<(PartitionFetch, PartitionResponse)> {
         let offsets = partition.log_state();
-        let announcement = self.announcement(&offsets);
+        let announcement = self.announcement(partition, &offsets);
         let required = self.required_catch_up();
         let entry = self.followers.get_mut(&follower)?.entry.as_mut()?;
         if !entry.needs_response(offsets.log_end, announcement) {
             return None;
+        }
+        // The leader may have evicted the records since the fetch arrived. It does not download them for a follower.
+        #[cfg(feature = "tiering")]
+        if announcement.tier.is_some() && entry.fetch.position.offset < offsets.local_log_start {
+            entry.decision = Some(FetchDecision::OutOfRange);
         }
         let summary = FetchResponse {
             decision: entry.decision?,
@@ -371,6 +378,8 @@ impl LeaderReplica {
             required: required.filter(|point| entry.fetch.caught_up_epoch < Some(point.epoch)),
             tombstone_horizon: Offset::ZERO,
             records: Bytes::new(),
+            #[cfg(feature = "tiering")]
+            tier: announcement.tier,
         };
         Some((entry.fetch, response))
     }
@@ -393,11 +402,14 @@ impl LeaderReplica {
         self.followers.values().filter_map(|follower| follower.entry.as_ref())
     }
 
-    const fn announcement(&self, offsets: &LogState) -> Announcement {
+    #[cfg_attr(not(feature = "tiering"), expect(unused_variables, reason = "only the tier needs the partition"))]
+    fn announcement(&self, partition: &Partition, offsets: &LogState) -> Announcement {
         Announcement {
-            log_start: offsets.local_log_start,
+            log_start: offsets.log_start,
             high_watermark: offsets.high_watermark,
             fully_replicated: self.fully_replicated_offset,
+            #[cfg(feature = "tiering")]
+            tier: LeaderTier::of(partition, offsets),
         }
     }
 }
@@ -449,6 +461,8 @@ struct Announcement {
     log_start: Offset,
     high_watermark: Offset,
     fully_replicated: Offset,
+    #[cfg(feature = "tiering")]
+    tier: Option<LeaderTier>,
 }
 
 /// The partition's state in one fetch session.

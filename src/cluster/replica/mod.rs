@@ -4,10 +4,20 @@ mod cluster_replica;
 mod follower;
 mod leader;
 mod replicated_log;
+#[cfg(feature = "tiering")]
+mod tier;
+#[cfg(feature = "tiering")]
+mod tier_claim;
+#[cfg(feature = "tiering")]
+mod tier_follower;
 mod work_queue;
 mod write_health;
 
 pub(crate) use cluster_replica::{Assignment, ClusterReplica, ControllerQueues};
 pub(crate) use leader::SessionLink;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
+#[cfg(feature = "tiering")]
+pub(crate) use tier::LeaderTier;
+#[cfg(feature = "tiering")]
+pub(crate) use tier_claim::TierClaim;
 pub(crate) use work_queue::{PartitionId, WorkQueue};

@@ -4,11 +4,15 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+#[cfg(feature = "tiering")]
+use super::tier::{LeaderTier, TierAccess};
 use super::work_queue::PartitionId;
 use super::write_health::WriteHealth;
 use crate::cluster::replication::{FetchDecision, FetchPosition, FetchResponse, LogView, Replication};
+use crate::error::Result;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::types::{LeaderEpoch, Offset};
+use crate::util::trace;
 
 /// A partition and the protocol that replicates it.
 #[derive(Debug)]
@@ -21,12 +25,14 @@ pub(super) struct ReplicatedLog {
     /// [`Assignment::accepted_loss_epoch`](super::Assignment::accepted_loss_epoch).
     pub(super) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(super) writes: WriteHealth,
+    #[cfg(feature = "tiering")]
+    pub(super) tier: TierAccess,
 }
 
 impl ReplicatedLog {
-    /// Records that the log was truncated from the state `before`, to match the leader of `leader_epoch`.
-    pub(super) fn record_truncation(&mut self, before: &LogState, leader_epoch: LeaderEpoch) {
-        let offsets = self.partition.log_end_offset()..before.log_end;
+    /// Records that the log was truncated from the state `before` to `end`, to match the leader of `leader_epoch`.
+    pub(super) fn record_truncation(&mut self, before: &LogState, end: Offset, leader_epoch: LeaderEpoch) {
+        let offsets = end..before.log_end;
         if offsets.is_empty() {
             return;
         }
@@ -86,6 +92,8 @@ pub(crate) struct PartitionResponse {
     /// Compaction may have removed the tombstones and transaction markers below this offset.
     pub(crate) tombstone_horizon: Offset,
     pub(crate) records: Bytes,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<LeaderTier>,
 }
 
 impl PartitionResponse {
@@ -94,6 +102,19 @@ impl PartitionResponse {
     pub(crate) fn changes_position(&self) -> bool {
         self.summary.decision != FetchDecision::Serve || !self.records.is_empty()
     }
+}
+
+/// Saves the segments that have records at or after `offset`, before the leader of `epoch` replaces those records.
+pub(super) fn keep_records(partition: &Partition, offset: Offset, epoch: LeaderEpoch) -> Result<()> {
+    partition.keep_segments_from(offset, epoch)?;
+    trace::warn(partition.path(), || {
+        format!(
+            "removing the offsets {offset}..{}, which may have been committed, to match the leader's log; their \
+             segments are kept as *.epoch-{epoch}.kept",
+            partition.log_end_offset()
+        )
+    });
+    Ok(())
 }
 
 /// Converts the offsets of a partition to the form that the [`Replication`] protocol takes.

@@ -10,6 +10,8 @@ use crate::error::{ClusterError, Error, Result};
 use crate::partition::CatchUpPoint;
 use crate::protocol::{EpochEndOffset, FetchPartition, FetchPartitionData};
 use crate::types::Offset;
+#[cfg(feature = "tiering")]
+use crate::{cluster::replica::LeaderTier, types::TierId};
 
 /// Returns the epoch of a session's next request. It wraps around to 1, because 0 creates a session.
 pub(super) fn next_session_epoch(epoch: i32) -> i32 {
@@ -54,26 +56,50 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
 
 pub(super) fn encode_response(partition_index: u32, response: Result<PartitionResponse>) -> FetchPartitionData {
     let empty = FetchPartitionData { partition_index, ..FetchPartitionData::default() };
-    let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records } = match response {
+    let response = match response {
         Ok(response) => response,
         Err(error) => return FetchPartitionData { error: Some(error), ..empty },
     };
+    let PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, .. } = response;
+    let starts = FetchPartitionData { log_start_offset: Some(summary.log_start_offset), ..empty };
+    #[cfg(feature = "tiering")]
+    let starts = encode_tier(starts, response.tier);
     let diverging_epoch = match summary.decision {
         FetchDecision::Diverging { epoch, end_offset } => Some(EpochEndOffset { epoch: Some(epoch), end_offset }),
         FetchDecision::Serve | FetchDecision::OutOfRange => None,
     };
     FetchPartitionData {
         high_watermark: Some(summary.high_watermark),
-        log_start_offset: Some(summary.log_start_offset),
         log_end_offset: Some(summary.log_end_offset),
         fully_replicated_offset: Some(fully_replicated_offset),
         required_epoch: required.map(|point| EpochEndOffset { epoch: Some(point.epoch), end_offset: point.offset }),
         tombstone_horizon: (tombstone_horizon > Offset::ZERO).then_some(tombstone_horizon),
         is_out_of_range: summary.decision == FetchDecision::OutOfRange,
         diverging_epoch,
-        records,
-        ..empty
+        records: response.records,
+        ..starts
     }
+}
+
+/// Moves the local log start offset to its own field, so that a follower that ignores the tier never adopts it.
+#[cfg(feature = "tiering")]
+fn encode_tier(mut data: FetchPartitionData, tier: Option<LeaderTier>) -> FetchPartitionData {
+    if let Some(tier) = tier {
+        data.local_log_start_offset = data.log_start_offset;
+        data.log_start_offset = Some(tier.log_start);
+        data.tier_id = tier.id.0;
+        data.tiered_offset = Some(tier.tiered_offset);
+    }
+    data
+}
+
+/// Returns `summary` with the local log start offset, and the tier.
+#[cfg(feature = "tiering")]
+fn decode_tier(data: &FetchPartitionData, mut summary: FetchResponse) -> Result<(FetchResponse, Option<LeaderTier>)> {
+    let Some(tiered_offset) = data.tiered_offset else { return Ok((summary, None)) };
+    let tier = LeaderTier { id: TierId(data.tier_id), log_start: summary.log_start_offset, tiered_offset };
+    summary.log_start_offset = require(data.local_log_start_offset, "local log start offset")?;
+    Ok((summary, Some(tier)))
 }
 
 pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionResponse> {
@@ -93,13 +119,23 @@ pub(super) fn decode_response(data: FetchPartitionData) -> Result<PartitionRespo
         log_end_offset: require(data.log_end_offset, "log end offset")?,
         high_watermark: require(data.high_watermark, "high watermark")?,
     };
+    #[cfg(feature = "tiering")]
+    let (summary, tier) = decode_tier(&data, summary)?;
     let fully_replicated_offset = data.fully_replicated_offset.unwrap_or_default();
     let required = match data.required_epoch {
         Some(EpochEndOffset { epoch: Some(epoch), end_offset }) => Some(CatchUpPoint { epoch, offset: end_offset }),
         _ => None,
     };
     let tombstone_horizon = data.tombstone_horizon.unwrap_or_default();
-    Ok(PartitionResponse { summary, fully_replicated_offset, required, tombstone_horizon, records: data.records })
+    Ok(PartitionResponse {
+        summary,
+        fully_replicated_offset,
+        required,
+        tombstone_horizon,
+        records: data.records,
+        #[cfg(feature = "tiering")]
+        tier,
+    })
 }
 
 pub(super) fn require<T>(field: Option<T>, name: &str) -> Result<T> {

@@ -19,6 +19,10 @@ mod reporter;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod throttle;
+#[cfg(feature = "tiering")]
+mod tier_claims;
+#[cfg(feature = "tiering")]
+mod tier_repair;
 mod time_slice;
 
 use std::fmt;
@@ -28,11 +32,15 @@ use super::replica::{Assignment, ClusterReplica, ControllerQueues, PartitionId, 
 use super::rpc::router::Router;
 use crate::cluster::replication::{ActiveNodes, IsrReplication, Replication, ReplicationContext};
 use crate::config::ClusterConfig;
+#[cfg(feature = "tiering")]
+use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::replica::Replica;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::partition::Partition;
+#[cfg(feature = "tiering")]
+use crate::tiering::format::PartitionPrefix;
 use crate::types::{NodeId, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::Mutex;
@@ -74,6 +82,8 @@ pub(crate) struct ReplicaManager {
     sessions: Arc<FetchSessions>,
     /// The work queue of the fetcher for each leader.
     fetchers: Mutex<SortedMap<NodeId, Arc<WorkQueue>>>,
+    #[cfg(feature = "tiering")]
+    log_manager: Arc<LogManager>,
 }
 
 impl ReplicaManager {
@@ -83,6 +93,7 @@ impl ReplicaManager {
         scheduler: Arc<Scheduler>,
         router: Arc<Router>,
         factory: ReplicationFactory,
+        #[cfg(feature = "tiering")] log_manager: Arc<LogManager>,
     ) -> Arc<Self> {
         let registry = Arc::new(Registry::default());
         let sessions = Arc::new(FetchSessions::new(Arc::clone(scheduler.executor()), Arc::clone(&registry)));
@@ -96,6 +107,8 @@ impl ReplicaManager {
             controller_queues: Arc::default(),
             sessions,
             fetchers: Mutex::default(),
+            #[cfg(feature = "tiering")]
+            log_manager,
         })
     }
 
@@ -105,6 +118,8 @@ impl ReplicaManager {
 
     /// Starts sending ISR changes and failures to the controller, and repairing corrupt replicas.
     pub(crate) fn start(&self, controller: Arc<dyn ControllerChannel>) {
+        #[cfg(feature = "tiering")]
+        self.start_tier_claims(Arc::clone(&controller));
         let reporter = Reporter {
             executor: Arc::clone(self.scheduler.executor()),
             registry: Arc::clone(&self.registry),
@@ -121,8 +136,22 @@ impl ReplicaManager {
             queues: Arc::clone(&self.controller_queues),
             request_timeout: self.config.request_timeout.min(self.config.session_timeout),
             unreachable: SortedSet::new(),
+            #[cfg(feature = "tiering")]
+            is_store_slow: false,
         };
         self.scheduler.executor().spawn(repairer.run()).detach();
+    }
+
+    #[cfg(feature = "tiering")]
+    fn start_tier_claims(&self, controller: Arc<dyn ControllerChannel>) {
+        let claims = Arc::new(tier_claims::TierClaims {
+            scheduler: Arc::clone(&self.scheduler),
+            registry: Arc::clone(&self.registry),
+            queues: Arc::clone(&self.controller_queues),
+            controller,
+            topics: Arc::clone(self.log_manager.topics()),
+        });
+        self.scheduler.executor().spawn(claims.run()).detach();
     }
 
     pub(crate) fn register_repair_handler(&self, router: &Router) {
@@ -138,6 +167,8 @@ impl ReplicaManager {
         let replication = (self.factory.0)(&context);
         let queues = Arc::clone(&self.controller_queues);
         let replica = Arc::new(ClusterReplica::new(id, partition, replication, Arc::clone(executor), queues));
+        #[cfg(feature = "tiering")]
+        replica.connect_tier(self.log_manager.tier().cloned());
         let task = executor.spawn(Arc::clone(&replica).run());
         self.registry.insert(Arc::clone(&replica), task);
         Replica::in_cluster(replica)
@@ -211,6 +242,8 @@ impl ReplicaManager {
             reassignment: partition.reassignment.clone(),
             is_offline: partition.offline_replicas.contains(&node_id),
             active_nodes: Arc::clone(active_nodes),
+            #[cfg(feature = "tiering")]
+            evicting_tier: topic.evicting_tier().map(|tier| PartitionPrefix { tier, partition: index }),
         })
     }
 

@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::registry::Registry;
+#[cfg(feature = "tiering")]
+use super::tier_repair::{self, Uploaded};
 use crate::cluster::replica::{ClusterReplica, ControllerQueues, PartitionId};
 use crate::cluster::rpc::router::Router;
 use crate::error::{ClusterError, Error, ProtocolError, Result};
@@ -39,6 +41,9 @@ pub(super) struct Repairer {
     pub(super) request_timeout: Duration,
     /// The nodes that have failed to respond in the current round.
     pub(super) unreachable: SortedSet<NodeId>,
+    /// Whether the object store has failed to respond in the current round.
+    #[cfg(feature = "tiering")]
+    pub(super) is_store_slow: bool,
 }
 
 /// The range at which the repair of each segment has stopped, by base offset.
@@ -64,6 +69,10 @@ impl Repairer {
                 pending.entry(id).or_default();
             }
             self.unreachable.clear();
+            #[cfg(feature = "tiering")]
+            {
+                self.is_store_slow = false;
+            }
             for (id, stalled) in std::mem::take(&mut pending) {
                 let Some(replica) = self.registry.get(id) else { continue };
                 let stalled = self.repair_replica(&replica, stalled).await;
@@ -236,10 +245,28 @@ impl Repairer {
         if let Some(patch) = last_resort {
             return if awaits_electable { Search::NotFound } else { Search::Found(patch) };
         }
+        #[cfg(feature = "tiering")]
+        match self.search_tier(replica, wanted).await {
+            Ok(Uploaded::Found(patch)) => return Search::Found(patch),
+            Ok(Uploaded::MissingBelow(end)) => lost_end = lost_end.min(end),
+            Err(_) => is_lost = false,
+        }
         if !is_lost {
             return Search::NotFound;
         }
         report_loss(replica.partition(), base, start_offset..lost_end)
+    }
+
+    #[cfg(feature = "tiering")]
+    async fn search_tier(&mut self, replica: &ClusterReplica, wanted: &WantedRange) -> Result<Uploaded> {
+        let Some(prefix) = replica.tier_access().prefix else { return Ok(Uploaded::MissingBelow(wanted.offsets.end)) };
+        if self.is_store_slow {
+            return Err(Error::TimedOut);
+        }
+        let deadline = self.executor.now().after(self.request_timeout);
+        let result = tier_repair::search(replica, prefix, wanted.clone(), deadline).await;
+        self.is_store_slow = matches!(result, Err(Error::TimedOut));
+        result
     }
 }
 

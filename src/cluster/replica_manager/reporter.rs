@@ -11,6 +11,8 @@ use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{self, ReplicaCondition};
 use crate::log::runtime::executor::{BoxFuture, Executor};
+#[cfg(feature = "tiering")]
+use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
 use crate::util::trace;
 
@@ -29,6 +31,15 @@ pub(crate) trait ControllerChannel: Send + Sync {
 
     /// Reports that a partition's leader lacks committed records that the local replica has.
     fn report_divergence(&self, partition: PartitionId, divergence: Divergence) -> BoxFuture<'_, Result<()>>;
+
+    /// Reports the first offset that the unclean election of `epoch` may have lost.
+    #[cfg(feature = "tiering")]
+    fn report_loss(
+        &self,
+        partition: PartitionId,
+        epoch: LeaderEpoch,
+        first_offset: Offset,
+    ) -> BoxFuture<'_, Result<()>>;
 
     /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
     fn report_replicas(

@@ -106,6 +106,8 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         accepted_loss_epoch: None,
         reassignment: None,
         is_offline: false,
+        #[cfg(feature = "tiering")]
+        evicting_tier: None,
         active_nodes: Arc::new([(LEADER, NODE_EPOCH), (FOLLOWER, NODE_EPOCH)].into_iter().collect()),
     }
 }

@@ -67,7 +67,7 @@ impl FetchDecision {
 pub struct FetchResponse {
     /// The leader's decision.
     pub decision: FetchDecision,
-    /// The leader's log start offset.
+    /// The leader's log start offset. With tiered storage, it is the first offset on the leader's disk.
     pub log_start_offset: Offset,
     /// The leader's log end offset.
     pub log_end_offset: Offset,
@@ -106,6 +106,8 @@ pub enum FollowerAction {
         offset: Offset,
     },
     /// Remove all records and leader epochs, and continue with an empty log that starts at this offset.
+    ///
+    /// If that would skip records of a tiered partition, the node continues at the end of the uploaded ones instead.
     #[non_exhaustive]
     Restart {
         /// The new log start offset.

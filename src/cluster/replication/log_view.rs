@@ -8,7 +8,8 @@ use crate::types::{LeaderEpoch, Offset};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogView<'a> {
-    /// The first offset in the log.
+    /// The first offset in the log. With tiered storage, it is the first offset on this node's disk, and the leader
+    /// epochs can start earlier. The node takes care of the records in the object store.
     pub log_start_offset: Offset,
     /// The offset of the next record to be appended.
     pub log_end_offset: Offset,

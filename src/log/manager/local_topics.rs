@@ -99,6 +99,11 @@ impl LocalTopics {
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
         self.by_id.store(sync::Arc::new(by_id));
         self.topics.store(sync::Arc::new(topics));
+        self.notify_change();
+    }
+
+    /// Makes everything that watches the topics look at them again.
+    pub(crate) fn notify_change(&self) {
         self.version.fetch_add(1, Ordering::AcqRel);
         self.changed.notify();
         self.scheduler.notify_listeners();

@@ -150,6 +150,10 @@ structs! {
         required_epoch: Option<EpochEndOffset> [tag 10013],
         /// Tombstones and transaction markers below this offset may have been removed.
         tombstone_horizon: Option<Offset> [tag 10014],
+        /// This and the next two fields are set for the followers of a tiered partition.
+        tier_id: [u8; 16] [tag 10015],
+        tiered_offset: Option<Offset> [tag 10016],
+        local_log_start_offset: Option<Offset> [tag 10017],
     }
 
     struct AbortedTransaction {

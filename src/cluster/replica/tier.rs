@@ -1,0 +1,78 @@
+//! What a replica of a tiered partition knows about the tier, and how its log compares with a manifest.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::error::{Error, Result, TierProblem};
+use crate::log::tier::catalog_gate::CatalogGate;
+use crate::partition::{LogState, Partition};
+use crate::tiering::format::{Manifest, PartitionPrefix};
+use crate::types::{LeaderEpoch, Offset, TierId};
+
+/// The part of a fetch response that describes the leader's tier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LeaderTier {
+    pub(crate) id: TierId,
+    /// The log start offset over both tiers. The replication protocol sees only the local one.
+    pub(crate) log_start: Offset,
+    pub(crate) tiered_offset: Offset,
+}
+
+impl LeaderTier {
+    /// Returns `None` if the partition is not tiered.
+    pub(super) fn of(partition: &Partition, offsets: &LogState) -> Option<Self> {
+        let id = partition.tiering()?.id;
+        Some(Self { id, log_start: offsets.log_start, tiered_offset: partition.tiered_offset()? })
+    }
+}
+
+/// A replica's access to the records that have left the disks.
+#[derive(Clone, Default)]
+pub(crate) struct TierAccess {
+    /// `None` if the node has no object store.
+    pub(super) gate: Option<Arc<CatalogGate>>,
+    /// See `Assignment::evicting_tier`.
+    pub(crate) prefix: Option<PartitionPrefix>,
+}
+
+impl TierAccess {
+    pub(crate) fn gate(&self, partition: &Partition) -> Result<Arc<CatalogGate>> {
+        self.gate.clone().ok_or_else(|| Error::Tier {
+            location: partition.path().display().to_string(),
+            problem: TierProblem::NoStore,
+            detail: "the replica needs records that may be only in the object store".to_owned(),
+        })
+    }
+}
+
+impl fmt::Debug for TierAccess {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TierAccess").field("prefix", &self.prefix).finish_non_exhaustive()
+    }
+}
+
+/// Returns the first offset whose leader epoch differs between the log and the manifest, or else the end of the shorter
+/// of the two.
+pub(super) fn matching_end(log: &LogState, manifest: &Manifest) -> Offset {
+    let mut end = log.log_end.min(manifest.end);
+    // Equal epochs at the last offset prove that all earlier records match (KIP-101), even if compaction has made the
+    // start of an epoch imprecise.
+    let last = Offset(end.0.saturating_sub(1));
+    if epoch_at(log.epochs(), last) == epoch_at(&manifest.epochs, last) {
+        return end;
+    }
+    for &(_, start) in log.epochs().iter().chain(&manifest.epochs) {
+        if let Some(local) = epoch_at(log.epochs(), start)
+            && let Some(uploaded) = epoch_at(&manifest.epochs, start)
+            && local != uploaded
+        {
+            end = end.min(start);
+        }
+    }
+    end
+}
+
+fn epoch_at(epochs: &[(LeaderEpoch, Offset)], offset: Offset) -> Option<LeaderEpoch> {
+    let (epoch, _) = epochs.iter().rfind(|(_, start)| *start <= offset)?;
+    Some(*epoch)
+}

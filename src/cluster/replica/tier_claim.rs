@@ -1,0 +1,69 @@
+//! Makes the log of an unclean leader continue the uploaded records, so that those survive the election.
+
+use super::replicated_log::{ReplicatedLog, keep_records};
+use super::tier::matching_end;
+use crate::error::{ClusterError, Error, Result};
+use crate::partition::{LogState, Partition};
+use crate::tiering::bucket::RestartPoint;
+use crate::tiering::format::PartitionPrefix;
+use crate::types::{LeaderEpoch, Offset};
+
+/// The claim of the manifest that an elected replica needs before it may lead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TierClaim {
+    pub(crate) prefix: PartitionPrefix,
+    /// The epoch in which the replica will lead.
+    pub(crate) leader_epoch: LeaderEpoch,
+    /// The epoch of the latest unclean election or acknowledged loss.
+    pub(crate) loss_epoch: LeaderEpoch,
+}
+
+impl TierClaim {
+    /// Returns `false` if the log continues that of a leader which has adopted the uploaded records since the loss.
+    pub(super) fn is_needed(self, partition: &Partition) -> bool {
+        let offsets = partition.log_state();
+        if partition.caught_up_epoch(&offsets, offsets.log_end) < Some(self.loss_epoch) {
+            return true;
+        }
+        // `adopt` may have been interrupted between two transaction markers.
+        let loss_start = self.loss_start(&offsets);
+        for transaction in partition.open_transactions() {
+            if let Some(first_offset) = partition.open_transaction_offset(transaction.producer_id)
+                && (offsets.log_start..loss_start).contains(&first_offset)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Restarts the log from the tier if it lacks uploaded records, and ends the uploaded transactions. Returns the
+    /// first offset that may be lost. Blocks on the disk, and can be repeated after an error or a crash.
+    pub(super) fn adopt(self, log: &ReplicatedLog, point: &RestartPoint) -> Result<Offset> {
+        let partition = &log.partition;
+        if partition.tiering().map(|tier| tier.id) != Some(self.prefix.tier) {
+            // The node has failed to reconfigure the partition, and will retry that.
+            return Err(Error::Cluster(ClusterError::LeaderNotAvailable { partition: partition.name().clone() }));
+        }
+        // An epoch has only one leader, so equal epochs mean equal records. Any other contradiction, such as a manifest
+        // that ends too early, is a fault of the bucket. The uploader reports it, and the log must stay as it is.
+        let offsets = partition.log_state();
+        let matching_end = matching_end(&offsets, &point.manifest);
+        if matching_end < point.manifest.end {
+            if matching_end < offsets.log_end {
+                keep_records(partition, matching_end, self.leader_epoch)?;
+            }
+            partition.restart_from_tier(point)?;
+        }
+        partition.end_uploaded_transactions(point, self.leader_epoch)?;
+        Ok(self.loss_start(&partition.log_state()))
+    }
+
+    /// Returns the offset at which the records from before the loss end.
+    fn loss_start(self, offsets: &LogState) -> Offset {
+        match offsets.epochs().iter().find(|(epoch, _)| *epoch >= self.loss_epoch) {
+            Some(&(_, start)) => start,
+            None => offsets.log_end,
+        }
+    }
+}

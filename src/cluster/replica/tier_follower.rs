@@ -1,0 +1,137 @@
+//! Decides when a follower skips the uploaded records instead of copying them, and adopts the leader's tiered offset.
+//!
+//! A follower *must* restart from the tier if the leader has evicted records that it lacks. An empty follower *may* do
+//! so to save time (KIP-1023), and copies from the leader while the store is slow.
+
+use std::sync::Arc;
+
+use super::replicated_log::ReplicatedLog;
+use super::tier::LeaderTier;
+use super::work_queue::WorkQueue;
+use crate::cluster::replication::FetchResponse;
+use crate::error::Result;
+use crate::log::runtime::executor::Task;
+use crate::log::tier::restart;
+use crate::partition::{LogState, Partition};
+use crate::tiering::bucket::RestartPoint;
+use crate::tiering::format::PartitionPrefix;
+use crate::types::LeaderEpoch;
+
+/// A follower's state about the tier within one leader epoch.
+#[derive(Debug)]
+pub(super) struct TierFollower {
+    /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
+    matching_leader: Option<LeaderTier>,
+    download: Option<Box<Download>>,
+    /// A restart leaves the log empty, and the tier may have grown meanwhile. That is no reason for another one.
+    has_downloaded: bool,
+}
+
+/// The download of a restart point. Dropping it cancels the requests.
+#[derive(Debug)]
+struct Download {
+    prefix: PartitionPrefix,
+    task: Task<RestartPoint>,
+    point: Option<RestartPoint>,
+}
+
+/// The result of [`TierFollower::prepare_restart`].
+pub(super) enum Restart {
+    /// A download has just begun. It wakes the fetcher when it ends.
+    Requested,
+    NotReady,
+    Ready(RestartPoint),
+}
+
+impl TierFollower {
+    pub(super) const fn new() -> Self {
+        Self { matching_leader: None, download: None, has_downloaded: false }
+    }
+
+    pub(super) const fn set_matching_leader(&mut self, leader: Option<LeaderTier>) {
+        self.matching_leader = leader;
+    }
+
+    /// Advances the tiered offset. The high watermark and the tier id can both arrive after the leader's response.
+    pub(super) fn follow_tiered_offset(&self, partition: &Partition, offsets: &LogState) {
+        let Some(leader) = self.matching_leader else { return };
+        let Some(current) = partition.tiered_offset() else { return };
+        if current < leader.tiered_offset.min(offsets.high_watermark) {
+            partition.follow_tiered_offset(leader.id, leader.tiered_offset);
+        }
+    }
+
+    /// Returns `true` if the follower should restart although the leader can still serve it.
+    pub(super) fn prefers_restart(&self, log: &ReplicatedLog, leader: LeaderTier) -> bool {
+        let offsets = log.partition.log_state();
+        if leader.tiered_offset <= offsets.log_end || log.tier.gate.is_none() {
+            return false;
+        }
+        let is_empty = offsets.local_log_start == offsets.log_end;
+        self.download.is_some() || (is_empty && !self.has_downloaded)
+    }
+
+    pub(super) fn cancel_restart(&mut self) {
+        self.download = None;
+    }
+
+    /// Returns `true` if the download has ended since the previous call.
+    pub(super) fn poll_download(&mut self) -> bool {
+        let Some(download) = &mut self.download else { return false };
+        let Some(point) = download.task.try_take() else { return false };
+        download.point = Some(point);
+        true
+    }
+
+    /// Returns a point from which the leader of `epoch` can serve this follower, or works towards one.
+    pub(super) fn prepare_restart(
+        &mut self,
+        log: &ReplicatedLog,
+        fetcher: &Arc<WorkQueue>,
+        epoch: LeaderEpoch,
+        leader: LeaderTier,
+        summary: &FetchResponse,
+    ) -> Result<Restart> {
+        let Some(prefix) = shared_prefix(log, leader) else {
+            self.download = None;
+            return Ok(Restart::NotReady);
+        };
+        let download = match &mut self.download {
+            Some(download) if download.prefix == prefix => download,
+            _ => {
+                self.download = Some(Box::new(Download::start(log, fetcher, prefix)?));
+                return Ok(Restart::Requested);
+            }
+        };
+        let Some(point) = download.point.take() else { return Ok(Restart::NotReady) };
+        self.download = None;
+        self.has_downloaded = true;
+
+        let end = point.manifest.end;
+        let is_leader_stale = point.manifest.writer.leader_epoch > epoch || end > summary.log_end_offset;
+        let is_manifest_stale = end < summary.log_start_offset || end < log.partition.log_end_offset();
+        if is_leader_stale || is_manifest_stale { Ok(Restart::NotReady) } else { Ok(Restart::Ready(point)) }
+    }
+}
+
+impl Download {
+    fn start(log: &ReplicatedLog, fetcher: &Arc<WorkQueue>, prefix: PartitionPrefix) -> Result<Self> {
+        let gate = log.tier.gate(&log.partition)?;
+        let executor = Arc::clone(gate.remote.executor());
+        let fetcher = Arc::clone(fetcher);
+        let id = log.id;
+        let task = executor.spawn(async move {
+            let point = restart::load(&gate, prefix).await;
+            fetcher.push(id);
+            point
+        });
+        Ok(Self { prefix, task, point: None })
+    }
+}
+
+/// Returns `None` if the partition is compacted, or if this node or the leader's has yet to apply the current tier id.
+fn shared_prefix(log: &ReplicatedLog, leader: LeaderTier) -> Option<PartitionPrefix> {
+    let prefix = log.tier.prefix?;
+    let configured = log.partition.tiering()?;
+    if prefix.tier == leader.id && configured.id == leader.id { Some(prefix) } else { None }
+}

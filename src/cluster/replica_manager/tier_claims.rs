@@ -1,0 +1,72 @@
+//! Lets an unclean leader of a tiered partition begin to lead.
+//!
+//! The replica fences the earlier leaders in the manifest, adopts the records that they uploaded, and tells the
+//! controller where the loss begins. It has no role until then.
+
+use std::sync::Arc;
+
+use super::registry::Registry;
+use super::reporter::ControllerChannel;
+use crate::cluster::replica::{ClusterReplica, ControllerQueues, TierClaim};
+use crate::error::Result;
+use crate::log::manager::local_topics::LocalTopics;
+use crate::log::runtime::executor::race;
+use crate::log::runtime::scheduler::Scheduler;
+use crate::log::tier::restart;
+use crate::tiering::bucket::StoreBackoff;
+use crate::types::Offset;
+
+/// Runs a task for each replica that waits for a [`TierClaim`].
+pub(super) struct TierClaims {
+    pub(super) scheduler: Arc<Scheduler>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) queues: Arc<ControllerQueues>,
+    pub(super) controller: Arc<dyn ControllerChannel>,
+    pub(super) topics: Arc<LocalTopics>,
+}
+
+impl TierClaims {
+    pub(super) async fn run(self: Arc<Self>) {
+        loop {
+            self.queues.tier_claims.ready().await;
+            for id in self.queues.tier_claims.drain() {
+                let Some(replica) = self.registry.get(id) else { continue };
+                self.scheduler.executor().spawn(Arc::clone(&self).serve(replica)).detach();
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, replica: Arc<ClusterReplica>) {
+        let Some(claim) = replica.tier_claim() else { return };
+        race(replica.until_claim_ends(claim), self.claim_and_lead(&replica, claim)).await;
+        // The tasks that work for leaders saw the partition's route before the replica had that role.
+        self.topics.notify_change();
+    }
+
+    async fn claim_and_lead(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) {
+        let env = self.scheduler.env();
+        let executor = self.scheduler.executor();
+        let mut backoff = StoreBackoff::default();
+        let first_lost = loop {
+            match self.adopt_uploads(replica, claim).await {
+                Ok(Some(offset)) => break offset,
+                Ok(None) => return,
+                Err(error) => env.background_errors().report("lead after an unclean election", &error),
+            }
+            executor.sleep(backoff.next_delay(env.next_seed())).await;
+        };
+        // Only this replica knows the offset, so the controller must have it before new records reuse it.
+        while self.controller.report_loss(replica.id(), claim.loss_epoch, first_lost).await.is_err() {
+            executor.sleep(backoff.next_delay(env.next_seed())).await;
+        }
+        let replica = Arc::clone(replica);
+        executor.run_blocking(move || replica.lead_after_claim(claim)).await;
+    }
+
+    async fn adopt_uploads(&self, replica: &Arc<ClusterReplica>, claim: TierClaim) -> Result<Option<Offset>> {
+        let gate = replica.tier_access().gate(replica.partition())?;
+        let point = restart::fence_and_load(&gate, claim.prefix, claim.leader_epoch).await;
+        let replica = Arc::clone(replica);
+        self.scheduler.executor().run_blocking(move || replica.adopt_uploads(claim, &point)).await
+    }
+}
