@@ -17,6 +17,9 @@ use crate::types::named_variants;
 /// regardless of their dirty ratio. Unless writes are failing, it skips a partition whose new records are less than a
 /// sixteenth of its compacted ones. In a standalone log, an append that does not fit waits for that compaction.
 ///
+/// Under either policy, the oldest uploaded segments of tiered topics leave the disk once three quarters of the quota
+/// are used. Their records stay readable. The quota never deletes the records of a tiered topic.
+///
 /// ```
 /// use taffrail::config::{DiskQuota, QuotaPolicy};
 /// # let directory = tempfile::tempdir()?;

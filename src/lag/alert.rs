@@ -113,6 +113,30 @@ pub enum LagAlert {
         /// Total size of the deleted segments in bytes.
         bytes: u64,
     },
+    /// Records of a tiered topic have waited for their [upload interval](crate::TopicConfig::upload_interval) plus the
+    /// monitor's [window](super::LagMonitorBuilder::window). They cannot leave the disk until they are uploaded.
+    ///
+    /// Not raised again until the condition has cleared.
+    #[cfg(feature = "tiering")]
+    #[non_exhaustive]
+    UploadLag {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The statistics of its leader.
+        stats: crate::partition::TierStats,
+    },
+    /// A leader cannot use the object store. Retriable errors count once they have lasted for the monitor's
+    /// [window](super::LagMonitorBuilder::window).
+    ///
+    /// Not raised again until the condition has cleared.
+    #[cfg(feature = "tiering")]
+    #[non_exhaustive]
+    UploadFailed {
+        /// The affected partition.
+        partition: TopicPartition,
+        /// The message of the latest error.
+        error: String,
+    },
 }
 
 impl LagAlert {
@@ -125,6 +149,8 @@ impl LagAlert {
             | Self::InvalidOffset { partition, .. }
             | Self::HotPartition { partition, .. }
             | Self::HoldExceeded { partition, .. } => partition,
+            #[cfg(feature = "tiering")]
+            Self::UploadLag { partition, .. } | Self::UploadFailed { partition, .. } => partition,
         }
     }
 
@@ -136,6 +162,10 @@ impl LagAlert {
             Self::InvalidOffset { .. } => "invalid_offset",
             Self::HotPartition { .. } => "hot_partition",
             Self::HoldExceeded { .. } => "hold_exceeded",
+            #[cfg(feature = "tiering")]
+            Self::UploadLag { .. } => "upload_lag",
+            #[cfg(feature = "tiering")]
+            Self::UploadFailed { .. } => "upload_failed",
         }
     }
 }
@@ -173,6 +203,14 @@ impl fmt::Display for LagAlert {
                 let records = rate.records;
                 write!(f, "{partition} receives {percent:.0}% of its topic's records ({records:.0} records/s)")
             }
+            #[cfg(feature = "tiering")]
+            Self::UploadLag { partition, stats } => {
+                let records = stats.upload_lag_records;
+                let waited = HumanDuration(stats.upload_lag);
+                write!(f, "{records} records of {partition} have waited up to {waited} for their upload")
+            }
+            #[cfg(feature = "tiering")]
+            Self::UploadFailed { partition, error } => write!(f, "failed to upload {partition}: {error}"),
             Self::HoldExceeded { group, partition, lost, bytes } => {
                 let Range { start, end } = lost;
                 write!(

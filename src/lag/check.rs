@@ -34,6 +34,8 @@ use crate::util::{metrics, sync};
 pub(super) struct MonitorState {
     alerts: AlertTracker,
     hot_partitions: HotPartitionDetector,
+    #[cfg(feature = "tiering")]
+    uploads: super::upload_alerts::UploadAlerts,
     /// The end offset of the last retention loss that a leader reported, by topic, partition and group. A retention
     /// hold (`Retention::hold_for_groups`) keeps records until a group has read them. A retention loss is a range of
     /// unread records that was deleted anyway, for example because the hold exceeded its byte limit.
@@ -233,6 +235,8 @@ impl LagCheck {
     ) -> Vec<LagAlert> {
         let mut alerts = self.lag_alerts(&mut state.alerts);
         alerts.extend(self.hot_partition_alerts(&mut state.hot_partitions));
+        #[cfg(feature = "tiering")]
+        alerts.extend(state.uploads.update(&self.topics, &self.partitions, self.settings.window, self.now.monotonic));
         for ((partition, group), loss) in losses {
             if self.settings.monitors_group(&group) {
                 alerts.push(LagAlert::HoldExceeded { group, partition, lost: loss.offsets, bytes: loss.bytes });

@@ -32,6 +32,8 @@ mod series;
 mod settings;
 #[cfg(all(test, not(loom)))]
 mod tests;
+#[cfg(feature = "tiering")]
+mod upload_alerts;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -85,6 +87,8 @@ pub struct PartitionLag {
     ///
     /// Aborted records are skipped, but only up to 16 MiB of them. If there are more, the timestamp of an aborted
     /// record is used.
+    ///
+    /// If the record is only in the object store, this and [`bytes`](Self::bytes) are estimated from the manifest.
     pub time: Option<Duration>,
     /// The recent append rate. `None` until a [`LagMonitor`] has taken two samples.
     pub produce_rate: Option<Rate>,

@@ -11,7 +11,7 @@ use super::retention::rules::{DeletedSegment, GroupProgress, RetentionPolicy};
 use crate::clock::{ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
-use crate::types::Offset;
+use crate::types::{Offset, Timestamp};
 
 /// The work done by one call to [`Partition::maintain`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +53,9 @@ pub struct PartitionStats {
     pub high_watermark: Offset,
     /// The offset below which records are synced to disk.
     pub synced_offset: Offset,
+    /// The state of tiered storage, or `None` if the partition is not tiered. The sizes above cover only the disk.
+    #[cfg(feature = "tiering")]
+    pub tier: Option<super::TierStats>,
 }
 
 impl Partition {
@@ -131,14 +134,21 @@ impl Partition {
         drop(writer);
 
         report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress)?;
-        let view = inner.published.view();
-        // Retention by age is stalled if the oldest remaining segment has a timestamp far in the future.
-        let oldest = if deletes_by_age { view.segments.first().cloned() } else { None };
-        drop(view);
-        inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), wall.latest);
-        drop(oldest); // compaction can remove the segment only once it is unreferenced
+        self.update_retention_stall(deletes_by_age, wall.latest);
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)
+    }
+
+    /// Records whether retention by age is stalled, because the oldest records have a timestamp far in the future.
+    fn update_retention_stall(&self, deletes_by_age: bool, now: Timestamp) {
+        let inner = &*self.inner;
+        #[cfg(feature = "tiering")]
+        if deletes_by_age && let Some((base_offset, timestamp)) = self.oldest_remote_timestamp() {
+            inner.retention_stall.update_remote(&inner.dir.path, base_offset, timestamp, now);
+            return;
+        }
+        let oldest = if deletes_by_age { inner.published.view().segments.first().cloned() } else { None };
+        inner.retention_stall.update(&inner.dir.path, oldest.as_deref(), now);
     }
 
     /// Checkpoints the recovery point and the high watermark, without blocking appends.
@@ -198,6 +208,8 @@ impl Partition {
             log_end_offset: self.log_end_offset(),
             high_watermark: self.high_watermark(),
             synced_offset: self.synced_offset(),
+            #[cfg(feature = "tiering")]
+            tier: self.tier_stats(),
         }
     }
 }

@@ -88,6 +88,8 @@ pub use recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
 pub use retention::cleanup_stall::CleanupStall;
 pub use retention::pins::RetentionPin;
 pub use retention::rules::{DeletedSegment, DeletionReason, SegmentSummary};
+#[cfg(feature = "tiering")]
+pub use tier::stats::TierStats;
 pub use write::append::AppendInfo;
 pub use write::writer::TruncateMode;
 

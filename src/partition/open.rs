@@ -180,7 +180,7 @@ impl PartitionBuilder {
             }
         };
         #[cfg(feature = "tiering")]
-        dir.tier.load(&dir, self.config.tier.take())?;
+        super::tier::recovery::load_tier(&dir, self.config.tier.take())?;
         let clean_shutdown = dir.take_clean_shutdown_file()?;
         if replicated {
             // The log's clean shutdown covers only this first open. A later open of the replica must run recovery.

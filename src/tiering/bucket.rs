@@ -11,9 +11,10 @@ use super::format::{
     AbortedTransaction, CATALOG_KEY, Catalog, Chunk, Encoded, Manifest, ObjectEntry, ObjectIndex, Page, PageEntry,
     PartitionPrefix, ProducerSnapshot,
 };
-use super::store::{ObjectStore, ObjectVersion, PutCondition, PutOutcome};
+use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::checkpoint::ParseError;
+use crate::util::metrics;
 use crate::util::random::Random;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
@@ -181,7 +182,9 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, key: &str, parts: &[Bytes], condition: &PutCondition) -> Result<PutOutcome> {
-        self.request("write", key, &|| self.store.put(key, parts, condition))
+        let outcome = self.request("write", key, &|| self.store.put(key, parts, condition))?;
+        metrics::TIER_BYTES.increment(&["write"], parts.iter().map(|part| part.len() as u64).sum());
+        Ok(outcome)
     }
 
     /// Returns one page of keys, like [`ObjectStore::list`].
@@ -203,21 +206,29 @@ impl Bucket {
 
     /// Returns the version of a small object, if it exists.
     pub(super) fn version(&self, key: &str) -> Result<Option<ObjectVersion>> {
-        let object = self.request("read", key, &|| self.store.get(key, None))?;
+        let object = self.get(key, None)?;
         Ok(object.map(|object| object.version))
     }
 
     fn load<T: Encoded>(&self, key: &str) -> Result<Option<Stored<T>>> {
-        let Some(object) = self.request("read", key, &|| self.store.get(key, None))? else { return Ok(None) };
+        let Some(object) = self.get(key, None)? else { return Ok(None) };
         let value = self.decode(key, &object.bytes)?;
         Ok(Some(Stored { value, version: object.version }))
+    }
+
+    fn get(&self, key: &str, range: Option<&Range<u64>>) -> Result<Option<Object>> {
+        let object = self.request("read", key, &|| self.store.get(key, range.cloned()))?;
+        if let Some(object) = &object {
+            metrics::TIER_BYTES.increment(&["read"], object.bytes.len() as u64);
+        }
+        Ok(object)
     }
 
     fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes> {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let object = self.request("read", key, &|| self.store.get(key, Some(range.clone())))?;
+        let object = self.get(key, Some(&range))?;
         let bytes = object.ok_or_else(|| self.missing(key))?.bytes;
         if bytes.len() as u64 != range.end - range.start {
             return Err(self.error(key, TierProblem::Corrupt, format!("the object lacks some of the bytes {range:?}")));
@@ -244,7 +255,10 @@ impl Bucket {
         let mut backoff = StoreBackoff::default();
         let mut waited = Duration::ZERO;
         loop {
-            let error = match attempt() {
+            let result = attempt();
+            metrics::TIER_REQUESTS.increment(&[action], 1);
+            metrics::TIER_ERRORS.increment(&[action], result.is_err().into());
+            let error = match result {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };

@@ -21,14 +21,15 @@ pub(crate) struct Metric {
 }
 
 macro_rules! define_metrics {
-    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
+    ($($(#[$cfg:meta])? $id:ident = $kind:ident $name:literal [$($label:literal),*] $description:literal;)*) => {
         $(
+            $(#[$cfg])?
             pub(crate) const $id: Metric =
                 Metric { name: $name, kind: MetricKind::$kind, labels: &[$($label),*], description: $description };
         )*
 
         #[cfg(feature = "metrics")]
-        pub(crate) const ALL: &[Metric] = &[$($id),*];
+        pub(crate) const ALL: &[Metric] = &[$($(#[$cfg])? $id),*];
     };
 }
 
@@ -83,7 +84,35 @@ define_metrics! {
     GROUP_TIME_TO_DELETION_SECONDS = Gauge "taffrail_group_time_to_deletion_seconds" ["group", "topic", "partition"]
         "time until retention reaches the committed offset; infinite if it never does";
     ALERTS = Counter "taffrail_alerts_total" ["kind"]
-        "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded";
+        "lag monitor alerts: near_retention_limit, unread_records_deleted, invalid_offset, hot_partition, hold_exceeded, \
+         upload_lag, upload_failed";
+    #[cfg(feature = "tiering")]
+    TIER_LOCAL_START_OFFSET = Gauge "taffrail_tier_local_start_offset" ["topic", "partition"]
+        "first offset on the disk";
+    #[cfg(feature = "tiering")]
+    TIER_TIERED_OFFSET = Gauge "taffrail_tier_tiered_offset" ["topic", "partition"]
+        "offset below which records are uploaded";
+    #[cfg(feature = "tiering")]
+    TIER_REMOTE_BYTES = Gauge "taffrail_tier_remote_bytes" ["topic", "partition"]
+        "size of the uploaded records; 0 on a follower";
+    #[cfg(feature = "tiering")]
+    TIER_UPLOAD_LAG_RECORDS = Gauge "taffrail_tier_upload_lag_records" ["topic", "partition"]
+        "stable records that are not uploaded";
+    #[cfg(feature = "tiering")]
+    TIER_UPLOAD_LAG_BYTES = Gauge "taffrail_tier_upload_lag_bytes" ["topic", "partition"]
+        "stable bytes that are not uploaded";
+    #[cfg(feature = "tiering")]
+    TIER_UPLOAD_LAG_SECONDS = Gauge "taffrail_tier_upload_lag_seconds" ["topic", "partition"]
+        "longest current wait for an upload";
+    #[cfg(feature = "tiering")]
+    TIER_REQUESTS = Counter "taffrail_tier_requests_total" ["action"]
+        "requests to the object store: read, write, list, or delete";
+    #[cfg(feature = "tiering")]
+    TIER_ERRORS = Counter "taffrail_tier_errors_total" ["action"]
+        "failed requests to the object store";
+    #[cfg(feature = "tiering")]
+    TIER_BYTES = Counter "taffrail_tier_bytes_total" ["action"]
+        "bytes transferred: read or write";
 }
 
 /// Whether metrics are compiled in. Callers use it to skip work that only metrics need.
@@ -130,7 +159,7 @@ pub(crate) const fn to_f64(count: u64) -> f64 {
     count as f64
 }
 
-#[cfg(all(test, feature = "metrics"))]
+#[cfg(all(test, feature = "metrics", feature = "tiering"))]
 mod tests {
     use super::*;
 

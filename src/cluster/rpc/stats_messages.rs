@@ -19,6 +19,8 @@ impl From<LeaderStats> for PartitionStatsData {
             copied_offset,
             location,
             next_timestamp,
+            #[cfg(feature = "tiering")]
+            upload_error,
         } = leader;
         let losses = losses.into_iter().map(|RecentLoss { group, loss, age }| LossData {
             group,
@@ -27,7 +29,7 @@ impl From<LeaderStats> for PartitionStatsData {
             bytes: loss.bytes,
             age_ms: to_millis(age),
         });
-        Self {
+        let data = Self {
             error: None,
             leader_epoch,
             segments: stats.segments,
@@ -55,7 +57,22 @@ impl From<LeaderStats> for PartitionStatsData {
                 segment_max_timestamp: location.segment_max_timestamp,
                 next_timestamp,
             },
+            ..Self::default()
+        };
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = stats.tier {
+            return Self {
+                tiered_offset: Some(tier.tiered_offset),
+                local_log_start_offset: Some(tier.local_log_start_offset),
+                remote_bytes: tier.remote_bytes,
+                upload_lag_records: tier.upload_lag_records,
+                upload_lag_bytes: tier.upload_lag_bytes,
+                upload_lag_ms: to_millis(tier.upload_lag),
+                upload_error,
+                ..data
+            };
         }
+        data
     }
 }
 
@@ -80,10 +97,21 @@ impl TryFrom<PartitionStatsData> for LeaderStats {
                 log_end_offset: data.log_end_offset,
                 high_watermark: data.high_watermark,
                 synced_offset: data.synced_offset,
+                #[cfg(feature = "tiering")]
+                tier: data.tiered_offset.map(|tiered_offset| crate::partition::TierStats {
+                    tiered_offset,
+                    local_log_start_offset: data.local_log_start_offset.unwrap_or_default(),
+                    remote_bytes: data.remote_bytes,
+                    upload_lag_records: data.upload_lag_records,
+                    upload_lag_bytes: data.upload_lag_bytes,
+                    upload_lag: Duration::from_millis(data.upload_lag_ms),
+                }),
             },
             appended: AppendTotals { records: data.appended_records, bytes: data.appended_bytes },
             leader_epoch: data.leader_epoch,
             compaction_error: data.compaction_error,
+            #[cfg(feature = "tiering")]
+            upload_error: data.upload_error,
             copied_offset: data.copied_offset,
             losses: losses.filter(|recent| !recent.loss.offsets.is_empty()).collect(),
             location: OffsetLocation {

@@ -33,6 +33,12 @@ pub struct LogStats {
     pub bytes: u64,
     /// The size in bytes of deleted segments that readers still reference.
     pub pending_delete_bytes: u64,
+    /// The size in bytes of the uploaded records of the partitions that this node leads.
+    #[cfg(feature = "tiering")]
+    pub remote_bytes: u64,
+    /// The size in bytes of the stable records of tiered partitions that are not uploaded yet.
+    #[cfg(feature = "tiering")]
+    pub upload_lag_bytes: u64,
     /// The current size in bytes of the [disk reserve](crate::LogBuilder::disk_reserve_bytes), which shrinks on a full
     /// disk.
     pub disk_reserve_bytes: u64,
@@ -72,6 +78,10 @@ impl LogStats {
             background_errors: node.env().current_errors().len(),
             bytes: totals.bytes,
             pending_delete_bytes: totals.pending_delete_bytes,
+            #[cfg(feature = "tiering")]
+            remote_bytes: totals.remote_bytes,
+            #[cfg(feature = "tiering")]
+            upload_lag_bytes: totals.upload_lag_bytes,
             disk_reserve_bytes: node.log_manager().reserve().bytes(),
             appended_records: totals.counters.appended.records,
             appended_bytes: totals.counters.appended.bytes,

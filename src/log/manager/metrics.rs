@@ -45,6 +45,10 @@ pub(crate) struct LogTotals {
     pub(crate) segments: usize,
     pub(crate) bytes: u64,
     pub(crate) pending_delete_bytes: u64,
+    #[cfg(feature = "tiering")]
+    pub(crate) remote_bytes: u64,
+    #[cfg(feature = "tiering")]
+    pub(crate) upload_lag_bytes: u64,
     /// The counters of all topics, including deleted ones.
     pub(crate) counters: Counters,
 }
@@ -58,6 +62,11 @@ impl LogTotals {
         self.segments += stats.segments;
         self.bytes += stats.bytes;
         self.pending_delete_bytes += stats.pending_delete_bytes;
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = stats.tier {
+            self.remote_bytes += tier.remote_bytes.unwrap_or(0);
+            self.upload_lag_bytes += tier.upload_lag_bytes;
+        }
         self.counters = self.counters.plus_partition(partition);
         stats
     }
@@ -86,11 +95,19 @@ pub(crate) struct LogMetrics {
     deleted: Mutex<DeletedTopics>,
     /// The counter values last reported for each topic. The lock also serializes reporting.
     reported: Mutex<SortedMap<TopicId, Counters>>,
+    #[cfg(feature = "tiering")]
+    tier_gauges: Mutex<super::tier_gauges::TierGauges>,
 }
 
 impl LogMetrics {
     pub(crate) fn new(topics: Arc<LocalTopics>) -> Self {
-        Self { topics, deleted: Mutex::default(), reported: Mutex::default() }
+        Self {
+            topics,
+            deleted: Mutex::default(),
+            reported: Mutex::default(),
+            #[cfg(feature = "tiering")]
+            tier_gauges: Mutex::default(),
+        }
     }
 
     /// Returns the totals for all topics. The metadata log is excluded.
@@ -154,6 +171,8 @@ impl LogMetrics {
             return;
         }
         let mut reported = self.reported.lock();
+        #[cfg(feature = "tiering")]
+        self.tier_gauges.lock().report(&self.topics.snapshot());
         // Take the deleted topics before loading the active ones, so that no topic is in both.
         let deleted = std::mem::take(&mut self.deleted.lock().unreported);
         for topic in deleted {

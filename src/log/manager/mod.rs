@@ -19,4 +19,6 @@ pub(crate) mod retention_loss;
 pub(crate) mod space_reclaimer;
 #[cfg(feature = "tiering")]
 pub(crate) mod store_checks;
+#[cfg(feature = "tiering")]
+mod tier_gauges;
 pub(crate) mod topic_import;

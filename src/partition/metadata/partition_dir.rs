@@ -345,7 +345,7 @@ impl PartitionDir {
         }
         Ok(Self {
             #[cfg(feature = "tiering")]
-            tier: TierTracker::new(&entries),
+            tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(CorruptionHandling::Report(policy), &name.topic),
             manifest: Some(ManifestWriter::new(&storage, directory)),
             storage,
@@ -394,7 +394,7 @@ impl PartitionDir {
         let uses_manifest = handling != CorruptionHandling::Fail;
         Ok(Self {
             #[cfg(feature = "tiering")]
-            tier: TierTracker::new(&entries),
+            tier: TierTracker::new(&storage, directory, &entries),
             corruption: CorruptionTracker::new(handling, &name.topic),
             manifest: if uses_manifest { Some(ManifestWriter::new(&storage, directory)) } else { None },
             storage,

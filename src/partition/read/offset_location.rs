@@ -89,22 +89,27 @@ impl Partition {
                 ..OffsetLocation::default()
             };
             let max_offset = offsets.last_stable.max(view.local_log_start);
-            let offset = truncated_at.unwrap_or(offset).clamp(view.local_log_start, max_offset);
+            let offset = truncated_at.unwrap_or(offset).clamp(view.log_start(), max_offset);
             let index = view.segment_index(offset);
             let Some(segment) = view.segments.get(index) else { return Ok(location) };
             let last_stable_position = byte_position(view, offsets.last_stable, offsets.log_end)?;
-            let position = byte_position(view, offset, offsets.log_end)?;
+            let position = byte_position(view, offset.max(view.local_log_start), offsets.log_end)?;
             let max_timestamp = match segment.largest_timestamp()? {
                 Some(max_timestamp) => max_timestamp,
                 None => segment.modified()?,
             };
-            Ok(OffsetLocation {
+            let location = OffsetLocation {
                 lag_bytes: last_stable_position.saturating_sub(position),
                 bytes_after_segment: view.size_bytes().saturating_sub(view.segments.bytes_before(index + 1)),
                 segment_bytes: segment.size(),
                 segment_max_timestamp: Some(max_timestamp),
                 ..location
-            })
+            };
+            #[cfg(feature = "tiering")]
+            if offset < view.local_log_start {
+                return self.locate_remote(view, offset, location);
+            }
+            Ok(location)
         })
     }
 

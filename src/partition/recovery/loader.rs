@@ -188,7 +188,7 @@ impl LogLoader<'_> {
         let cleaned_offset = self.repair_cleaner_checkpoint(&checkpoints, state.log_start, end)?;
         self.repair_high_watermark_checkpoint(&checkpoints, end)?;
         #[cfg(feature = "tiering")]
-        self.dir.tier.fit_to_log(self.dir, state.log_start, end)?;
+        crate::partition::tier::recovery::fit_tier_to_log(self.dir, state.log_start, end)?;
         self.recover_leader_epoch(&mut state, end)?;
         self.dir.finish_creation()?;
         integrity.finish(&mut state, synced);

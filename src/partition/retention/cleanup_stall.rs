@@ -68,10 +68,14 @@ impl BlockingSegment {
         }
         // Ignore read errors, because the task itself reports them.
         let Ok(Some(largest_timestamp)) = segment.largest_timestamp() else { return None };
+        Self::if_in_future(segment.base_offset(), largest_timestamp, now)
+    }
+
+    fn if_in_future(base_offset: Offset, largest_timestamp: Timestamp, now: Timestamp) -> Option<Self> {
         if largest_timestamp.0 <= now.0.saturating_add(MAX_AHEAD_MS) {
             return None;
         }
-        Some(Self { base_offset: segment.base_offset(), largest_timestamp })
+        Some(Self { base_offset, largest_timestamp })
     }
 }
 
@@ -89,6 +93,16 @@ impl StallTracker {
     /// can continue.
     pub(crate) fn update(&self, directory: &Path, next: Option<&SegmentReader>, now: Timestamp) {
         let current = next.and_then(|segment| BlockingSegment::detect(segment, now));
+        self.set(directory, current);
+    }
+
+    /// Like [`Self::update`], for records that are only in the object store.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn update_remote(&self, directory: &Path, base_offset: Offset, largest: Timestamp, now: Timestamp) {
+        self.set(directory, BlockingSegment::if_in_future(base_offset, largest, now));
+    }
+
+    fn set(&self, directory: &Path, current: Option<BlockingSegment>) {
         let previous = std::mem::replace(&mut *self.segment.lock(), current);
         let is_new = previous.map(|segment| segment.base_offset) != current.map(|segment| segment.base_offset);
         if is_new && let Some(stall) = self.stall() {

@@ -13,8 +13,6 @@ use super::pins::{PinRegistry, RetentionPin};
 use super::rules::{
     self, DeletedSegment, DeletionLimits, DeletionReason, GroupHold, GroupProgress, RetentionPolicy, SegmentSummary,
 };
-#[cfg(feature = "tiering")]
-use super::tiered::TieredRetention;
 use crate::error::{Error, RequestError, Result};
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
@@ -163,8 +161,8 @@ impl PartitionRetention {
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         #[cfg(feature = "tiering")]
-        if let Some(tiered) = TieredRetention::new(self) {
-            return tiered.apply(now, progress);
+        if let Some(deleted) = self.apply_tiered_retention(now, progress)? {
+            return Ok(deleted);
         }
         let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();

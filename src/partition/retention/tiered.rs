@@ -8,26 +8,27 @@ use super::rules::{
 use crate::config::BucketAccess;
 use crate::error::Result;
 use crate::partition::published::LogSegments;
+use crate::partition::tier::recovery::save_tier_flag;
 use crate::partition::tier::remote_spans::{RemoteSpan, remote_spans};
 use crate::partition::tier::state::TierState;
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::types::{Offset, TierId, Timestamp};
 
 /// The retention of a tiered partition. Its user holds the removal lock.
-pub(super) struct TieredRetention<'a> {
+struct TieredRetention<'a> {
     local: &'a PartitionRetention,
     tier: TierState,
 }
 
 impl<'a> TieredRetention<'a> {
     /// Returns `None` unless the partition is tiered.
-    pub(super) fn new(local: &'a PartitionRetention) -> Option<Self> {
+    fn new(local: &'a PartitionRetention) -> Option<Self> {
         let tier = local.dir.tier.state()?;
         Some(Self { local, tier })
     }
 
     /// Applies the local retention, and then the topic's. Returns what the latter has deleted.
-    pub(super) fn apply(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
+    fn apply(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
         self.local.pending_deletes().prune();
         // A failed eviction must not keep retention from freeing space.
         let evicted = self.apply_local_retention(now);
@@ -156,6 +157,17 @@ impl<'a> TieredRetention<'a> {
 }
 
 impl PartitionRetention {
+    /// Applies retention if the partition is tiered, and otherwise returns `None`. The caller holds the removal lock.
+    pub(super) fn apply_tiered_retention(
+        &self,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+    ) -> Result<Option<Vec<DeletedSegment>>> {
+        self.health.check_writable()?;
+        let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
+        tiered.apply(now, progress).map(Some)
+    }
+
     /// Implements [`crate::Partition::adopt_log_start`].
     pub(crate) fn adopt_log_start(&self, tier: TierId, offset: Offset) -> Result<()> {
         self.health.check_writable()?;
@@ -205,10 +217,10 @@ impl PartitionRetention {
 
     /// Durably makes the log start at `start`, or at the local log start offset while that is lower.
     fn set_tier_start(&self, start: Offset) -> Result<()> {
-        self.dir.tier.save(&self.dir, start)?;
+        self.dir.tier.save(start)?;
         let mut writer = self.lock_writer()?;
         writer.publish_tier_start();
-        self.dir.tier.save_flag(&self.dir)
+        save_tier_flag(&self.dir)
     }
 }
 

@@ -7,9 +7,12 @@
 //! A change is a rename, which is atomic and needs no free space. When the partition leaves a tier, the name gets the
 //! prefix `former-`. The file is kept, because a node whose metadata is out of date may return to that tier.
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::PartitionDir;
-use crate::storage::DirEntry;
+use crate::storage::directory::{list, sync_directory};
+use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TierId};
 
 const FORMER_PREFIX: &str = "former-";
@@ -55,16 +58,18 @@ impl TierFile {
 /// The tier files in a partition's directory.
 #[derive(Debug)]
 pub(super) struct TierFiles {
+    storage: Arc<dyn Storage>,
+    directory: PathBuf,
     files: Vec<TierFile>,
     /// Whether `files` is known to match the disk, even after a power loss.
     is_durable: bool,
 }
 
 impl TierFiles {
-    pub(super) fn new(entries: &[DirEntry]) -> Self {
+    pub(super) fn new(storage: &Arc<dyn Storage>, directory: &Path, entries: &[DirEntry]) -> Self {
         let files = TierFile::parse_all(entries);
         // The previous process may not have synced its last rename.
-        Self { is_durable: files.is_empty(), files }
+        Self { storage: Arc::clone(storage), directory: directory.to_owned(), is_durable: files.is_empty(), files }
     }
 
     /// Returns the file of a tier. If copying directories has left several, this is the one that retains the most.
@@ -73,9 +78,9 @@ impl TierFiles {
     }
 
     /// Durably stores `current`, and marks all other tiers as former ones.
-    pub(super) fn save(&mut self, dir: &PartitionDir, current: Option<TierFile>) -> Result<()> {
+    pub(super) fn save(&mut self, current: Option<TierFile>) -> Result<()> {
         if !self.is_durable {
-            self.files = TierFile::parse_all(&dir.list()?);
+            self.files = TierFile::parse_all(&list(&*self.storage, &self.directory)?);
         }
         let mut saved = Vec::new();
         for &file in &self.files {
@@ -85,7 +90,7 @@ impl TierFiles {
             };
             if wanted != file {
                 self.is_durable = false;
-                rename(dir, file, wanted)?;
+                self.rename(file, wanted)?;
             }
             if !saved.contains(&wanted) {
                 saved.push(wanted);
@@ -95,21 +100,21 @@ impl TierFiles {
             && !saved.contains(&current)
         {
             self.is_durable = false;
-            let path = dir.join(&current.name());
-            dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+            let path = self.directory.join(current.name());
+            self.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
             saved.push(current);
         }
         self.files = saved;
         if !self.is_durable {
-            dir.sync_unless_creating()?;
+            sync_directory(&*self.storage, &self.directory)?;
             self.is_durable = true;
         }
         Ok(())
     }
-}
 
-fn rename(dir: &PartitionDir, from: TierFile, to: TierFile) -> Result<()> {
-    let path = dir.join(&from.name());
-    let file = dir.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
-    file.rename(&dir.join(&to.name())).map_err(|error| Error::io("rename", &path, error))
+    fn rename(&self, from: TierFile, to: TierFile) -> Result<()> {
+        let path = self.directory.join(from.name());
+        let file = self.storage.open(&path, 0).map_err(|error| Error::io("open", &path, error))?;
+        file.rename(&self.directory.join(to.name())).map_err(|error| Error::io("rename", &path, error))
+    }
 }

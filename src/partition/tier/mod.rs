@@ -3,8 +3,10 @@
 pub(super) mod api;
 mod contradiction;
 pub(super) mod file;
+pub(super) mod recovery;
 pub(super) mod remote_chunk;
 pub(super) mod remote_read;
 pub(super) mod remote_spans;
 pub(super) mod state;
+pub(super) mod stats;
 pub(super) mod upload;

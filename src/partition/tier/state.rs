@@ -4,15 +4,14 @@
 //! partition's flags therefore records that the [`TierFile`] must exist. If the file is lost, the log starts at offset
 //! 0 until a manifest or a leader corrects it.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, PartitionTiering};
 use crate::error::{Error, Result};
-use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
-use crate::storage::DirEntry;
-use crate::storage::checkpoint::skip_if_disk_full;
+use crate::storage::{DirEntry, Storage};
 use crate::tiering::format::{Manifest, Page};
 use crate::types::{Offset, TierId};
 use crate::util::sync::Mutex;
@@ -40,8 +39,7 @@ pub(crate) struct UploadStatus {
     pub(crate) last_error: Option<Error>,
 }
 
-/// Owns a partition's [`TierState`]. Only recovery and the holder of the removal lock may call the methods that take
-/// the directory.
+/// Owns a partition's [`TierState`]. Only recovery and the holder of the removal lock may save it, or change its id.
 #[derive(Debug)]
 pub(crate) struct TierTracker {
     /// `None` unless the partition is tiered. This lock is never held during I/O.
@@ -66,10 +64,10 @@ struct Flag {
 }
 
 impl TierTracker {
-    pub(crate) fn new(entries: &[DirEntry]) -> Self {
+    pub(crate) fn new(storage: &Arc<dyn Storage>, directory: &Path, entries: &[DirEntry]) -> Self {
         Self {
             state: Mutex::new(None),
-            files: Mutex::new(TierFiles::new(entries)),
+            files: Mutex::new(TierFiles::new(storage, directory, entries)),
             flag: Mutex::new(Flag::default()),
             initial_tier: TierFile::find(entries).map(|file| file.id),
             suspension: CompactionSuspension::default(),
@@ -112,22 +110,18 @@ impl TierTracker {
         self.flag.lock().wanted
     }
 
-    /// Loads the state. This must precede recovery, which replaces missing or corrupt flags.
-    pub(crate) fn load(&self, dir: &PartitionDir, config: Option<PartitionTiering>) -> Result<()> {
-        if config.is_none() && self.initial_tier.is_none() {
-            return Ok(());
-        }
-        let was_required = match FlagsFile::read(&*dir.storage, &dir.path) {
-            Ok(Some(file)) => file.requires_tier_file,
-            Ok(None) | Err(Error::CorruptFile { .. }) => true,
-            Err(error) => return Err(error),
-        };
+    /// Returns whether the directory had a current tier when it was opened.
+    pub(super) const fn was_tiered(&self) -> bool {
+        self.initial_tier.is_some()
+    }
+
+    /// Sets the initial state. `was_required` tells whether the flags require the tier file, or are unknown.
+    pub(super) fn load(&self, config: Option<PartitionTiering>, was_required: bool) {
         let is_lost = was_required && self.initial_tier.is_none();
         // Recovery lowers `Offset::MAX` to the local log start offset.
         self.configure(config, if is_lost { Offset::ZERO } else { Offset::MAX });
         let is_same_tier = self.id() == self.initial_tier;
         *self.flag.lock() = Flag { wanted: is_lost || (was_required && is_same_tier), stored: was_required };
-        Ok(())
     }
 
     /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
@@ -160,31 +154,11 @@ impl TierTracker {
         state
     }
 
-    /// Durably adjusts the state to a local log that was recovered, truncated or reconfigured. This must precede the
-    /// next append, whose records would otherwise count as uploaded. The caller must also hold the writer lock.
-    pub(crate) fn fit_to_log(&self, dir: &PartitionDir, local_start: Offset, log_end: Offset) -> Result<()> {
-        self.with_state(|state| {
-            state.log_start = state.log_start.min(local_start);
-            if state.log_start < local_start {
-                state.tiered_offset = state.tiered_offset.max(local_start);
-            }
-            state.tiered_offset = state.tiered_offset.min(log_end);
-            state.wanted_offset = Offset::ZERO;
-            if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {
-                state.manifest = None;
-            }
-        });
-        // The flag is cleared before the file of an old tier is renamed, and set once that of a new tier is durable.
-        self.save_flag(dir)?;
-        self.save(dir, self.log_start().unwrap_or(local_start))?;
-        self.save_flag(dir)
-    }
-
     /// Durably sets the log start offset, and stores the tiered offset.
     ///
     /// Succeeds without storing anything if the disk is too full to create the file. No record has left the disk in
     /// that case, and none may until [`Self::requires_file`] returns `true`.
-    pub(crate) fn save(&self, dir: &PartitionDir, log_start: Offset) -> Result<()> {
+    pub(crate) fn save(&self, log_start: Offset) -> Result<()> {
         let file = self.with_state(|state| TierFile {
             id: state.config.id,
             log_start,
@@ -192,7 +166,7 @@ impl TierTracker {
             is_former: false,
         });
         let mut files = self.files.lock();
-        let result = files.save(dir, file);
+        let result = files.save(file);
         let Some(file) = file else { return result };
         match result {
             Ok(()) => self.flag.lock().wanted = true,
@@ -203,16 +177,13 @@ impl TierTracker {
         Ok(())
     }
 
-    /// Updates the partition's flags, unless the disk is full. The caller must also hold the writer lock.
-    pub(crate) fn save_flag(&self, dir: &PartitionDir) -> Result<()> {
-        let flag = *self.flag.lock();
-        if flag.stored == flag.wanted {
-            return Ok(());
-        }
-        let is_written = skip_if_disk_full(dir.write_flags(dir.stored_flags()?))?;
-        if is_written {
-            self.flag.lock().stored = flag.wanted;
-        }
-        Ok(())
+    pub(super) fn is_flag_stored(&self) -> bool {
+        let flag = self.flag.lock();
+        flag.stored == flag.wanted
+    }
+
+    pub(super) fn mark_flag_stored(&self) {
+        let mut flag = self.flag.lock();
+        flag.stored = flag.wanted;
     }
 }

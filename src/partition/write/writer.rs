@@ -980,7 +980,7 @@ impl Writer {
         #[cfg(feature = "tiering")]
         {
             self.dir.tier.with_state(|state| state.tiered_offset = Offset::ZERO);
-            self.dir.tier.save(&self.dir, start)?;
+            self.dir.tier.save(start)?;
         }
         self.start_empty_log(view, start)
     }
@@ -1431,7 +1431,7 @@ impl Writer {
 #[cfg(feature = "tiering")]
 impl Writer {
     /// Applies the settings of the partition's tier. If its id changes, the caller must hold the removal lock, and the
-    /// log then starts at its first local offset. Only storing the change can fail, and the next deletion retries that.
+    /// log then starts at its first local offset. Only storing the change can fail. Eviction and closing retry it.
     pub(crate) fn set_tier(&mut self, config: Option<PartitionTiering>) -> Result<()> {
         let previous = self.dir.tier.id();
         self.dir.tier.configure(config, self.published.view().local_log_start);
@@ -1443,7 +1443,8 @@ impl Writer {
 
     fn fit_tier_to_log(&mut self) -> Result<()> {
         let local_start = self.published.view().local_log_start;
-        let result = self.dir.tier.fit_to_log(&self.dir, local_start, self.published.log_end());
+        let result =
+            crate::partition::tier::recovery::fit_tier_to_log(&self.dir, local_start, self.published.log_end());
         self.publish_tier_start();
         result
     }
@@ -1506,7 +1507,7 @@ impl Writer {
         epochs.truncate_from_start(manifest.log_start);
         self.metadata.set_truncated_epochs(epochs)?;
         self.dir.tier.with_state(|state| state.tiered_offset = start);
-        self.dir.tier.save(&self.dir, manifest.log_start)?;
+        self.dir.tier.save(manifest.log_start)?;
         if !self.dir.tier.requires_file() {
             return Err(Error::io("create a file in", &self.dir.path, std::io::ErrorKind::StorageFull.into()));
         }

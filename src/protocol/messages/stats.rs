@@ -47,6 +47,14 @@ structs! {
         location: LocationData,
         /// During a reassignment, the offset up to which all target replicas have copied the log.
         copied_offset: Option<Offset> [tag 0],
+        /// Set if the partition is tiered. The remaining fields apply only then.
+        tiered_offset: Option<Offset> [tag 1],
+        local_log_start_offset: Option<Offset> [tag 2],
+        remote_bytes: Option<u64> [tag 3],
+        upload_lag_records: u64 [tag 4],
+        upload_lag_bytes: u64 [tag 5],
+        upload_lag_ms: u64 [tag 6],
+        upload_error: Option<Error> [tag 7],
     }
 
     /// Records that retention deleted before `group` read them, although the topic is configured to keep records for

@@ -31,6 +31,8 @@ pub(crate) struct LeaderStats {
     /// The leader epoch in which the statistics were read, or `None` in a standalone log.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     pub(crate) compaction_error: Option<Error>,
+    #[cfg(feature = "tiering")]
+    pub(crate) upload_error: Option<Error>,
     /// The records that retention recently deleted although a group in `hold_for_groups` had not consumed them.
     pub(crate) losses: Vec<RecentLoss>,
     /// During a reassignment, the offset up to which all target replicas have copied the log.
@@ -47,12 +49,19 @@ impl LeaderStats {
                 stats: partition.stats(),
                 appended: partition.append_totals(),
                 compaction_error: partition.compaction_error(),
+                #[cfg(feature = "tiering")]
+                upload_error: partition.upload_status().last_error,
                 ..Self::default()
             });
         };
         let location = partition.locate(offset, last_epoch)?;
         // The group resumes at its committed offset, unless truncation or retention has removed that offset.
         let resume_offset = location.truncated_at.unwrap_or(offset).max(location.log_start_offset);
+        #[cfg(feature = "tiering")]
+        if resume_offset < partition.local_log_start_offset() {
+            // Use the estimate, because a download would take space in the cache from the consumers.
+            return Ok(Self { location, next_timestamp: location.segment_max_timestamp, ..Self::default() });
+        }
         let has_unread_records = resume_offset < location.last_stable_offset;
         let is_cached = cached_offset == Some(resume_offset);
         let next_timestamp =

@@ -1,0 +1,65 @@
+//! Detects tiered partitions whose uploads are late or failing. Performs no I/O.
+
+use std::time::Duration;
+
+use super::LagAlert;
+use crate::clock::MonotonicTime;
+use crate::config::BucketAccess;
+use crate::error::ErrorKind;
+use crate::log::fetch::read_service::LeaderStats;
+use crate::log::manager::local_topics::Topics;
+use crate::types::TopicPartition;
+use crate::util::collections::SortedMap;
+
+/// Raises each alert once, until its condition has cleared.
+#[derive(Debug, Default)]
+pub(super) struct UploadAlerts {
+    states: SortedMap<TopicPartition, UploadState>,
+}
+
+#[derive(Debug, Default)]
+struct UploadState {
+    is_lag_reported: bool,
+    failing_since: Option<MonotonicTime>,
+    is_failure_reported: bool,
+}
+
+impl UploadAlerts {
+    /// Returns the new alerts. Delays and retriable errors are tolerated for the length of `window`.
+    pub(super) fn update(
+        &mut self,
+        topics: &Topics,
+        leaders: &SortedMap<TopicPartition, LeaderStats>,
+        window: Duration,
+        now: MonotonicTime,
+    ) -> Vec<LagAlert> {
+        let tier_of = |partition: &TopicPartition| topics.get(partition.topic.as_str())?.tier;
+        self.states.retain(|partition, _| tier_of(partition).is_some());
+        let mut alerts = Vec::new();
+        for (partition, leader) in leaders {
+            let Some(tier) = tier_of(partition) else { continue };
+            let Some(stats) = leader.stats.tier else { continue };
+            let known = self.states.entry(partition.clone()).or_default();
+
+            let uploads = tier.access == BucketAccess::Owner && !tier.settings.is_copy_disabled;
+            let is_late = uploads && stats.upload_lag > tier.settings.upload_interval.saturating_add(window);
+            if is_late && !known.is_lag_reported {
+                alerts.push(LagAlert::UploadLag { partition: partition.clone(), stats });
+            }
+            known.is_lag_reported = is_late;
+
+            let Some(error) = &leader.upload_error else {
+                known.failing_since = None;
+                known.is_failure_reported = false;
+                continue;
+            };
+            let since = *known.failing_since.get_or_insert(now);
+            let is_lasting = error.kind() != ErrorKind::Retriable || now.since(since) >= window;
+            if is_lasting && !known.is_failure_reported {
+                known.is_failure_reported = true;
+                alerts.push(LagAlert::UploadFailed { partition: partition.clone(), error: error.to_string() });
+            }
+        }
+        alerts
+    }
+}

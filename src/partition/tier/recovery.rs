@@ -1,0 +1,55 @@
+//! Keeps the state of a partition's tier consistent with its local log and its flags.
+//!
+//! Only recovery and the holder of both the removal lock and the writer lock may call these functions.
+
+use crate::config::PartitionTiering;
+use crate::error::{Error, Result};
+use crate::partition::metadata::partition_dir::{FlagsFile, PartitionDir};
+use crate::storage::checkpoint::skip_if_disk_full;
+use crate::types::Offset;
+
+/// Loads the state. This must precede the recovery of the log, which replaces missing or corrupt flags.
+pub(crate) fn load_tier(dir: &PartitionDir, config: Option<PartitionTiering>) -> Result<()> {
+    if config.is_none() && !dir.tier.was_tiered() {
+        return Ok(());
+    }
+    let was_required = match FlagsFile::read(&*dir.storage, &dir.path) {
+        Ok(Some(file)) => file.requires_tier_file,
+        Ok(None) | Err(Error::CorruptFile { .. }) => true,
+        Err(error) => return Err(error),
+    };
+    dir.tier.load(config, was_required);
+    Ok(())
+}
+
+/// Durably adjusts the state to a local log that was recovered, truncated or reconfigured. This must precede the next
+/// append, whose records would otherwise count as uploaded.
+pub(crate) fn fit_tier_to_log(dir: &PartitionDir, local_start: Offset, log_end: Offset) -> Result<()> {
+    dir.tier.with_state(|state| {
+        state.log_start = state.log_start.min(local_start);
+        if state.log_start < local_start {
+            state.tiered_offset = state.tiered_offset.max(local_start);
+        }
+        state.tiered_offset = state.tiered_offset.min(log_end);
+        state.wanted_offset = Offset::ZERO;
+        if state.manifest.as_ref().is_some_and(|manifest| manifest.end > log_end) {
+            state.manifest = None;
+        }
+    });
+    // The flag is cleared before the file of an old tier is renamed, and set once that of a new tier is durable.
+    save_tier_flag(dir)?;
+    dir.tier.save(dir.tier.log_start().unwrap_or(local_start))?;
+    save_tier_flag(dir)
+}
+
+/// Updates the bit in the partition's flags that requires the tier file, unless the disk is full.
+pub(crate) fn save_tier_flag(dir: &PartitionDir) -> Result<()> {
+    if dir.tier.is_flag_stored() {
+        return Ok(());
+    }
+    let is_written = skip_if_disk_full(dir.write_flags(dir.stored_flags()?))?;
+    if is_written {
+        dir.tier.mark_flag_stored();
+    }
+    Ok(())
+}
