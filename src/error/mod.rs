@@ -348,6 +348,9 @@ pub enum LogDirProblem {
     /// The target of a restore already has data.
     #[error("it is not empty; move it aside, or restore to another directory")]
     InvalidRestoreTarget,
+    /// A restore from an object store is running or has failed, so records are missing.
+    #[error("it contains an unfinished restore; wait for the restore, or run it again if it has failed")]
+    UnfinishedRestore,
 }
 
 /// The reason for an [`Error::Closed`].

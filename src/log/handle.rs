@@ -257,10 +257,16 @@ impl LogBuilder {
     ///   corrupt.
     /// - [`Error::Io`] if a file operation fails.
     #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::runbook#import]: crate#cargo-features")]
-    pub fn open(mut self) -> Result<Log> {
+    pub fn open(self) -> Result<Log> {
+        self.open_after(&mut |_| Ok(()))
+    }
+
+    /// Calls `prepare`, which can fill the directory, and then opens the log.
+    pub(crate) fn open_after(mut self, prepare: &mut dyn FnMut(&NodeOptions) -> Result<()>) -> Result<Log> {
         let opener = self.opener.take();
         let client_address = self.client_address.take();
         let options = self.into_options();
+        prepare(&options)?;
         #[cfg(feature = "tools")]
         let storage = Arc::clone(&options.storage);
         let node = match opener {

@@ -271,6 +271,13 @@ impl Node {
         self.groups.local_coordinator().start();
         self.transactions.start();
         self.groups.local_coordinator().set_txn_verifier(Arc::downgrade(&self.transactions) as _);
+        #[cfg(feature = "tiering")]
+        super::tier::restore::follower::BucketFollower::start(
+            &self.metadata,
+            &self.log_manager,
+            &self.controller,
+            self.groups.local_coordinator(),
+        );
         self.log_manager.metrics().report_recoveries();
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],

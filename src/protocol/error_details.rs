@@ -208,6 +208,7 @@ variants! {
         PartitionOfLog = 138,
         NothingToRestore = 139,
         InvalidRestoreTarget = 140,
+        UnfinishedRestore = 141,
     }
 }
 

@@ -286,7 +286,8 @@ fn variant_codes_are_stable() {
          KafkaBroker UnfinishedImport NothingToImport InvalidImportTarget ChangedDuringImport InvalidExportTarget
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
-         IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget",
+         IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
+         UnfinishedRestore",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

@@ -8,11 +8,13 @@ pub(crate) mod bucket;
 pub(crate) mod format;
 pub(crate) mod manifest_reader;
 mod probe;
+mod restore;
 pub(crate) mod store;
 
 /// The `object_store` crate, whose stores [`CloudStore`] wraps.
 #[cfg(feature = "cloud")]
 pub use object_store;
+pub use restore::{LoweredOffset, RestoreMode, RestoreReport, RestoredPartition};
 #[cfg(feature = "cloud")]
 pub use store::cloud::CloudStore;
 pub use store::directory::DirectoryStore;

@@ -50,6 +50,8 @@ const KAFKA_METADATA_TOPIC: &str = "__cluster_metadata";
 pub(crate) const KAFKA_METADATA_DIR: &str = "__cluster_metadata-0";
 /// Exists while a broker's directory is being imported.
 pub(crate) const IMPORT_MARKER_FILE: &str = "import.taffrail";
+/// Exists while a log is being restored from an object store.
+pub(crate) const RESTORE_MARKER_FILE: &str = "restore.taffrail";
 /// The prefix of taffrail's own directories.
 const RESERVED_PREFIX: &str = "__taffrail_";
 pub(crate) const METADATA_DIR: &str = "__taffrail_metadata-0";
@@ -147,9 +149,9 @@ impl LogDir {
         })
     }
 
-    /// Locks an existing directory whose contents an import will replace.
-    #[cfg(feature = "tools")]
-    pub(crate) fn lock_for_import(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
+    /// Locks an existing directory whose contents an import or a restore will replace.
+    #[cfg(any(feature = "tiering", feature = "tools"))]
+    pub(crate) fn lock_for_replacement(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
         let parent_lock = lock_parent_log(&*storage, directory)?;
         sync_ancestors(&*storage, directory)?;
         let lock = acquire_lock(&*storage, &directory.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
@@ -557,11 +559,13 @@ pub(crate) fn check_meta_properties(
     }
 }
 
-/// Rejects a Kafka broker's directory and the target of an unfinished import.
+/// Rejects a Kafka broker's directory and the target of an unfinished import or restore.
 pub(crate) fn check_no_import_needed(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     let is_log = contains(entries, METADATA_DIR) || contains(entries, NODE_STATE_FILE);
     let reason = if contains(entries, IMPORT_MARKER_FILE) {
         LogDirProblem::UnfinishedImport
+    } else if contains(entries, RESTORE_MARKER_FILE) {
+        LogDirProblem::UnfinishedRestore
     } else if contains(entries, KAFKA_METADATA_DIR) && contains(entries, META_PROPERTIES_FILE) && !is_log {
         LogDirProblem::KafkaBroker
     } else {

@@ -14,6 +14,8 @@ pub(crate) mod log_dir;
 pub(crate) mod log_manager;
 pub(crate) mod maintenance;
 pub(crate) mod metrics;
+#[cfg(any(feature = "tiering", feature = "tools"))]
+pub(crate) mod new_log;
 pub(crate) mod retention;
 pub(crate) mod retention_loss;
 pub(crate) mod space_reclaimer;

@@ -1,10 +1,12 @@
-//! Keeps a node without an object store from using tiered topics, whose older records it could not read.
+//! Keeps a node without an object store from using tiered topics, whose older records it could not read. Also
+//! keeps the application from changing the topics of a read replica.
 
 use std::path::Path;
 
 use super::log_manager::LogManager;
+use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
-use crate::log::metadata::state_machine::{Command, MetadataImage};
+use crate::log::metadata::state_machine::{Command, MetadataImage, is_internal};
 
 impl LogManager {
     /// Fails if this node has no object store, which `topic` needs.
@@ -15,8 +17,17 @@ impl LogManager {
         }
     }
 
-    /// Fails if `command` would enable remote storage, but this node has no object store.
+    /// Fails if `command` would enable remote storage, but this node has no object store, or if it would change a
+    /// topic of a read replica.
     pub(crate) fn check_store_for_command(&self, command: &Command, image: &MetadataImage) -> Result<()> {
+        let is_read_replica = image.bucket().is_some_and(|identity| identity.access == BucketAccess::ReadReplica);
+        if is_read_replica && let Some(topic) = topic_changed_by(command, image) {
+            return Err(Error::Tier {
+                location: self.log_dir().directory.display().to_string(),
+                problem: TierProblem::NotOwner,
+                detail: format!("a read replica cannot create, change or delete topic {topic}"),
+            });
+        }
         match topic_enabled_by(command, image) {
             Some(topic) => self.require_store(topic),
             None => Ok(()),
@@ -41,4 +52,20 @@ fn topic_enabled_by<'c>(command: &'c Command, image: &MetadataImage) -> Option<&
     };
     let was_enabled = image.topic(name).is_some_and(|topic| topic.config.tiering.is_enabled);
     if config.tiering.is_enabled && !was_enabled { Some(name) } else { None }
+}
+
+/// Returns the name of the topic that an application's `command` would change, unless that is an internal topic.
+fn topic_changed_by<'a>(command: &'a Command, image: &'a MetadataImage) -> Option<&'a str> {
+    let name = match command {
+        Command::EnsureTopic { name, .. } if image.topic(name).is_some() => return None,
+        Command::CreateTopic { name, .. }
+        | Command::EnsureTopic { name, .. }
+        | Command::DeleteTopic { name }
+        | Command::AddPartitions { name, .. }
+        | Command::SetTopicConfig { name, .. }
+        | Command::UpdateTopicConfig { name, .. } => name,
+        Command::DeleteTopicById { id } => image.topic_name(*id)?,
+        _ => return None,
+    };
+    if is_internal(name) { None } else { Some(name) }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::handle::{Log, LogBuilder};
-use crate::tiering::ObjectStore;
+use crate::tiering::{ObjectStore, RestoreMode, RestoreReport};
 
 impl LogBuilder {
     /// Sets the store for the topics that have [remote storage](crate::TopicConfig::remote_storage). Default: none.
@@ -23,6 +23,39 @@ impl LogBuilder {
     pub const fn tiering(mut self, config: TieringConfig) -> Self {
         self.tier.config = config;
         self
+    }
+
+    /// Creates a standalone log from the [object store](Self::object_store) alone, and opens it.
+    ///
+    /// The directory must be missing or empty. The log gets the topics with their ids and settings, the uploaded
+    /// records and the committed offsets. Only compacted topics and the offsets are downloaded. Afterwards, use
+    /// [`Self::open`] with the same store.
+    ///
+    /// Records that were not uploaded are lost, so a transaction can be present in some of its partitions only.
+    /// Committed offsets beyond the restored records are lowered, and groups start without members. The log assigns no
+    /// producer id or leader epoch that the old one has used. To get a cluster again, convert the restored log.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`](crate::Error::InvalidLogDir) if the directory has other data.
+    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the builder has cluster options.
+    /// - [`Error::Tier`](crate::Error::Tier) if there is no store, the store has no log, an object is missing or
+    ///   corrupt, or a request keeps failing for 30 seconds.
+    /// - The errors of [`Self::open`].
+    ///
+    /// After an error or a crash, repeat the call. The directory cannot be opened as a log unless it is complete. A
+    /// takeover checks the directory, the store and the manifests before it fences the old log.
+    pub fn restore(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
+        if self.opener.is_some() {
+            let reason = "a restore creates a standalone log; convert that to a cluster afterwards".to_owned();
+            return Err(crate::error::Error::InvalidConfig { setting: "cluster", reason });
+        }
+        let mut report = RestoreReport::default();
+        let log = self.open_after(&mut |options| {
+            report = super::restore::restore(options, mode)?;
+            Ok(())
+        })?;
+        Ok((log, report))
     }
 }
 

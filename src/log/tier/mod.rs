@@ -9,5 +9,6 @@ pub(crate) mod rate_limit;
 pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;
+pub(crate) mod restore;
 mod shared_request;
 pub(crate) mod upload;

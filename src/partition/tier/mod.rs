@@ -7,6 +7,7 @@ pub(super) mod recovery;
 pub(super) mod remote_chunk;
 pub(super) mod remote_read;
 pub(super) mod remote_spans;
+mod restore;
 pub(super) mod state;
 pub(super) mod stats;
 pub(super) mod upload;

@@ -6,6 +6,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
@@ -46,6 +47,8 @@ pub(crate) struct TierTracker {
     state: Mutex<Option<TierState>>,
     files: Mutex<TierFiles>,
     flag: Mutex<Flag>,
+    /// A part of `state` that every append checks.
+    is_read_replica: AtomicBool,
     /// The tier that the directory had when it was opened.
     initial_tier: Option<TierId>,
     /// Compaction is suspended while this has any clones.
@@ -69,6 +72,7 @@ impl TierTracker {
             state: Mutex::new(None),
             files: Mutex::new(TierFiles::new(storage, directory, entries)),
             flag: Mutex::new(Flag::default()),
+            is_read_replica: AtomicBool::new(false),
             initial_tier: TierFile::find(entries).map(|file| file.id),
             suspension: CompactionSuspension::default(),
         }
@@ -85,6 +89,11 @@ impl TierTracker {
 
     pub(crate) fn id(&self) -> Option<TierId> {
         self.with_state(|state| state.config.id)
+    }
+
+    #[inline]
+    pub(crate) fn is_read_replica(&self) -> bool {
+        self.is_read_replica.load(Ordering::Relaxed)
     }
 
     pub(crate) fn log_start(&self) -> Option<Offset> {
@@ -126,6 +135,8 @@ impl TierTracker {
 
     /// Applies `config` in memory. A tier that has no file yet starts at `log_start`.
     pub(crate) fn configure(&self, config: Option<PartitionTiering>, log_start: Offset) {
+        let is_read_replica = config.is_some_and(|config| config.access == BucketAccess::ReadReplica);
+        self.is_read_replica.store(is_read_replica, Ordering::Relaxed);
         if let Some(config) = config
             && self.id() == Some(config.id)
         {

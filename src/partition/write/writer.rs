@@ -282,6 +282,10 @@ impl Writer {
     /// rejects clients until it is repaired, or leads in an epoch other than `expected`.
     #[inline]
     pub(crate) fn check_leader(&self, expected: Option<LeaderEpoch>) -> Result<Option<LeadershipId>> {
+        #[cfg(feature = "tiering")]
+        if self.dir.tier.is_read_replica() {
+            return Err(self.read_replica_error());
+        }
         let Some(role) = &self.role else { return Ok(None) };
         let not_leader = || Error::Cluster(ClusterError::NotLeader { partition: self.dir.name.clone() });
         let Some((id, epoch)) = role.leadership() else { return Err(not_leader()) };
@@ -1500,12 +1504,7 @@ impl Writer {
         flags.has_transactions |= !producers.open_transactions().is_empty();
         self.metadata.update_flags(flags)?;
         self.producers.install(start, producers)?;
-        let mut epochs = LeaderEpochCache::new();
-        for &(epoch, epoch_start) in &manifest.epochs {
-            epochs.assign(epoch, epoch_start);
-        }
-        epochs.truncate_from_start(manifest.log_start);
-        self.metadata.set_truncated_epochs(epochs)?;
+        self.store_epochs_of(manifest)?;
         self.dir.tier.with_state(|state| state.tiered_offset = start);
         self.dir.tier.save(manifest.log_start)?;
         if !self.dir.tier.requires_file() {
@@ -1515,6 +1514,37 @@ impl Writer {
         self.producers.prune_snapshots();
         trace::info(&self.dir.path, || format!("restarted at the tiered offset {start}"));
         Ok(())
+    }
+
+    /// Gives a downloaded log the end offset and the leader epochs of `manifest`. The batches alone do not show them,
+    /// because compaction may have removed the last ones, or those that started an epoch.
+    pub(crate) fn complete_download(&mut self, manifest: &Manifest) -> Result<()> {
+        if self.published.log_end() < manifest.end {
+            self.record_gaps()?;
+            self.roll(manifest.end)?;
+            self.published.advance_log_end(manifest.end);
+        }
+        self.store_epochs_of(manifest)?;
+        self.published.update_view(|view| view.epochs = self.metadata().epochs.entries().to_vec());
+        Ok(())
+    }
+
+    fn store_epochs_of(&mut self, manifest: &Manifest) -> Result<()> {
+        let mut epochs = LeaderEpochCache::new();
+        for &(epoch, start) in &manifest.epochs {
+            epochs.assign(epoch, start);
+        }
+        epochs.truncate_from_start(manifest.log_start);
+        self.metadata.set_truncated_epochs(epochs)
+    }
+
+    #[cold]
+    fn read_replica_error(&self) -> Error {
+        Error::Tier {
+            location: self.dir.path.display().to_string(),
+            problem: crate::error::TierProblem::NotOwner,
+            detail: "a read replica cannot append or delete records".to_owned(),
+        }
     }
 }
 

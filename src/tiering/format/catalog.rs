@@ -3,8 +3,9 @@
 use bytes::BufMut;
 
 use super::codec::{Encoded, put_count, read_bounded};
+use super::manifest::read_epoch;
 use crate::config::TopicConfig;
-use crate::types::{TierId, Timestamp, TopicId};
+use crate::types::{LeaderEpoch, ProducerId, TierId, Timestamp, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
 
 /// Identifies the log that owns the bucket, and lists its topics. Only that log's controller writes it.
@@ -18,6 +19,10 @@ pub(crate) struct Catalog {
     pub(crate) metadata_version: u64,
     /// A random value for each write, so that no two versions have the same bytes.
     pub(crate) write_id: u64,
+    /// The first unallocated producer id at the time of the write. A restore continues far above it.
+    pub(crate) next_producer_id: ProducerId,
+    /// The leader epoch with which the latest restore has continued the partitions, or 0.
+    pub(crate) first_leader_epoch: LeaderEpoch,
     pub(crate) topics: Vec<CatalogTopic>,
     pub(crate) deleted: Vec<DeletedTier>,
 }
@@ -45,6 +50,8 @@ impl Encoded for Catalog {
         out.put_u64(self.generation);
         out.put_u64(self.metadata_version);
         out.put_u64(self.write_id);
+        out.put_i64(self.next_producer_id.0);
+        out.put_i32(self.first_leader_epoch.0);
         put_count(self.topics.len(), out);
         for topic in &self.topics {
             put_topic(topic, out);
@@ -65,6 +72,8 @@ impl Encoded for Catalog {
             generation: read_bounded(reader, "the generation")?,
             metadata_version: reader.u64("the metadata version")?,
             write_id: reader.u64("the write id")?,
+            next_producer_id: ProducerId(reader.i64("the next producer id")?),
+            first_leader_epoch: read_epoch(reader)?,
             topics: Vec::new(),
             deleted: Vec::new(),
         };

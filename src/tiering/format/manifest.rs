@@ -269,7 +269,7 @@ fn read_end(reader: &mut FieldReader<'_>, id: ObjectId) -> Result<Offset, String
     Ok(end)
 }
 
-fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
+pub(super) fn read_epoch(reader: &mut FieldReader<'_>) -> Result<LeaderEpoch, String> {
     let epoch = reader.i32("a leader epoch")?;
     LeaderEpoch::from_i32(epoch).ok_or_else(|| "a leader epoch is negative".to_owned())
 }

@@ -21,17 +21,16 @@ use std::sync::Arc;
 pub use self::report::{ImportReport, ImportedTopic, SkippedSetting};
 use self::source::Source;
 use crate::clock::{Clock, SystemClock};
-use crate::error::{CloseReason, Error, LogDirProblem, Result};
-use crate::log::manager::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR, LogDir};
-use crate::log::metadata::metadata_log::MetadataLog;
-use crate::log::metadata::quorum_controller::QuorumController;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::{IMPORT_MARKER_FILE, KAFKA_METADATA_DIR};
+use crate::log::manager::new_log::NewLog;
 use crate::log::metadata::state_machine::Command;
-use crate::partition::{LogContext, OffsetCheckpoints, Partition, RecoveryReport};
+use crate::partition::{OffsetCheckpoints, RecoveryReport};
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
-use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
+use crate::storage::directory::restrict_access;
 use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::tools::progress::Progress;
-use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::types::{TopicId, TopicPartition};
 use crate::util::random::Random;
 use crate::util::trace;
 
@@ -146,18 +145,17 @@ struct ImportOptions {
 fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ImportReport> {
     let storage = &*options.storage;
     let (source, mut report) = Source::read(storage, &options.source)?;
-    let target = prepare_target(options)?;
-    restrict_access(storage, &target.directory, &source.directory.join(KAFKA_METADATA_DIR))?;
-    OffsetCheckpoints::copy(storage, source.directory, &target.directory, &|name| {
-        source.partitions.contains_key(name)
-    })?;
-    let checkpoints = OffsetCheckpoints::open(Arc::clone(&options.storage), &target.directory, source.was_clean)?;
+    check_outside_broker(storage, &options.target)?;
+    let not_empty = LogDirProblem::InvalidImportTarget;
+    let mut target = NewLog::begin(&options.storage, &options.clock, &options.target, IMPORT_MARKER_FILE, not_empty)?;
+    restrict_access(storage, &options.target, &source.directory.join(KAFKA_METADATA_DIR))?;
+    OffsetCheckpoints::copy(storage, source.directory, &options.target, &|name| source.partitions.contains_key(name))?;
+    target.load_checkpoints(source.was_clean)?;
     let total_bytes = source.partitions.keys().flat_map(|name| source.files(name)).map(|file| file.len).sum();
     let progress = Progress::new(total_bytes);
     on_progress(progress);
 
-    let checkpoints = Arc::new(checkpoints);
-    let mut import = Import { options, source: &source, target, checkpoints, progress, on_progress };
+    let mut import = Import { options, source: &source, target, progress, on_progress };
     import.write_metadata(&report.topics)?;
     for topic in &report.topics {
         for partition in 0..topic.config.partitions {
@@ -178,7 +176,7 @@ fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progre
         }
     }
     source.check_unchanged()?;
-    import.finish()?;
+    import.target.finish()?;
     report.copied_bytes = total_bytes;
     trace::info(&options.target, || {
         let topics = report.topics.len();
@@ -192,38 +190,29 @@ fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progre
 struct Import<'a> {
     options: &'a ImportOptions,
     source: &'a Source<'a>,
-    target: LogDir,
-    checkpoints: Arc<OffsetCheckpoints>,
+    target: NewLog,
     progress: Progress,
     on_progress: &'a mut dyn FnMut(Progress),
 }
 
 impl Import<'_> {
     fn write_metadata(&self, topics: &[ImportedTopic]) -> Result<()> {
-        let clock = &self.options.clock;
-        let node_id = NodeId::default();
         let cluster_id = self.options.cluster_id.as_ref().unwrap_or(&self.source.cluster_id);
-        let metadata_log = MetadataLog::open(&self.target, &self.checkpoints, clock)?;
-        let mut controller = QuorumController::open(metadata_log, node_id)?;
-        let now = clock.now();
-        // Run the controller once without inputs, so that this node, the only voter, completes its election.
-        controller.process(now, []);
-        controller.call(now, Command::Format { cluster_id: cluster_id.clone() })?;
-        controller.call(now, Command::AllocateProducerIds { min_id: self.source.next_producer_id })?;
+        let mut commands = vec![Command::AllocateProducerIds { min_id: self.source.next_producer_id }];
         for ImportedTopic { name, id, config } in topics.iter().cloned() {
-            controller.call(now, Command::ImportTopic { name: name.clone(), id, partitions: config.partitions })?;
-            controller.call(now, Command::SetTopicConfig { name, config })?;
+            commands.push(Command::ImportTopic { name: name.clone(), id, partitions: config.partitions });
+            commands.push(Command::SetTopicConfig { name, config });
         }
-        close(controller.partition())?;
         let directory_id = TopicId(Random::seeded(self.options.seed).uuid());
-        self.target.write_meta_properties(cluster_id, node_id, &directory_id.to_string())
+        self.target.write_metadata(cluster_id, directory_id, commands)?;
+        Ok(())
     }
 
     fn copy_partition(&mut self, name: &TopicPartition, id: TopicId) -> Result<()> {
         let storage = &*self.options.storage;
         let source = self.source;
         let from = source.directory.join(name.to_string());
-        let to = self.target.path(&name.to_string());
+        let to = self.target.dir.path(&name.to_string());
         storage.create_directory(&to).map_err(|error| Error::io("create", &to, error))?;
         restrict_access(storage, &to, &from)?;
         for file in source.files(name) {
@@ -253,56 +242,12 @@ impl Import<'_> {
 
     /// Recovers and verifies a copied partition. A partition that the source does not have is created empty.
     fn recover_partition(&self, name: &TopicPartition, topic: &ImportedTopic) -> Result<Arc<RecoveryReport>> {
-        let context = LogContext {
-            checkpoints: Arc::clone(&self.checkpoints),
-            topic_id: topic.id,
-            flush_listener: None,
-            fail_on_corruption: false,
-            replicated: false,
-        };
-        let partition = Partition::builder(self.target.path(&name.to_string()))
-            .config(topic.config.partition_config())
-            .storage(Arc::clone(&self.options.storage))
-            .clock(Arc::clone(&self.options.clock))
-            .in_log(context)
-            .open()?;
+        let partition = self.target.open_partition(name, topic.id, topic.config.partition_config())?;
         partition.verify()?;
         let recovery = partition.recovery();
-        close(&partition)?;
+        NewLog::close_partition(&partition)?;
         Ok(recovery)
     }
-
-    fn finish(self) -> Result<()> {
-        self.checkpoints.save()?;
-        self.target.write_clean_shutdown_file()?;
-        remove(&*self.options.storage, &self.target.path(IMPORT_MARKER_FILE))?;
-        self.target.sync()
-    }
-}
-
-/// Locks the target, marks it as unfinished, and removes the partitions of an earlier attempt. The other files of that
-/// attempt are overwritten later.
-fn prepare_target(options: &ImportOptions) -> Result<LogDir> {
-    let storage = &*options.storage;
-    let directory = &options.target;
-    check_outside_broker(storage, directory)?;
-    // Check before locking too, to avoid creating a lock file in a directory that is rejected.
-    leftover_partitions(storage, directory)?;
-    let target = LogDir::lock_for_import(Arc::clone(&options.storage), directory)?;
-    let leftovers = leftover_partitions(storage, directory)?;
-    let import_marker = target.path(IMPORT_MARKER_FILE);
-    let created = storage.open(&import_marker, 0).or_else(|_| storage.create(&import_marker, 0));
-    created.and_then(|file| file.sync()).map_err(|error| Error::io("create", import_marker, error))?;
-    target.sync()?;
-    for path in leftovers.iter().map(|name| target.path(name)) {
-        for file in list(storage, &path)? {
-            remove(storage, &path.join(&file.name))?;
-        }
-        sync_directory(storage, &path)?;
-        storage.remove_directory(&path).map_err(|error| Error::io("remove", &path, error))?;
-    }
-    target.sync()?;
-    Ok(target)
 }
 
 /// Rejects a target inside a broker's directory, because a broker does not start if it finds unknown subdirectories.
@@ -317,35 +262,4 @@ fn check_outside_broker(storage: &dyn Storage, target: &Path) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the partition directories that an unfinished import left in `target`. Fails if `target` has other data.
-fn leftover_partitions(storage: &dyn Storage, target: &Path) -> Result<Vec<String>> {
-    let mut entries = list_or_create(storage, target)?;
-    entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
-    let invalid = || Error::InvalidLogDir { path: target.to_owned(), reason: LogDirProblem::InvalidImportTarget };
-    let has_import_marker = entries.iter().any(|entry| entry.name == IMPORT_MARKER_FILE);
-    if !entries.is_empty() && !has_import_marker {
-        return Err(invalid());
-    }
-    let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();
-    for name in &names {
-        if TopicPartition::from_directory_name(name).is_err() {
-            return Err(invalid());
-        }
-        let files = list(storage, &target.join(name))?;
-        if files.iter().any(|entry| entry.is_directory) {
-            return Err(invalid());
-        }
-    }
-    Ok(names)
-}
-
-fn close(partition: &Partition) -> Result<()> {
-    partition.stage_checkpoints()?;
-    partition.close_with_reason(CloseReason::LogClosed)
-}
-
-fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
-    storage.remove(path).map_err(|error| Error::io("remove", path, error))
 }

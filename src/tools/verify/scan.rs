@@ -14,8 +14,8 @@ use super::report::VerifyReport;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{
-    IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, is_partition_listing,
-    parse_partition_dir,
+    IMPORT_MARKER_FILE, META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE, REPAIR_MARKER_FILE, RESTORE_MARKER_FILE,
+    is_partition_listing, parse_partition_dir,
 };
 use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
 use crate::partition::journal::PendingReplays;
@@ -68,6 +68,9 @@ impl<'a> Scanner<'a> {
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         if exists(IMPORT_MARKER_FILE) {
             return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedImport });
+        }
+        if exists(RESTORE_MARKER_FILE) {
+            return Err(Error::InvalidLogDir { path: path.to_owned(), reason: LogDirProblem::UnfinishedRestore });
         }
         backup_dir::check_readable(path, &entries)?;
         let is_partition = |entry: &DirEntry| {

@@ -271,6 +271,25 @@ impl GroupCoordinatorShard {
         members.chain(self.transient.classic.members())
     }
 
+    /// Returns the events that remove every member from every group, and keep the committed offsets.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn member_removals(&self, now: crate::types::Timestamp) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (group_id, group) in &self.groups {
+            events.extend(group.classic_tombstone(group_id));
+            if !group.consumer_group.has_members() {
+                continue;
+            }
+            let mut staged = super::staged_group::StagedGroup::new(group_id, Some(&group.consumer_group), now);
+            for (member_id, _) in group.consumer_group.members() {
+                staged.remove_member(member_id);
+            }
+            staged.bump_group_epoch();
+            events.extend(staged.into_events());
+        }
+        events
+    }
+
     /// Iterates over the committed offsets of all groups.
     pub(crate) fn committed_offsets(&self) -> impl Iterator<Item = (&str, &TopicPartition, &OffsetCommit)> {
         self.groups.iter().flat_map(|(group_id, group)| {

@@ -94,9 +94,12 @@ pub(crate) enum Command {
     /// Ties a restored log to its bucket, unless it has one.
     #[cfg(feature = "tiering")]
     AttachBucket { identity: super::BucketIdentity },
-    /// Gives a restored topic its tier id, unless it has one or its remote storage is disabled.
+    /// Creates or changes a topic of a standalone log, so that it has the settings and the tier id from the catalog.
     #[cfg(feature = "tiering")]
-    AssignTier { topic: TopicId, tier: crate::types::TierId },
+    RestoreTopic(Box<crate::tiering::format::CatalogTopic>),
+    /// Deletes a topic of a read replica, because the catalog no longer has its records.
+    #[cfg(feature = "tiering")]
+    UnfollowTopic { id: TopicId },
     /// Generates a tier id for each topic that needs one, and the identity of the bucket along with the first.
     #[cfg(feature = "tiering")]
     AssignMissingTiers { seed: u64 },

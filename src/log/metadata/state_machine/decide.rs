@@ -95,7 +95,9 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         #[cfg(feature = "tiering")]
         Command::AttachBucket { identity } => Ok((tier_commands::attach_bucket(image, identity), Reply::Done)),
         #[cfg(feature = "tiering")]
-        Command::AssignTier { topic, tier } => Ok((tier_commands::assign_tier(image, topic, tier), Reply::Done)),
+        Command::UnfollowTopic { id } => decide(image, now, Command::DeleteTopicById { id }),
+        #[cfg(feature = "tiering")]
+        Command::RestoreTopic(topic) => restore_topic(image, *topic),
         #[cfg(feature = "tiering")]
         Command::AssignMissingTiers { seed } => Ok((tier_commands::assign_missing_tiers(image, seed), Reply::Done)),
         #[cfg(feature = "tiering")]
@@ -145,6 +147,14 @@ fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicC
         events.push(event);
     }
     Ok((events, Reply::Created { id }))
+}
+
+#[cfg(feature = "tiering")]
+fn restore_topic(image: &MetadataImage, topic: crate::tiering::format::CatalogTopic) -> ControllerResult {
+    if image.topic_by_id(topic.id).is_none() {
+        check_name_and_id(image, &topic.name, topic.id)?;
+    }
+    Ok((tier_commands::restore_topic(image, topic), Reply::Done))
 }
 
 fn delete_topic(topic: &TopicImage) -> ControllerResult {

@@ -67,6 +67,8 @@ pub(crate) use command::{
 pub(crate) use history::MetadataPosition;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use loss_report::LossReport;
+#[cfg(feature = "tiering")]
+pub(crate) use names::check_topic_id;
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, Reassignment};

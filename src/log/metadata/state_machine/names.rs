@@ -38,7 +38,7 @@ pub(crate) fn check_allowed_topic_name(name: &str) -> std::result::Result<(), &'
 }
 
 /// Rejects the zero UUID, which means "no id" in Kafka.
-pub(super) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static str> {
+pub(crate) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static str> {
     if id == TopicId([0; 16]) { Err("topic id must not be zero") } else { Ok(()) }
 }
 

@@ -1,10 +1,11 @@
 //! Validates the commands that concern tiered storage, and turns them into events.
 
-use super::names::{OFFSETS_TOPIC, is_internal};
+use super::names::is_internal;
 use super::{BucketIdentity, BucketImage, Event, MetadataImage, TierEvent, TopicImage};
 use crate::config::{BucketAccess, TopicConfig, TopicTiering};
 use crate::error::{Error, Result};
-use crate::types::{TierId, TopicId};
+use crate::tiering::format::CatalogTopic;
+use crate::types::TierId;
 use crate::util::random::Random;
 
 pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> Vec<Event> {
@@ -15,13 +16,28 @@ pub(super) fn attach_bucket(image: &MetadataImage, identity: BucketIdentity) -> 
     vec![Event::Tier(TierEvent::BucketChanged(bucket))]
 }
 
-pub(super) fn assign_tier(image: &MetadataImage, id: TopicId, tier: TierId) -> Vec<Event> {
-    let Some(topic) = image.topic_by_id(id) else { return Vec::new() };
-    let can_be_tiered = topic.config.tiering.is_enabled || topic.name == OFFSETS_TOPIC;
-    if topic.tier.is_some() || !can_be_tiered {
-        return Vec::new();
+pub(super) fn restore_topic(image: &MetadataImage, topic: CatalogTopic) -> Vec<Event> {
+    let CatalogTopic { name, id, tier, mut config } = topic;
+    config.replication_factor = None;
+    config.min_insync_replicas = None;
+    let existing = image.topic_by_id(id);
+    let mut events = Vec::new();
+    if let Some(existing) = existing {
+        // A catalog that was recovered from an earlier version can have fewer partitions.
+        config.partitions = config.partitions.max(existing.config.partitions);
+        if config != existing.config {
+            events.push(Event::ConfigChanged { id, config });
+        }
+    } else {
+        events.push(Event::TopicCreated { name, id, config, imported: false });
     }
-    vec![Event::Tier(TierEvent::TiersAssigned(vec![(id, tier)]))]
+    let current_tier = existing.and_then(|topic| topic.tier);
+    if let Some(tier) = tier
+        && current_tier != Some(tier)
+    {
+        events.push(Event::Tier(TierEvent::TiersAssigned(vec![(id, tier)])));
+    }
+    events
 }
 
 pub(super) fn assign_missing_tiers(image: &MetadataImage, seed: u64) -> Vec<Event> {

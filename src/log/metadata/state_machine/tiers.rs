@@ -3,7 +3,7 @@
 //! ```text
 //!          AssignMissingTiers              topic deleted, or                 ConfirmCatalog
 //!  (none) ───────────────────► assigned ──────────────────────► retired ─────────────────────► (none)
-//!          AssignTier                    remote storage disabled
+//!          RestoreTopic                  remote storage disabled
 //! ```
 //!
 //! A tier is retired by the very event that deletes or reconfigures its topic. The id stays in the image until the

@@ -9,6 +9,7 @@ use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_check::describe_topics;
 use crate::tiering::bucket::{StoreBackoff, Stored};
 use crate::tiering::format::{Catalog, DeletedTier};
+use crate::types::LeaderEpoch;
 
 /// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
 pub(super) async fn run(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
@@ -63,10 +64,10 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
 /// Makes the catalog describe `image`, unless it does already.
 async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: BucketIdentity) -> Result<()> {
     loop {
-        let (mut deleted, expected) = match client.load().await? {
+        let (mut deleted, first_leader_epoch, expected) = match client.load().await? {
             Some(stored) if stored.value.metadata_version >= image.catalog_version() => return Ok(()),
-            Some(Stored { value, version }) => (value.deleted, Some(version)),
-            None => (Vec::new(), None),
+            Some(Stored { value, version }) => (value.deleted, value.first_leader_epoch, Some(version)),
+            None => (Vec::new(), LeaderEpoch(0), None),
         };
         for &id in image.retired_tiers() {
             if deleted.iter().all(|tier| tier.id != id) {
@@ -78,6 +79,8 @@ async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: Bucke
             generation: identity.generation,
             metadata_version: image.catalog_version(),
             write_id: 0,
+            next_producer_id: image.next_producer_id(),
+            first_leader_epoch,
             topics: describe_topics(image),
             deleted,
         };

@@ -1,0 +1,163 @@
+//! Writes the directory of a new standalone log without running it, for an import or a restore.
+//!
+//! A marker file keeps the directory from being opened until it is complete. A repeated attempt starts over.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::log_dir::LogDir;
+use crate::clock::Clock;
+use crate::config::PartitionConfig;
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum_controller::QuorumController;
+use crate::log::metadata::state_machine::{Command, MetadataImage};
+use crate::partition::{CheckpointKind, LogContext, OffsetCheckpoints, Partition};
+use crate::storage::Storage;
+use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list, list_or_create, sync_directory};
+use crate::types::{NodeId, TopicId, TopicPartition};
+use crate::util::sync;
+
+/// A locked directory that is marked as unfinished.
+pub(crate) struct NewLog {
+    pub(crate) dir: LogDir,
+    marker_file: &'static str,
+    clock: Arc<dyn Clock>,
+    checkpoints: Arc<OffsetCheckpoints>,
+}
+
+impl NewLog {
+    /// Locks the directory, creates `marker_file`, and removes the partitions and checkpoints of an earlier attempt.
+    /// The other files of that attempt are overwritten later. Fails with `not_empty` if the directory has other data.
+    pub(crate) fn begin(
+        storage: &Arc<dyn Storage>,
+        clock: &Arc<dyn Clock>,
+        directory: &Path,
+        marker_file: &'static str,
+        not_empty: LogDirProblem,
+    ) -> Result<Self> {
+        let not_empty = Error::InvalidLogDir { path: directory.to_owned(), reason: not_empty };
+        // Check before locking too, to avoid creating a lock file in a directory that is rejected.
+        if leftover_partitions(&**storage, directory, marker_file)?.is_none() {
+            return Err(not_empty);
+        }
+        let dir = LogDir::lock_for_replacement(Arc::clone(storage), directory)?;
+        let leftovers = leftover_partitions(&**storage, directory, marker_file)?.ok_or(not_empty)?;
+        let marker = dir.path(marker_file);
+        let created = storage.open(&marker, 0).or_else(|_| storage.create(&marker, 0));
+        created.and_then(|file| file.sync()).map_err(|error| Error::io("create", marker, error))?;
+        dir.sync()?;
+        remove_leftovers(&dir, &leftovers)?;
+        let checkpoints = OffsetCheckpoints::open(Arc::clone(storage), directory, /* clean_shutdown */ false)?;
+        Ok(Self { dir, marker_file, clock: Arc::clone(clock), checkpoints: Arc::new(checkpoints) })
+    }
+
+    /// Loads the checkpoint files that the caller has copied into the directory.
+    #[cfg(feature = "tools")]
+    pub(crate) fn load_checkpoints(&mut self, was_clean: bool) -> Result<()> {
+        let checkpoints = OffsetCheckpoints::open(Arc::clone(&self.dir.storage), &self.dir.directory, was_clean)?;
+        self.checkpoints = Arc::new(checkpoints);
+        Ok(())
+    }
+
+    /// Creates `meta.properties` and the metadata log, and returns the metadata that results from `commands`.
+    pub(crate) fn write_metadata(
+        &self,
+        cluster_id: &str,
+        directory_id: TopicId,
+        commands: Vec<Command>,
+    ) -> Result<sync::Arc<MetadataImage>> {
+        let node_id = NodeId::default();
+        let metadata_log = MetadataLog::open(&self.dir, &self.checkpoints, &self.clock)?;
+        let mut controller = QuorumController::open(metadata_log, node_id)?;
+        let now = self.clock.now();
+        // Run the controller once without inputs, so that this node, the only voter, completes its election.
+        controller.process(now, []);
+        controller.call(now, Command::Format { cluster_id: cluster_id.to_owned() })?;
+        for command in commands {
+            controller.call(now, command)?;
+        }
+        Self::close_partition(controller.partition())?;
+        self.dir.write_meta_properties(cluster_id, node_id, &directory_id.to_string())?;
+        Ok(controller.image())
+    }
+
+    /// Opens or creates a partition, which must then be passed to [`Self::close_partition`].
+    pub(crate) fn open_partition(
+        &self,
+        name: &TopicPartition,
+        topic_id: TopicId,
+        config: PartitionConfig,
+    ) -> Result<Partition> {
+        let context = LogContext {
+            checkpoints: Arc::clone(&self.checkpoints),
+            topic_id,
+            flush_listener: None,
+            fail_on_corruption: false,
+            replicated: false,
+        };
+        Partition::builder(self.dir.path(&name.to_string()))
+            .config(config)
+            .storage(Arc::clone(&self.dir.storage))
+            .clock(Arc::clone(&self.clock))
+            .in_log(context)
+            .open()
+    }
+
+    pub(crate) fn close_partition(partition: &Partition) -> Result<()> {
+        partition.stage_checkpoints()?;
+        partition.close_with_reason(CloseReason::LogClosed)
+    }
+
+    /// Makes the directory a log that was shut down cleanly, and unlocks it.
+    pub(crate) fn finish(self) -> Result<()> {
+        self.checkpoints.save()?;
+        self.dir.write_clean_shutdown_file()?;
+        remove(&*self.dir.storage, &self.dir.path(self.marker_file))?;
+        self.dir.sync()
+    }
+}
+
+/// Returns the partition directories that an unfinished attempt left, or `None` if `directory` has other data.
+fn leftover_partitions(storage: &dyn Storage, directory: &Path, marker_file: &str) -> Result<Option<Vec<String>>> {
+    let mut entries = list_or_create(storage, directory)?;
+    entries.retain(|entry| ![LOCK_FILE_NAME, "lost+found", ".snapshot"].contains(&entry.name.as_str()));
+    let has_marker = entries.iter().any(|entry| entry.name == marker_file);
+    if !entries.is_empty() && !has_marker {
+        return Ok(None);
+    }
+    let names: Vec<_> = entries.into_iter().filter(|entry| entry.is_directory).map(|entry| entry.name).collect();
+    for name in &names {
+        if TopicPartition::from_directory_name(name).is_err() {
+            return Ok(None);
+        }
+        let files = list(storage, &directory.join(name))?;
+        if files.iter().any(|entry| entry.is_directory) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(names))
+}
+
+fn remove_leftovers(dir: &LogDir, partitions: &[String]) -> Result<()> {
+    let storage = &*dir.storage;
+    for name in partitions {
+        let path = dir.path(name);
+        for file in list(storage, &path)? {
+            remove(storage, &path.join(&file.name))?;
+        }
+        sync_directory(storage, &path)?;
+        storage.remove_directory(&path).map_err(|error| Error::io("remove", &path, error))?;
+    }
+    for kind in CheckpointKind::ALL {
+        let path = dir.path(kind.file_name());
+        if file_exists(storage, &path)? {
+            remove(storage, &path)?;
+        }
+    }
+    dir.sync()
+}
+
+fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    storage.remove(path).map_err(|error| Error::io("remove", path, error))
+}

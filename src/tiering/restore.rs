@@ -1,0 +1,66 @@
+//! The modes and the result of a restore from an object store.
+
+use std::ops::Range;
+
+use crate::types::{Offset, TopicPartition};
+
+/// How a log that [`LogBuilder::restore`](crate::LogBuilder::restore) creates uses the bucket. The log keeps its mode
+/// when it is opened again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum RestoreMode {
+    /// The new log replaces the one that wrote the bucket, and continues its uploads.
+    ///
+    /// This cannot be undone. If the old log is still running, it can no longer upload, and reports
+    /// [`TierProblem::Fenced`](crate::error::TierProblem::Fenced). It still accepts appends, so stop it.
+    TakeOver,
+    /// Like [`Self::TakeOver`], but never writes to the bucket, so the original log can keep running.
+    ///
+    /// New records stay on the local disk. Old ones are readable until the original log deletes them.
+    Rehearsal,
+    /// The new log follows the tiered topics of the original one, and never writes to the bucket.
+    ///
+    /// It checks each topic for new uploads at its [upload interval](crate::TopicConfig::upload_interval), but at least
+    /// every 30 seconds and at most once a second. It reads all records from the store. Appends and changes to topics
+    /// fail with [`TierProblem::NotOwner`](crate::error::TierProblem::NotOwner). Its consumer groups are its own, and
+    /// start without committed offsets.
+    ReadReplica,
+}
+
+/// The result of [`LogBuilder::restore`](crate::LogBuilder::restore).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// The number of takeovers of the bucket, including this one and any that were interrupted.
+    pub generation: u64,
+    /// The partitions of the tiered topics, except for internal topics.
+    pub partitions: Vec<RestoredPartition>,
+    /// The topics whose records are not in the bucket. They are restored empty, except that a read replica omits them.
+    pub untiered_topics: Vec<String>,
+    /// The committed offsets that pointed beyond the restored records.
+    pub lowered_offsets: Vec<LoweredOffset>,
+}
+
+/// A partition in a [`RestoreReport`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoredPartition {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The offsets that the bucket had. A marker follows for each transaction whose own marker was not uploaded.
+    pub offsets: Range<Offset>,
+}
+
+/// A committed offset that a restore has lowered, because the group had consumed records that were never uploaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LoweredOffset {
+    /// The id of the group.
+    pub group: String,
+    /// The partition that the group had consumed.
+    pub partition: TopicPartition,
+    /// The offset that the group had committed.
+    pub committed: Offset,
+    /// The offset at which the group resumes.
+    pub lowered: Offset,
+}
