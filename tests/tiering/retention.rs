@@ -1,1 +1,356 @@
-//! retention
+//! Eviction, retention over both tiers, the state of a tier on the disk, and statistics.
+//!
+//! A segment holds 11 records, and an object holds 6.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::Clock;
+use taffrail::config::{DiskQuota, QuotaPolicy};
+use taffrail::error::TierProblem;
+use taffrail::lag::LagAlert;
+use taffrail::partition::CleanupStall;
+use taffrail::storage::{Fault, MemoryStorage, Storage};
+use taffrail::tiering::StoreFault;
+use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, Timestamp, TopicConfig};
+
+use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
+
+const BATCH_BYTES: u64 = 171;
+
+/// Returns the log start offset, the local one and the tiered offset.
+fn offsets(log: &Log) -> [u64; 3] {
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    let tiered = partition.tiered_offset().unwrap_or_default();
+    [partition.log_start_offset().0, partition.local_log_start_offset().0, tiered.0]
+}
+
+/// Returns a log whose 60 records are uploaded.
+fn uploaded(config: TopicConfig) -> (Fixture, Log) {
+    let fixture = Fixture::new();
+    let log = fixture.open(config);
+    append(&log, 0..60);
+    fixture.run(&log, 8);
+    assert_eq!(offsets(&log)[2], 60);
+    (fixture, log)
+}
+
+fn keeping_local(records: u64) -> TopicConfig {
+    tiered_topic().local_retention_bytes(Some(records * BATCH_BYTES))
+}
+
+fn set_outage(fixture: &Fixture, error: Option<ErrorKind>) {
+    fixture.store.intercept(move |_| error.map(StoreFault::Fail));
+}
+
+fn commit(log: &Log, offset: u64) {
+    log.reset_group_offsets("group", TOPIC, OffsetResetTarget::Offset(Offset(offset))).unwrap();
+}
+
+fn tier_file(fixture: &Fixture) -> PathBuf {
+    fixture.storage.paths().into_iter().find(|path| path.to_str().unwrap().contains("events-0/tier-")).unwrap()
+}
+
+#[track_caller]
+fn assert_readable(log: &Log, numbers: std::ops::Range<u64>) {
+    assert_eq!(read_all(log), numbers.collect::<Vec<_>>());
+}
+
+#[test]
+fn only_uploaded_segments_leave_the_disk() {
+    let (fixture, log) = uploaded(keeping_local(20));
+    assert_eq!(offsets(&log), [0, 33, 60]);
+    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    append(&log, 60..120);
+    fixture.run(&log, 3);
+    assert_eq!(offsets(&log), [0, 55, 60]);
+    log.close().unwrap();
+
+    let log = fixture.open(keeping_local(20));
+    assert_eq!(offsets(&log), [0, 55, 60]);
+    set_outage(&fixture, None);
+    fixture.run(&log, 8);
+    assert_eq!(offsets(&log), [0, 99, 120]);
+    assert_readable(&log, 0..120);
+}
+
+#[test]
+fn size_limit_counts_each_byte_once() {
+    // The object 30..36 straddles the local start, and the first objects are listed in pages.
+    let (fixture, log) = uploaded(keeping_local(20));
+    for (bytes, expected) in [
+        (54 * BATCH_BYTES + 1, [0, 33]),
+        (54 * BATCH_BYTES, [6, 33]),
+        (30 * BATCH_BYTES, [30, 33]),
+        (27 * BATCH_BYTES, [33, 33]),
+        (16 * BATCH_BYTES, [44, 44]),
+    ] {
+        let config = tiered_topic().local_retention_bytes(None).retention(Retention::forever().bytes(bytes));
+        log.set_topic_config(TOPIC, config).unwrap();
+        fixture.run(&log, 6);
+        assert_eq!(offsets(&log)[..2], expected, "{bytes} bytes");
+        assert_readable(&log, expected[0]..60);
+    }
+}
+
+#[test]
+fn future_timestamp_delays_deletion_but_not_eviction() {
+    let fixture = Fixture::new();
+    let now = fixture.clock.wall();
+    fixture.storage.set_time(now);
+    let config = tiered_topic()
+        .local_retention_bytes(None)
+        .local_retention_age(Some(Duration::from_secs(10)))
+        .retention(Retention::forever().age(Duration::from_secs(20)))
+        .max_timestamp_after(None);
+    let log = fixture.open(config);
+    append(&log, 0..12);
+    let record = Record::new("12").timestamp(Timestamp(now.0 + 86_400_000));
+    log.producer().open().unwrap().send(TOPIC, record).unwrap().wait().unwrap();
+    fixture.run(&log, 10);
+    assert_eq!(offsets(&log), [0, 0, 13]);
+    fixture.run(&log, 10);
+    assert_eq!(offsets(&log), [0, 13, 13]);
+    fixture.run(&log, 2);
+    assert_eq!(offsets(&log), [12, 13, 13]);
+    let stall = log.partition((TOPIC, 0)).unwrap().cleanup_stall();
+    assert!(matches!(stall, Some(CleanupStall::FutureTimestamp { base_offset: Offset(12), .. })), "{stall:?}");
+}
+
+#[test]
+fn pins_and_holds_protect_remote_records_but_allow_eviction() {
+    let (fixture, log) = uploaded(keeping_local(20));
+    let (sender, losses) = mpsc::channel();
+    let monitor = log.monitor().on_alert(move |alert| {
+        if let LagAlert::HoldExceeded { lost, .. } = alert {
+            sender.send(lost.clone()).unwrap();
+        }
+    });
+    let _monitor = monitor.start().unwrap();
+    let hold = |records: u64| {
+        let retention = Retention::forever().bytes(1).hold_for_groups(["group"], records * BATCH_BYTES);
+        log.set_topic_config(TOPIC, tiered_topic().retention(retention)).unwrap();
+        fixture.run(&log, 6);
+    };
+    commit(&log, 20);
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    let pin = partition.pin(Offset(8)).unwrap();
+    hold(60);
+    assert_eq!(offsets(&log), [6, 60, 60]);
+    assert!(partition.delete_records(Some(Offset(9))).is_err());
+    drop(pin);
+    hold(60);
+    assert_eq!(offsets(&log), [18, 60, 60]);
+    assert_eq!(losses.try_recv().ok(), None);
+    hold(36);
+    assert_eq!(offsets(&log), [24, 60, 60]);
+    assert_eq!(losses.try_recv().ok(), Some(Offset(20)..Offset(24)));
+}
+
+#[test]
+fn quota_evicts_but_never_deletes() {
+    for policy in [QuotaPolicy::RejectWrites, QuotaPolicy::DeleteOldest] {
+        let fixture = Fixture::new();
+        let log = fixture.builder("/log").disk_quota(DiskQuota::new(80 * BATCH_BYTES, policy)).open().unwrap();
+        log.create_topic(TOPIC, tiered_topic().local_retention_bytes(None)).unwrap();
+        set_outage(&fixture, Some(ErrorKind::TimedOut));
+        let count = if policy == QuotaPolicy::DeleteOldest { 81 } else { 80 };
+        append(&log, 0..count);
+        fixture.run(&log, 3);
+        assert_eq!(offsets(&log), [0, 0, 0]);
+        let sent = log.producer().open().unwrap().send(TOPIC, Record::new("0")).and_then(|sent| sent.wait());
+        assert!(sent.unwrap_err().is_disk_full());
+
+        set_outage(&fixture, None);
+        fixture.run(&log, 20);
+        assert_eq!(offsets(&log), [0, 22, count]);
+        append(&log, count..90);
+        assert_readable(&log, 0..90);
+    }
+}
+
+#[test]
+fn compaction_waits_for_the_upload_and_nothing_is_evicted() {
+    let config = tiered_topic().cleanup_policy(CleanupPolicy::Compact);
+    let (fixture, log) = uploaded(config.clone());
+    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    append(&log, 60..90);
+    assert_eq!(log.compact((TOPIC, 0)).unwrap().cleaned_offset, Offset(55));
+    log.close().unwrap();
+
+    set_outage(&fixture, None);
+    let log = fixture.open(config);
+    fixture.run(&log, 8);
+    assert_eq!(log.compact((TOPIC, 0)).unwrap().cleaned_offset, Offset(88));
+    assert_eq!(offsets(&log), [0, 0, 90]);
+}
+
+#[test]
+fn full_disk_allows_eviction_and_deletion() {
+    let (mut fixture, log) = uploaded(keeping_local(60));
+    log.set_topic_config(TOPIC, keeping_local(20)).unwrap();
+    set_outage(&fixture, Some(ErrorKind::TimedOut));
+    append(&log, 60..70);
+    fixture.storage.set_disk_full();
+    fixture.run(&log, 1);
+    assert_eq!(offsets(&log), [0, 44, 60]);
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    assert_eq!(partition.delete_records(Some(Offset(7))).unwrap(), Offset(7));
+    assert_eq!(partition.delete_records(Some(Offset(66))).unwrap(), Offset(66));
+
+    fixture.storage = Arc::new(fixture.storage.crash(1));
+    let log = fixture.open(keeping_local(20));
+    assert_eq!(offsets(&log), [66, 66, 60]);
+    set_outage(&fixture, None);
+    fixture.run(&log, 8);
+    assert_eq!(offsets(&log), [66, 66, 70]);
+}
+
+/// Evicts, deletes remote records, and deletes local ones, with a fault at each storage operation in turn.
+fn check_fault_at_every_operation(inject: impl Fn(&MemoryStorage, u64)) {
+    let (mut fixture, log) = uploaded(keeping_local(60));
+    log.set_topic_config(TOPIC, keeping_local(30)).unwrap();
+    log.close().unwrap();
+    let disk = Arc::clone(&fixture.storage);
+    // No tick runs from here on, so the bucket stays the same.
+    for step in 0.. {
+        fixture.storage = Arc::new(disk.snapshot());
+        let log = fixture.open(keeping_local(30));
+        let partition = log.partition((TOPIC, 0)).unwrap();
+        let fault_at = fixture.storage.operation_count() + step;
+        inject(&fixture.storage, fault_at);
+        let mut allowed = 0..=0;
+        if partition.maintain().is_ok() {
+            for offset in [7, 33] {
+                allowed = *allowed.end()..=offset;
+                if partition.delete_records(Some(Offset(offset))).is_err() {
+                    break;
+                }
+                allowed = offset..=offset;
+            }
+        }
+        let is_complete = fixture.storage.operation_count() <= fault_at;
+
+        fixture.storage = Arc::new(fixture.storage.crash(step));
+        let log = fixture.open(keeping_local(30));
+        let start = offsets(&log)[0];
+        assert!(allowed.contains(&start), "step {step}: {start} is not in {allowed:?}");
+        log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+        let partition = log.partition((TOPIC, 0)).unwrap();
+        assert!(partition.recovery().is_intact(), "step {step}");
+        partition.maintain().unwrap();
+        assert_eq!(offsets(&log), [start, 60, 60], "step {step}");
+        assert_readable(&log, start..60);
+        if is_complete {
+            assert_eq!(start, 33);
+            return;
+        }
+    }
+}
+
+#[test]
+fn crash_at_any_operation_keeps_the_history() {
+    check_fault_at_every_operation(MemoryStorage::crash_at);
+}
+
+#[test]
+fn crash_on_a_full_disk_keeps_the_history() {
+    check_fault_at_every_operation(|storage, number| {
+        storage.set_disk_full();
+        storage.crash_at(number);
+    });
+}
+
+#[test]
+fn error_at_any_operation_keeps_the_history() {
+    check_fault_at_every_operation(|storage, number| storage.fail_at(number, Fault::Io));
+}
+
+#[test]
+fn lost_files_never_advance_the_log_start() {
+    for other in [None, Some("/log/events-0/history.taffrail"), Some("/log/log-start-offset-checkpoint")] {
+        let (fixture, log) = uploaded(keeping_local(20));
+        log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(7))).unwrap();
+        fixture.run(&log, 3);
+        log.close().unwrap();
+        fixture.storage.remove(&tier_file(&fixture)).unwrap();
+        if let Some(path) = other {
+            fixture.storage.remove(path.as_ref()).unwrap();
+        }
+
+        let log = fixture.open(keeping_local(20));
+        assert_eq!(offsets(&log), [0, 33, 33]);
+        fixture.run(&log, 5);
+        assert_eq!(offsets(&log), [7, 33, 60]);
+        assert_readable(&log, 7..60);
+    }
+}
+
+#[test]
+fn leaving_a_tier_starts_the_log_at_its_first_local_offset() {
+    let (fixture, log) = uploaded(keeping_local(20));
+    let config = log.partition((TOPIC, 0)).unwrap().config();
+    let open_alone = |path| Partition::builder(path).storage(fixture.storage.shared()).config(config.clone()).open();
+    assert_eq!(open_alone("/other").unwrap().tiered_offset(), None);
+    log.close().unwrap();
+    assert!(matches!(open_alone("/log/events-0"), Err(Error::Tier { problem: TierProblem::NoStore, .. })));
+
+    let log = fixture.open(keeping_local(20));
+    let disabled = keeping_local(20).remote_storage(false).set("remote.log.delete.on.disable", "true").unwrap();
+    log.set_topic_config(TOPIC, disabled).unwrap();
+    assert_eq!(offsets(&log), [33, 33, 0]);
+    log.close().unwrap();
+    assert_eq!(open_alone("/log/events-0").unwrap().log_start_offset(), Offset(33));
+
+    let log = fixture.open(tiered_topic());
+    log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+    fixture.run(&log, 10);
+    assert_eq!(offsets(&log), [33, 60, 60]);
+    assert_readable(&log, 33..60);
+}
+
+#[test]
+fn statistics_and_lag_cover_both_tiers_without_the_store() {
+    let (fixture, log) = uploaded(keeping_local(20));
+    fixture.store.intercept(|request| panic!("{request:?}"));
+    append(&log, 60..63);
+    let tier = log.describe_topic(TOPIC).unwrap().partitions[0].tier.unwrap();
+    assert_eq!((tier.local_log_start_offset, tier.tiered_offset), (Offset(33), Offset(60)));
+    assert_eq!((tier.upload_lag_records, tier.upload_lag_bytes), (3, 3 * BATCH_BYTES));
+    let stats = log.stats().unwrap();
+    assert_eq!((stats.remote_bytes, stats.upload_lag_bytes), (60 * BATCH_BYTES, 3 * BATCH_BYTES));
+
+    commit(&log, 8);
+    let lag = log.lag("group").unwrap().total;
+    assert_eq!((lag.records, lag.bytes, lag.lost), (55, 55 * BATCH_BYTES, 0));
+    assert_eq!(lag.time, Some(Duration::from_secs(8)));
+}
+
+#[test]
+fn monitor_reports_each_outage_once() {
+    let (fixture, log) = uploaded(tiered_topic());
+    let (sender, alerts) = mpsc::channel();
+    let monitor =
+        log.monitor().window(Duration::from_secs(10)).on_alert(move |alert| sender.send(alert.clone()).unwrap());
+    let _monitor = monitor.start().unwrap();
+    for (error, early_count) in [(ErrorKind::TimedOut, 0), (ErrorKind::PermissionDenied, 1)] {
+        set_outage(&fixture, Some(error));
+        append(&log, 0..2);
+        fixture.run(&log, 8);
+        let mut raised: Vec<_> = alerts.try_iter().collect();
+        assert_eq!(raised.len(), early_count, "{raised:?}");
+        fixture.run(&log, 20);
+        set_outage(&fixture, None);
+        fixture.run(&log, 10);
+        raised.extend(alerts.try_iter());
+        raised.sort_by_key(LagAlert::to_string);
+        let [LagAlert::UploadLag { stats, .. }, LagAlert::UploadFailed { error, .. }] = &raised[..] else {
+            panic!("{raised:?}")
+        };
+        assert_eq!(stats.upload_lag_records, 2);
+        assert!(error.starts_with("memory://bucket/"), "{error}");
+    }
+}
