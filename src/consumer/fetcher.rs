@@ -29,6 +29,8 @@ use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
 use super::ready_set::ReadySet;
+#[cfg(feature = "tiering")]
+use super::remote_lookups::RemoteLookups;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;
@@ -90,6 +92,8 @@ pub(super) struct Fetcher {
     waker: PollWaker,
     /// `None` in a standalone log.
     prefetcher: Option<Box<dyn Prefetcher>>,
+    #[cfg(feature = "tiering")]
+    remote_lookups: RemoteLookups,
     /// For each partition, the offset at which the current poll stops skipping aborted records and transaction markers.
     /// It is the first high watermark that the poll saw, so that the poll ends even if such records keep arriving.
     skip_limits: SortedMap<(TopicId, u32), Offset>,
@@ -128,6 +132,8 @@ impl Fetcher {
             options,
             waker,
             prefetcher,
+            #[cfg(feature = "tiering")]
+            remote_lookups: RemoteLookups::default(),
             skip_limits: SortedMap::new(),
             membership: None,
             last_error_partition: None,
@@ -263,10 +269,14 @@ impl Fetcher {
         })
     }
 
-    /// Returns the position for `start` without waiting for another node.
+    /// Returns the position for `start` without waiting for another node or the object store.
     pub(super) fn start_position(&self, index: usize, start: StartOffset) -> Result<FetchPosition> {
         let Some(spec) = start.lookup() else { return Ok(FetchPosition::Earliest) };
         if self.prefetcher.is_some() {
+            return Ok(FetchPosition::AwaitingLookup(spec));
+        }
+        #[cfg(feature = "tiering")]
+        if RemoteLookups::is_needed(&self.assignment.states()[index], spec) {
             return Ok(FetchPosition::AwaitingLookup(spec));
         }
         match self.look_up(&[index], spec) {
@@ -449,6 +459,10 @@ impl Fetcher {
         }
         if let Some(prefetcher) = &mut self.prefetcher {
             prefetcher.receive(&mut self.assignment);
+        }
+        #[cfg(feature = "tiering")]
+        if self.prefetcher.is_none() {
+            self.remote_lookups.poll(&self.node, &mut self.assignment, self.options.isolation, self.waker.signal());
         }
         let outcome = self.fetch_next();
         if let Some(prefetcher) = &mut self.prefetcher {

@@ -216,7 +216,7 @@ impl Consumer {
     /// Returns records from one partition without waiting for records or for an assignment.
     ///
     /// The result is empty if no records are available or no partitions are assigned yet. In a cluster, it is also
-    /// empty while records from other nodes have yet to arrive.
+    /// empty while records from other nodes have yet to arrive. The same applies to records in an object store.
     ///
     /// # Errors
     ///

@@ -125,7 +125,7 @@ pub(super) enum FetchPosition {
     Uninitialized,
     /// The log start offset at the time of the next fetch.
     Earliest,
-    /// The leader has been asked for the offset. Occurs only in a cluster.
+    /// The leader has been asked for the offset. Occurs only in a cluster, or for a tiered partition.
     AwaitingLookup(OffsetSpec),
     At(Position),
 }

@@ -248,7 +248,8 @@ impl Reader {
     /// records left.
     ///
     /// In a cluster, this never waits for another node. It returns records that have already arrived and requests more,
-    /// so an empty result does not mean that the end of the log was reached.
+    /// so an empty result does not mean that the end of the log was reached. The same applies to records that must be
+    /// downloaded from an object store.
     ///
     /// # Errors
     ///

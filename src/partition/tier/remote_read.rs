@@ -291,8 +291,9 @@ impl Partition {
         if offset < view.log_start() || offset >= view.local_log_start {
             return Ok(None);
         }
-        let tier = tiering.ok_or_else(|| self.no_store_error())?.id;
-        let prefix = PartitionPrefix { tier, partition: self.name().partition };
+        // Without a tier, the view is about to be replaced by one that starts at the local records.
+        let Some(tiering) = tiering else { return Ok(None) };
+        let prefix = PartitionPrefix { tier: tiering.id, partition: self.name().partition };
         let mut log = RemoteLog { prefix, first_entry: None };
         if self.inner.settings.is_compacted()
             && let Some(manifest) = self.manifest()

@@ -9,6 +9,7 @@ mod groups;
 mod records;
 mod security;
 mod settings;
+mod tiering;
 mod transactions;
 
 use std::sync::Arc;
