@@ -10,7 +10,7 @@ use crate::rng::Rng;
 use crate::world::{Actor, World};
 
 /// A topic that is created and deleted repeatedly. The model does not track it, so faults may destroy all its replicas.
-const TEMPORARY: &str = "temporary";
+pub(crate) const TEMPORARY: &str = "temporary";
 
 #[derive(Default)]
 pub(crate) struct Admin {
@@ -98,5 +98,9 @@ fn clean(world: &World, rng: &mut Rng, process: &Process) -> Result<()> {
     }
     let partition = log.partition((CLEANED, 0))?;
     let offset = rng.between(partition.log_start_offset().0, partition.high_watermark().0);
+    #[cfg(feature = "tiering")]
+    if let Some(tier) = &mut world.model.lock().tier {
+        tier.deleted_below = tier.deleted_below.max(taffrail::Offset(offset));
+    }
     partition.delete_records(Some(taffrail::Offset(offset))).map(drop)
 }

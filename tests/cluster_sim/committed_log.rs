@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use taffrail::partition::ReadLimit;
-use taffrail::record::{ControlRecord, RecordView};
+use taffrail::partition::{FetchData, ReadLimit};
+use taffrail::record::{Batches, ControlRecord, RecordView};
 use taffrail::types::{IsolationLevel, LeaderEpoch, ProducerId};
 use taffrail::{Offset, Partition, ReadOptions, Result};
 
@@ -13,6 +13,37 @@ use taffrail::{Offset, Partition, ReadOptions, Result};
 /// transaction markers and for records of internal topics.
 pub(crate) fn record_id(record: &RecordView<'_>) -> Option<usize> {
     Some(usize::from_be_bytes(record.headers().next()?.value()?.try_into().ok()?))
+}
+
+/// Returns the first offset on a replica's disk.
+pub(crate) fn local_log_start(replica: &Partition) -> Offset {
+    #[cfg(feature = "tiering")]
+    return replica.local_log_start_offset();
+    #[cfg(not(feature = "tiering"))]
+    replica.log_start_offset()
+}
+
+/// Reads from a replica, and waits only for a download.
+fn read(replica: &Partition, offset: Offset, options: ReadOptions) -> Result<FetchData> {
+    if offset < local_log_start(replica) { replica.read(offset, options) } else { replica.try_read(offset, options) }
+}
+
+/// Visits the records in `offsets` that a consumer sees. Returns the offset at which the last read ended.
+pub(crate) fn read_committed(
+    replica: &Partition,
+    offsets: Range<Offset>,
+    visit: &mut dyn FnMut(&RecordView<'_>),
+) -> Offset {
+    let mut next = offsets.start;
+    while next < offsets.end {
+        let data = read(replica, next, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
+        assert!(data.next_offset() > next, "a read of {} makes no progress at {next}", replica.name());
+        for record in data.records() {
+            visit(&record);
+        }
+        next = data.next_offset();
+    }
+    next
 }
 
 /// The record or transaction marker at one offset.
@@ -35,25 +66,32 @@ impl Entry {
         let mut entries = Vec::new();
         let mut next = offsets.start;
         while next < offsets.end {
-            let data = replica.try_read(next, options)?;
+            let data = read(replica, next, options)?;
             assert!(data.next_offset() > next, "a read of {} makes no progress at {next}", replica.name());
-            for batch in data.batches() {
-                let header = batch.header();
-                let transaction = if header.is_transactional() { header.producer_id() } else { None };
-                let records = batch.records().filter(|record| (next..offsets.end).contains(&record.offset()));
-                entries.extend(records.map(|record| Self {
-                    offset: record.offset(),
-                    id: record_id(&record),
-                    leader_epoch: header.leader_epoch(),
-                    transaction,
-                    control: batch.control(),
-                    key: record.key().map(<[u8]>::to_vec),
-                    value: record.value().map(<[u8]>::to_vec),
-                }));
-            }
+            entries.extend(Self::decode(data.batches(), &(next..offsets.end)));
             next = data.next_offset();
         }
         Ok(entries)
+    }
+
+    /// Returns the entries of `batches` that are in `offsets`.
+    pub(crate) fn decode(batches: &Batches, offsets: &Range<Offset>) -> Vec<Self> {
+        let mut entries = Vec::new();
+        for batch in batches {
+            let header = batch.header();
+            let transaction = if header.is_transactional() { header.producer_id() } else { None };
+            let records = batch.records().filter(|record| offsets.contains(&record.offset()));
+            entries.extend(records.map(|record| Self {
+                offset: record.offset(),
+                id: record_id(&record),
+                leader_epoch: header.leader_epoch(),
+                transaction,
+                control: batch.control(),
+                key: record.key().map(<[u8]>::to_vec),
+                value: record.value().map(<[u8]>::to_vec),
+            }));
+        }
+        entries
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use taffrail::consumer::{RebalanceContext, RebalanceListener};
 use taffrail::types::IsolationLevel::ReadCommitted;
-use taffrail::{Consumer, Offset, Result, TopicPartition};
+use taffrail::{Consumer, Log, Offset, Result, TopicPartition};
 
 use crate::model::{Process, SharedModel, partition_of};
 use crate::plan::{EVENT_PARTITIONS, EVENTS, PartitionId, millis};
@@ -62,7 +62,11 @@ impl SharedGroup {
 
 /// Returns a group's committed offsets after recovery, with 0 for a partition that has none.
 pub(crate) fn final_offsets(world: &World, group: &str) -> [(PartitionId, Offset); 2] {
-    let consumer = world.cluster.log(1).consumer(group).assign(EVENT_PARTITIONS).open().unwrap();
+    committed_offsets(&world.cluster.log(1), group)
+}
+
+pub(crate) fn committed_offsets(log: &Log, group: &str) -> [(PartitionId, Offset); 2] {
+    let consumer = log.consumer(group).assign(EVENT_PARTITIONS).open().unwrap();
     let offsets: BTreeMap<_, _> = consumer.committed(EVENT_PARTITIONS).unwrap().into_iter().collect();
     EVENT_PARTITIONS.map(|id| (id, offsets.get(&id.into()).map_or(Offset::ZERO, |committed| committed.offset)))
 }

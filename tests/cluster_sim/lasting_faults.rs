@@ -16,6 +16,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::types::IsolationLevel::ReadUncommitted;
 use taffrail::{Error, Offset, Partition, ReadOptions};
 
+use crate::committed_log::local_log_start;
 use crate::model::{Damage, Process};
 use crate::plan::{EVENTS, LastingFault, LastingFaultKind, PartitionId, Plan, USER_PARTITIONS, millis};
 use crate::protection;
@@ -310,8 +311,8 @@ impl BlockedRead {
 
     /// Returns `None` if the replica has no record to read.
     fn start(replica: Partition) -> Option<Self> {
-        let read =
-            move || replica.try_read(Offset::ZERO, ReadOptions::new().max_bytes(1).isolation_level(ReadUncommitted));
+        let start = local_log_start(&replica);
+        let read = move || replica.try_read(start, ReadOptions::new().max_bytes(1).isolation_level(ReadUncommitted));
         // Load the segment's index on this thread, because that takes a lock.
         read().ok()?.records().next()?;
         let (blocked, has_blocked) = mpsc::channel();

@@ -8,6 +8,7 @@
 //!
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
+//! - `SIM_TIERED=1` makes every seed use tiered storage, instead of a third. Both need the feature `tiering`.
 //! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/util/mutants.rs`, which the
@@ -23,6 +24,8 @@
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
 //!
 //! `lasting_faults` replaces the random faults with one disk that stays broken, for a quarter as many seeds.
+//!
+//! `tier` adds an object store with its own faults, checks and scenarios.
 //!
 //! `scale` is a separate test of a large cluster.
 
@@ -56,6 +59,8 @@ mod scenarios;
 mod simulation;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(feature = "tiering")]
+mod tier;
 #[path = "../sim/trace.rs"]
 mod trace;
 mod transactions;
@@ -160,7 +165,14 @@ fn run(plan: Plan) -> (Trace, Option<String>) {
 
 #[test]
 fn invariants_hold_under_faults() {
-    let required = [(DEFAULT_SEED_COUNT, COMMON_EVENTS), (500, RARE_EVENTS)];
+    let required = [
+        (DEFAULT_SEED_COUNT, COMMON_EVENTS),
+        (500, RARE_EVENTS),
+        #[cfg(feature = "tiering")]
+        (DEFAULT_SEED_COUNT, tier::COMMON_EVENTS),
+        #[cfg(feature = "tiering")]
+        (500, tier::RARE_EVENTS),
+    ];
     run_seeds(env_count("SIM_SEEDS", DEFAULT_SEED_COUNT), Plan::new, &required);
 }
 

@@ -16,6 +16,8 @@ use crate::history::History;
 use crate::metadata::MetadataModel;
 use crate::plan::{PartitionId, Plan, USER_PARTITIONS};
 use crate::replicas::{PartitionModel, Replica};
+#[cfg(feature = "tiering")]
+use crate::tier::model::TierModel;
 use crate::trace::Trace;
 
 /// A node's process, from its start until it is killed or stopped.
@@ -57,6 +59,8 @@ pub(crate) struct Model {
     pub(crate) processes: BTreeMap<u32, Process>,
     /// The nodes whose replicas may lack committed records, by node id.
     pub(crate) damaged: BTreeMap<u32, Damage>,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<TierModel>,
 }
 
 impl Model {
@@ -109,6 +113,16 @@ impl Model {
             }
             partition.check(&mut self.history, &self.damaged);
         }
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &mut self.tier {
+            tier.check(&mut self.partitions, &mut self.history, &mut self.trace);
+        }
+    }
+
+    /// Returns the model of the tier. The run must be tiered.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn tier(&mut self) -> &mut TierModel {
+        self.tier.as_mut().unwrap()
     }
 
     /// Checks the result of a poll from `position`.
@@ -137,7 +151,16 @@ impl SharedModel {
     pub(crate) fn new(plan: Plan) -> Self {
         let partitions = plan.partitions().map(|id| (id, PartitionModel::new(id, plan))).collect();
         let (history, metadata, processes, damaged) = Default::default();
-        Self(Arc::new(Mutex::new(Model { trace: Trace::new(), history, metadata, partitions, processes, damaged })))
+        Self(Arc::new(Mutex::new(Model {
+            trace: Trace::new(),
+            history,
+            metadata,
+            partitions,
+            processes,
+            damaged,
+            #[cfg(feature = "tiering")]
+            tier: TierModel::new(plan),
+        })))
     }
 
     #[track_caller]

@@ -10,6 +10,8 @@ use taffrail::{LogBuilder, TopicConfig};
 
 use crate::rng::Rng;
 use crate::support::broken_disk::BrokenDisk;
+#[cfg(feature = "tiering")]
+use crate::tier::plan::TierPlan;
 
 /// The topic that keeps all of its records.
 pub(crate) const EVENTS: &str = "events";
@@ -81,6 +83,8 @@ pub(crate) struct Plan {
     pub(crate) journal: JournalConfig,
     /// If set, this fault replaces the random ones.
     pub(crate) lasting_fault: Option<LastingFault>,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<TierPlan>,
 }
 
 impl Plan {
@@ -120,6 +124,8 @@ impl Plan {
             duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
             lasting_fault: None,
+            #[cfg(feature = "tiering")]
+            tier: TierPlan::new(seed),
             journal: JournalConfig::new().min_partitions(rng.pick(&[1, 1, 2, 4])).max_bytes(rng.pick(&[4_000, 50_000])),
         }
     }
@@ -193,11 +199,16 @@ impl Plan {
             .replication_factor(self.replication_factor)
             .min_insync_replicas(self.min_isr)
             .durability(self.durability);
-        self.with_small_segments(match topic {
+        let config = self.with_small_segments(match topic {
             CLEANED if self.is_compacted(topic) => config.cleanup_policy(CleanupPolicy::Compact),
             CLEANED => config.retention(Retention::forever().bytes(1_000)),
             _ => config.partitions(EVENT_PARTITIONS.len() as u32),
-        })
+        });
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &self.tier {
+            return tier.configure_topic(config, self.has_retention(topic));
+        }
+        config
     }
 
     pub(crate) fn with_small_segments(&self, config: TopicConfig) -> TopicConfig {

@@ -1,6 +1,7 @@
 //! The invariants of one partition: its metadata, and the offsets and records of its replicas.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Range;
 
 use taffrail::cluster::replication::IsrChange;
@@ -10,7 +11,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::{IsolationLevel, LeaderEpoch, NodeId, PartitionState};
 use taffrail::{Error, Offset, Partition, ReadOptions};
 
-use crate::committed_log::{CommittedLog, Entry, Status};
+use crate::committed_log::{CommittedLog, Entry, Status, local_log_start, read_committed};
 use crate::history::History;
 use crate::model::Damage;
 use crate::plan::{INTERNAL_TOPICS, PartitionId, Plan};
@@ -42,7 +43,7 @@ impl Replica {
     /// starts to repair it.
     pub(crate) fn verify(&self) -> bool {
         self.partition.verify().is_ok_and(|ranges| ranges.is_empty())
-            && self.partition.try_read(self.partition.log_start_offset(), ReadOptions::new()).is_ok()
+            && self.partition.try_read(local_log_start(&self.partition), ReadOptions::new()).is_ok()
     }
 
     fn is_moved_away(&self) -> bool {
@@ -251,6 +252,9 @@ impl PartitionModel {
             let is_corrupt = damaged.get(&node) == Some(&Damage::Corruption);
             let checked = if is_corrupt { checked.max(self.log.end().min(high_watermark)) } else { checked };
             let first = if self.plan.has_retention(id.0) { checked.max(start) } else { checked };
+            // The evicted records are compared when they are uploaded, and on each replica at the end.
+            let local_start = local_log_start(partition);
+            let first = if local_start > start { first.max(local_start) } else { first };
             let was_compared = self.compare_and_extend(node, first..high_watermark, history, damaged);
             if !was_compared {
                 self.replicas.get_mut(&node).unwrap().checked = checked;
@@ -295,14 +299,27 @@ impl PartitionModel {
             Err(Error::Cluster(ClusterError::ReplicaUnderRepair { .. })) if may_be_damaged => return false,
             Err(error) => panic!("cannot read {offsets:?} of {id:?} on node {node}: {error}"),
         };
+        self.compare_entries(format_args!("on node {node}"), offsets, entries, history);
+        true
+    }
+
+    /// Compares the `entries` that some `place` has in `offsets` with the committed log, and adds the new ones to it.
+    pub(crate) fn compare_entries(
+        &mut self,
+        place: fmt::Arguments<'_>,
+        offsets: Range<Offset>,
+        entries: Vec<Entry>,
+        history: &mut History,
+    ) {
+        let id = self.id;
         let is_compacted = self.plan.is_compacted(id.0);
         for entry in self.log.required_entries(offsets, IsolationLevel::ReadUncommitted, is_compacted) {
             let position = entries.binary_search_by_key(&entry.offset, |entry| entry.offset);
-            assert!(position.is_ok(), "lost records: {id:?} on node {node} lacks {entry:?}");
+            assert!(position.is_ok(), "lost records: {id:?} {place} lacks {entry:?}");
         }
         for entry in entries {
             if let Some((known, _)) = self.log.get(entry.offset) {
-                assert!(*known == entry, "inconsistent offsets: {id:?} on node {node} has {entry:?}, not {known:?}");
+                assert!(*known == entry, "inconsistent offsets: {id:?} {place} has {entry:?}, not {known:?}");
                 continue;
             }
             if let Some(record) = entry.id {
@@ -312,7 +329,6 @@ impl PartitionModel {
                 history.on_marker(record, is_commit);
             }
         }
-        true
     }
 
     /// Returns `true` if the only electable replica has corrupt records that were never committed, and that no other
@@ -359,31 +375,40 @@ impl PartitionModel {
 
     /// Reads all replicas of a recovered partition again, at both isolation levels.
     pub(crate) fn check_contents(&mut self, history: &mut History, trace: &mut Trace) {
-        let id = self.id;
         for NodeId(node) in self.state().replicas.clone() {
             let replica = self.replicas[&node].partition.clone();
-            let start = if self.plan.has_retention(id.0) { replica.log_start_offset() } else { Offset::ZERO };
-            self.compare_and_extend(node, start..self.log.end(), history, &Damaged::new());
-            let mut next = start;
-            let mut offsets = Vec::new();
-            let mut latest = BTreeMap::new();
-            while next < self.log.end() {
-                let data =
-                    replica.try_read(next, ReadOptions::new().isolation_level(IsolationLevel::ReadCommitted)).unwrap();
-                assert!(data.next_offset() > next, "a read of {id:?} on node {node} makes no progress at {next}");
-                offsets.extend(data.records().map(|record| record.offset()));
-                latest.extend(data.records().map(|record| (record.key().map(<[u8]>::to_vec), record.offset())));
-                next = data.next_offset();
-            }
-            self.check_read(start..next, &offsets, IsolationLevel::ReadCommitted);
-            for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
-                assert!(!self.log.is_superseded(entry), "{id:?} on node {node} resurrects {entry:?}");
-            }
-            let uncompacted =
-                self.log.required_entries(start..next, IsolationLevel::ReadCommitted, /* is compacted */ false);
-            if offsets.len() < uncompacted.count() {
-                trace.count("compacted records");
-            }
+            self.check_copy(format_args!("on node {node}"), &replica, history, trace);
+        }
+    }
+
+    /// Checks that `copy` has the whole committed log, apart from what compaction or retention may remove.
+    pub(crate) fn check_copy(
+        &mut self,
+        place: fmt::Arguments<'_>,
+        copy: &Partition,
+        history: &mut History,
+        trace: &mut Trace,
+    ) {
+        let id = self.id;
+        let start = if self.plan.has_retention(id.0) { copy.log_start_offset() } else { Offset::ZERO };
+        let end = self.log.end();
+        let entries =
+            Entry::read(copy, start..end).unwrap_or_else(|error| panic!("cannot read {id:?} {place}: {error}"));
+        self.compare_entries(place, start..end, entries, history);
+        let mut offsets = Vec::new();
+        let mut latest = BTreeMap::new();
+        let next = read_committed(copy, start..end, &mut |record| {
+            offsets.push(record.offset());
+            latest.insert(record.key().map(<[u8]>::to_vec), record.offset());
+        });
+        self.check_read(start..next, &offsets, IsolationLevel::ReadCommitted);
+        for (entry, _) in latest.into_values().filter_map(|offset| self.log.get(offset)) {
+            assert!(!self.log.is_superseded(entry), "{id:?} {place} resurrects {entry:?}");
+        }
+        let uncompacted =
+            self.log.required_entries(start..next, IsolationLevel::ReadCommitted, /* is compacted */ false);
+        if offsets.len() < uncompacted.count() {
+            trace.count("compacted records");
         }
     }
 

@@ -24,6 +24,11 @@ use crate::reassignments::ReassignmentAdmin;
 use crate::replicas::PartitionModel;
 use crate::rng::Rng;
 use crate::support::cluster::TestCluster;
+#[cfg(feature = "tiering")]
+use crate::tier::{
+    self,
+    actors::{Archiver, StoreFaultInjector, TierAdmin},
+};
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
@@ -86,6 +91,8 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     check_partitions(&world);
     group.check_final_offsets(&world);
     transactions::check_final_offsets(&world);
+    #[cfg(feature = "tiering")]
+    tier::ending::check(&world);
     for node in plan.nodes() {
         let Process { storage, .. } = model.lock().remove_process(node).unwrap();
         world.cluster.kill(node);
@@ -97,6 +104,10 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     }
     drop(actors);
     scenarios::run(plan, model);
+    #[cfg(feature = "tiering")]
+    if let Some(tier) = plan.tier {
+        tier::scenarios::run(plan, tier, model);
+    }
 }
 
 fn start(plan: Plan, model: &SharedModel) -> World {
@@ -109,6 +120,11 @@ fn start(plan: Plan, model: &SharedModel) -> World {
         .customize(move |node, builder| {
             let model = shared.clone();
             let quorum_model = shared.clone();
+            #[cfg(feature = "tiering")]
+            let builder = match &mut shared.lock().tier {
+                Some(tier) => tier.store.connect(node, builder),
+                None => builder,
+            };
             plan.configure_node(node, builder)
                 .replication(move |context| observer::create(&model, context))
                 .quorum(move |context| quorum_observer::create(&quorum_model, context))
@@ -162,6 +178,12 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
     for _ in 0..rng.pick(&[0, 2, 2, 3]) {
         actors.push(("a group member", Box::new(Member::new(group.clone()))));
     }
+    #[cfg(feature = "tiering")]
+    if plan.tier.is_some() {
+        actors.push(("the store's fault injector", Box::new(StoreFaultInjector)));
+        actors.push(("the client that asks for uploads", Box::new(Archiver)));
+        actors.push(("the client that disables tiers", Box::<TierAdmin>::default()));
+    }
     let schedule =
         |(name, actor)| Scheduled { name, actor, rng: Rng::seeded(rng.next_seed()), next_step: MonotonicTime(0) };
     actors.into_iter().map(schedule).map(Mutex::new).collect()
@@ -169,6 +191,10 @@ fn create_actors(world: &World, group: &SharedGroup) -> Vec<Mutex<Scheduled>> {
 
 fn check_partitions(world: &World) {
     let model = &mut *world.model.lock();
+    #[cfg(feature = "tiering")]
+    if let Some(tier) = &model.tier {
+        tier.store.bucket.stop_faults();
+    }
     for partition in model.partitions.values_mut() {
         partition.check_contents(&mut model.history, &mut model.trace);
     }

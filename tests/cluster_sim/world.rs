@@ -112,6 +112,8 @@ impl World {
 fn is_unexpected(error: &Error) -> bool {
     match error {
         Error::TransactionAbortable { cause, .. } | Error::FlushIncomplete { cause, .. } => is_unexpected(cause),
+        // An object looks truncated while the store keeps returning short reads.
+        Error::Corrupt { path, .. } if path.starts_with("memory://") => false,
         Error::Corrupt { .. }
         | Error::Data(DataError::CorruptCoordinatorState { .. })
         | Error::CorruptFile { .. }

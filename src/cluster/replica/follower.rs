@@ -73,7 +73,7 @@ pub(super) struct Follower {
     /// Set while the high watermark is below the log end offset.
     awaiting_commit: Option<AwaitingCommit>,
     #[cfg(feature = "tiering")]
-    tier: TierFollower,
+    tier: Box<TierFollower>,
 }
 
 /// A high watermark below the log end offset, and the time since which it has not changed.
@@ -99,7 +99,7 @@ enum NextFetch {
 }
 
 impl Follower {
-    pub(super) const fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
+    pub(super) fn new(epoch: LeaderEpoch, fetcher: Arc<WorkQueue>) -> Self {
         Self {
             epoch,
             fetcher,
@@ -115,7 +115,7 @@ impl Follower {
             has_logged_error: false,
             awaiting_commit: None,
             #[cfg(feature = "tiering")]
-            tier: TierFollower::new(),
+            tier: Box::default(),
         }
     }
 

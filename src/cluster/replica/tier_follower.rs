@@ -18,7 +18,7 @@ use crate::tiering::format::PartitionPrefix;
 use crate::types::LeaderEpoch;
 
 /// A follower's state about the tier within one leader epoch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct TierFollower {
     /// The tier in the latest response, if that showed the log to be a prefix of the leader's.
     matching_leader: Option<LeaderTier>,
@@ -44,10 +44,6 @@ pub(super) enum Restart {
 }
 
 impl TierFollower {
-    pub(super) const fn new() -> Self {
-        Self { matching_leader: None, download: None, has_downloaded: false }
-    }
-
     pub(super) const fn set_matching_leader(&mut self, leader: Option<LeaderTier>) {
         self.matching_leader = leader;
     }

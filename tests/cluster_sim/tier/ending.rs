@@ -1,0 +1,103 @@
+//! The checks after recovery: everything is uploaded, no object is orphaned, and the bucket alone restores the log.
+
+use std::time::Duration;
+
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::tiering::RestoreMode;
+use taffrail::{Log, Offset};
+
+use super::model::Store;
+use crate::groups::{GROUP, committed_offsets, final_offsets};
+use crate::plan::{CLEANED, PartitionId, USER_PARTITIONS, millis};
+use crate::support::cluster::TestCluster;
+use crate::world::World;
+
+/// The longest backoff after a store error is five seconds, and a leader may have to wait for the controller's.
+const TIME_LIMIT: Duration = Duration::from_secs(15);
+/// The time between two sweeps.
+pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+pub(crate) fn check(world: &World) {
+    if world.plan.tier.is_none() {
+        return;
+    }
+    let group_offsets = final_offsets(world, GROUP);
+    upload_everything(world);
+    let find_orphan = || {
+        let orphan = world.model.lock().tier().store.checker.orphans().pop_first()?;
+        Some(format!("{orphan} is orphaned"))
+    };
+    if find_orphan().is_some() {
+        world.count("runs that need the daily sweep");
+        world.cluster.clock().advance(DAY);
+        run_while(world, find_orphan);
+    }
+    check_restore(world, &group_offsets);
+}
+
+fn upload_everything(world: &World) {
+    for node in world.plan.nodes() {
+        run_while(world, || {
+            let error = world.cluster.log(node).upload(millis(500)).err()?;
+            Some(format!("node {node} fails to upload: {error}"))
+        });
+    }
+    world.model.lock().check();
+    // A partition may have changed its leader between those calls.
+    run_while(world, || find_incomplete_manifest(world));
+}
+
+fn find_incomplete_manifest(world: &World) -> Option<String> {
+    let model = &mut *world.model.lock();
+    for id in USER_PARTITIONS {
+        let partition = &model.partitions[&id];
+        let is_tiered = partition.replicas.values().any(|replica| replica.partition.tiered_offset().is_some());
+        let expected = if is_tiered || id.0 != CLEANED { Some(partition.log.end()) } else { None };
+        let tiered = model.tier().store.manifest(id).map(|manifest| manifest.offsets.end);
+        if tiered != expected {
+            return Some(format!("{id:?} is uploaded up to {tiered:?}, not {expected:?}"));
+        }
+    }
+    None
+}
+
+/// Runs the cluster for as long as `find_problem` finds one.
+fn run_while(world: &World, find_problem: impl Fn() -> Option<String>) {
+    let deadline = world.cluster.now().after(TIME_LIMIT);
+    while let Some(problem) = find_problem() {
+        if world.cluster.now() >= deadline {
+            let errors: Vec<_> = world.plan.nodes().map(|node| world.cluster.log(node).background_errors()).collect();
+            panic!("liveness: {problem}; the nodes report {errors:?}");
+        }
+        world.cluster.run_for(millis(50));
+        world.model.lock().check();
+    }
+}
+
+fn check_restore(world: &World, group_offsets: &[(PartitionId, Offset); 2]) {
+    let model = &mut *world.model.lock();
+    let log = restore(&world.cluster, &model.tier().store);
+    model.trace.count("restores");
+    for id in USER_PARTITIONS {
+        let Some(manifest) = model.tier().store.manifest(id) else { continue };
+        let uploaded = manifest.offsets.clone();
+        let restored = log.raw_partition(id.0, id.1).unwrap();
+        assert_eq!(restored.log_start_offset()..restored.log_end_offset(), uploaded, "the restored offsets of {id:?}");
+        let partition = model.partitions.get_mut(&id).unwrap();
+        partition.check_copy(format_args!("after a restore"), &restored, &mut model.history, &mut model.trace);
+    }
+    assert_eq!(&committed_offsets(&log, GROUP), group_offsets, "the restored offsets of the group");
+}
+
+pub(super) fn restore(cluster: &TestCluster, store: &Store) -> Log {
+    let builder = Log::builder("/restored")
+        .storage(MemoryStorage::new(0).shared())
+        .clock(cluster.clock())
+        .object_store(store.bucket.store())
+        .disk_reserve_bytes(0)
+        .background_threads(false)
+        .seed(0);
+    let (log, _report) = builder.restore(RestoreMode::TakeOver).unwrap();
+    log
+}
