@@ -140,7 +140,7 @@ pub enum CorruptionPolicy {
     #[default]
     Offline,
     /// The partition stays available, and only reads of the affected offsets fail. If the end of the log was lost, its
-    /// offsets are reused under a new leader epoch.
+    /// offsets are reused under a new leader epoch, unless the topic is tiered.
     Tolerate,
 }
 

@@ -29,10 +29,22 @@ impl Values {
 
     #[track_caller]
     fn assert(&self, expected: &[(&str, u32)]) {
+        self.assert_with_prefix(PREFIX, expected);
+    }
+
+    #[track_caller]
+    fn assert_all_emitted(&self, prefix: &str) {
+        for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(prefix)) {
+            assert!(self.0.borrow().keys().any(|key| key.starts_with(name)), "{name} was never emitted");
+        }
+    }
+
+    #[track_caller]
+    fn assert_with_prefix(&self, prefix: &str, expected: &[(&str, u32)]) {
         for &(key, value) in expected {
             // A counter stores an integer, and a gauge stores the bits of an `f64`.
             let bits = if key.contains("_total") { value.into() } else { f64::from(value).to_bits() };
-            let found = self.0.borrow().get(&format!("{PREFIX}{key}")).map(|found| found.load(Ordering::Relaxed));
+            let found = self.0.borrow().get(&format!("{prefix}{key}")).map(|found| found.load(Ordering::Relaxed));
             assert_eq!(found, Some(bits), "{key}");
         }
     }
@@ -92,7 +104,43 @@ fn metrics_follow_failures_and_elections() {
         cluster.log(0).cluster().unwrap().remove_voter(NodeId(0)).unwrap();
         values.assert(&[("quorum_voters 0", 1), ("quorum_leader 0", 1), ("quorum_max_lag 0", 0)]);
     });
-    for name in include_str!("../../src/guide/operations.md").split('`').filter(|name| name.starts_with(PREFIX)) {
-        assert!(values.0.borrow().keys().any(|key| key.starts_with(name)), "{name} was never emitted");
-    }
+    values.assert_all_emitted(PREFIX);
+}
+
+#[cfg(feature = "tiering")]
+#[test]
+fn uploads_appear_in_metrics_and_on_other_nodes() {
+    use taffrail::tiering::{MemoryObjectStore, StoreFault};
+
+    let values = Values::default();
+    let assert = |expected: &[(&str, u32)]| values.assert_with_prefix("taffrail_tier_", expected);
+    metrics::with_local_recorder(&values, || {
+        let store = Arc::new(MemoryObjectStore::new());
+        let shared = Arc::clone(&store);
+        let cluster =
+            TestCluster::builder(1).customize(move |_, builder| builder.object_store(Arc::clone(&shared) as _)).start();
+        let log = cluster.log(0);
+        let settle = || cluster.run_for(Duration::from_secs(20));
+        let send = |value| {
+            log.producer().open().unwrap().send("t", taffrail::Record::new(value)).unwrap().wait().unwrap();
+            settle();
+        };
+        cluster.create_topic("t", TopicConfig::new().remote_storage(true).upload_interval(Duration::from_secs(1)));
+        send("a");
+        assert(&[("tiered_offset t 0", 1), ("remote_bytes t 0", 69), ("errors_total write", 0)]);
+
+        let monitor = log.monitor().window(Duration::from_secs(5)).start().unwrap();
+        store.intercept(|_| Some(StoreFault::LoseReply));
+        send("bc");
+        assert(&[("upload_lag_records t 0", 1), ("upload_lag_bytes t 0", 70)]);
+        values.assert_with_prefix("taffrail_alerts", &[("_total upload_lag", 1), ("_total upload_failed", 1)]);
+        let tier = log.describe_topic("t").unwrap().partitions[0].tier.unwrap();
+        assert_eq!((tier.tiered_offset.0, tier.remote_bytes, tier.upload_lag_bytes), (1, Some(69), 70));
+        drop(monitor);
+
+        log.delete_topic("t").unwrap();
+        settle();
+        assert(&[("remote_bytes t 0", 0), ("upload_lag_bytes t 0", 0), ("upload_lag_seconds t 0", 0)]);
+    });
+    values.assert_all_emitted("taffrail_tier_");
 }

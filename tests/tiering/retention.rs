@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
 use taffrail::clock::Clock;
-use taffrail::config::{DiskQuota, QuotaPolicy};
+use taffrail::config::{CorruptionPolicy, DiskQuota, QuotaPolicy};
 use taffrail::error::TierProblem;
 use taffrail::lag::LagAlert;
 use taffrail::partition::CleanupStall;
 use taffrail::storage::{Fault, MemoryStorage, Storage};
-use taffrail::tiering::StoreFault;
+use taffrail::tiering::{RestoreMode, StoreFault};
 use taffrail::{CleanupPolicy, Error, Log, Offset, Partition, Record, Retention, Timestamp, TopicConfig};
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
@@ -286,6 +286,55 @@ fn lost_files_never_advance_the_log_start() {
         fixture.run(&log, 5);
         assert_eq!(offsets(&log), [7, 33, 60]);
         assert_readable(&log, 7..60);
+    }
+}
+
+#[test]
+fn uploads_resume_after_lost_segments_are_acknowledged() {
+    for policy in [CorruptionPolicy::Offline, CorruptionPolicy::Tolerate] {
+        for first_lost in [33, 55] {
+            let (fixture, log) = uploaded(keeping_local(20));
+            append(&log, 60..63);
+            log.close().unwrap();
+            for base in (first_lost..60).step_by(11) {
+                fixture.storage.remove(format!("/log/events-0/{base:020}.log").as_ref()).unwrap();
+            }
+
+            let log = fixture.builder("/log").corruption_policy(policy).open().unwrap();
+            log.partition((TOPIC, 0)).unwrap().acknowledge_corruption().unwrap();
+            log.set_topic_config(TOPIC, tiered_topic()).unwrap();
+            append(&log, 60..62);
+            fixture.run(&log, 8);
+            assert_eq!(offsets(&log), [0, 65, 65], "{policy:?} from {first_lost}");
+            assert_readable(&log, 0..62);
+        }
+    }
+}
+
+#[test]
+fn crash_during_a_restart_from_the_tier_leaves_the_old_log_or_the_new_one() {
+    let (mut fixture, owner) = uploaded(tiered_topic());
+    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    replica.close().unwrap();
+    append(&owner, 60..70);
+    fixture.run(&owner, 5);
+    owner.close().unwrap();
+    let disk = Arc::clone(&fixture.storage);
+    for step in 0.. {
+        fixture.storage = Arc::new(disk.snapshot());
+        let replica = fixture.builder("/replica").open().unwrap();
+        fixture.storage.crash_at(fixture.storage.operation_count() + step);
+        fixture.run(&replica, 2);
+        let is_complete = !fixture.storage.has_lost_power();
+
+        fixture.storage = Arc::new(fixture.storage.crash(step));
+        let replica = fixture.builder("/replica").open().unwrap();
+        let found = offsets(&replica);
+        assert!(found == [0, 70, 70] || (found == [0, 60, 60] && !is_complete), "step {step}: {found:?}");
+        assert_readable(&replica, 0..found[2]);
+        if is_complete {
+            return;
+        }
     }
 }
 

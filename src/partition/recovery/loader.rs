@@ -339,6 +339,11 @@ impl LogLoader<'_> {
     /// Returns whether new records must skip the offsets lost from the end of the log, so that the lost records can
     /// still be restored.
     fn reserves_lost_offsets(&self) -> bool {
+        // The lost records may be uploaded, and the log must not contradict its manifest.
+        #[cfg(feature = "tiering")]
+        if self.dir.tier.id().is_some() {
+            return true;
+        }
         matches!(
             self.dir.corruption.handling(),
             CorruptionHandling::Repair | CorruptionHandling::Report(CorruptionPolicy::Offline)
