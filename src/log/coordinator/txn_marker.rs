@@ -67,6 +67,9 @@ impl TxnMarkerEntry {
             Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {
                 Ok(None)
             }
+            // A read replica has rejected the transaction's records too.
+            #[cfg(feature = "tiering")]
+            Err(Error::Tier { problem: crate::error::TierProblem::NotOwner, .. }) => Ok(None),
             Err(error) => Err(error),
         }
     }
