@@ -195,10 +195,12 @@ impl Plan {
     }
 
     pub(crate) fn topic_config(&self, topic: &str) -> TopicConfig {
-        let config = TopicConfig::new()
-            .replication_factor(self.replication_factor)
-            .min_insync_replicas(self.min_isr)
-            .durability(self.durability);
+        self.topic_settings(topic).replication_factor(self.replication_factor)
+    }
+
+    /// Returns a topic's configuration without the replication factor, which a reassignment can change.
+    pub(crate) fn topic_settings(&self, topic: &str) -> TopicConfig {
+        let config = TopicConfig::new().min_insync_replicas(self.min_isr).durability(self.durability);
         let config = self.with_small_segments(match topic {
             CLEANED if self.is_compacted(topic) => config.cleanup_policy(CleanupPolicy::Compact),
             CLEANED => config.retention(Retention::forever().bytes(1_000)),

@@ -117,7 +117,7 @@ impl TierAdmin {
         self.is_disabled = !self.is_disabled;
         world.model.lock().tier().was_disabled = true;
         let event = if self.is_disabled { "tiers disabled" } else { "tiers enabled" };
-        let config = world.plan.topic_config(CLEANED).remote_storage(!self.is_disabled);
+        let config = world.plan.topic_settings(CLEANED).remote_storage(!self.is_disabled);
         let result = process.log.set_topic_config(CLEANED, config);
         if world.success(process, format_args!("admin: {event}"), result).is_some() {
             world.count(event);

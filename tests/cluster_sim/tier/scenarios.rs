@@ -45,6 +45,7 @@ pub(crate) fn run(plan: Plan, tier: TierPlan, model: &SharedModel) {
     scenario.write();
     inject(&mut scenario);
     scenario.recover();
+    scenario.check_no_orphans();
     scenario.check_records();
 }
 
@@ -141,6 +142,12 @@ impl Scenario {
                 });
                 self.upload();
             }
+        }
+        if !self.is_compacted {
+            // The coordinator now forgets the outcome of the first transaction, so that only the tier has it.
+            let transaction = producers[0].begin().unwrap();
+            self.send(/* is aborted */ true, &|record| transaction.send(EVENTS, record));
+            transaction.abort().unwrap();
         }
     }
 
@@ -322,6 +329,16 @@ impl Scenario {
             }
         }
         assert_eq!(self.tiered_offset().0, self.uploaded.len() as u64, "the tiered offset went back");
+    }
+
+    fn check_no_orphans(&mut self) {
+        let is_swept = |this: &Self| this.store.lock().checker.orphans().is_empty();
+        if !is_swept(self) {
+            self.model.lock().trace.count("runs that need the daily sweep");
+            self.cluster.clock().advance(DAY);
+            self.wait_until("no object is orphaned", is_swept);
+            self.recover();
+        }
     }
 
     fn check_records(&self) {
