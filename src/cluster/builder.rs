@@ -191,6 +191,7 @@ impl Log {
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if `cluster` is invalid or has other voters, or a topic has
     ///   a setting that clusters do not support. The log stays standalone.
     /// - [`Error::InvalidLogDir`] if the directory contains no log, or already belongs to a cluster.
+    /// - [`Error::Tier`] if the log is a read replica or a rehearsed restore.
     /// - [`Error::Io`] or [`Error::Poisoned`] if a file operation fails. After such an error or a crash, repeat the
     ///   call with the same arguments.
     /// - The errors of [`LogBuilder::open`], such as [`Error::Locked`] if the log is open.

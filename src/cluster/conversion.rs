@@ -97,6 +97,14 @@ fn enable_cluster(node: &Node, node_id: NodeId, cluster: &ClusterConfig, log_id:
     let ControllerMode::Standalone(controller) = node.controller().mode() else {
         return Err(Error::Internal { reason: "only a standalone log can be converted" });
     };
+    #[cfg(feature = "tiering")]
+    if !node.metadata().image().may_write_to_bucket() {
+        return Err(Error::Tier {
+            location: node.directory().display().to_string(),
+            problem: crate::error::TierProblem::NotOwner,
+            detail: "a read replica or a rehearsed restore cannot become a cluster".to_owned(),
+        });
+    }
     // The conversion needs the leader epochs of all partitions.
     for topic in node.metadata().image().topics() {
         node.local_topics().check_available(&topic.name)?;

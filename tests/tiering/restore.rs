@@ -11,14 +11,15 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::error::{LogDirProblem, TierProblem};
 use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::testkit::LogTestExt;
 use taffrail::tiering::RestoreMode::{ReadReplica, Rehearsal, TakeOver};
 use taffrail::tiering::{
     MemoryObjectStore, ObjectStore, PutCondition, RestoreMode, RestoreReport, StoreFault, StoreMethod,
 };
 use taffrail::types::LeaderEpoch;
 use taffrail::{
-    CleanupPolicy, ClusterConfig, Consumer, Error, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Record, Result,
-    TopicConfig,
+    BatchBuilder, CleanupPolicy, ClusterConfig, Consumer, Error, InProcessNetwork, Log, LogBuilder, NodeId, Offset,
+    Record, Result, TopicConfig,
 };
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
@@ -342,6 +343,45 @@ fn group_resumes_at_once_and_skips_no_new_record() {
 }
 
 #[test]
+fn recreated_topic_does_not_inherit_committed_offsets() {
+    let (fixture, old) = uploaded(tiered_topic(), 20);
+    // The offsets stay in the bucket only as long as some topic is tiered.
+    old.create_topic("other", tiered_topic()).unwrap();
+    old.reset_group_offsets("group", TOPIC, OffsetResetTarget::Latest).unwrap();
+    fixture.run(&old, 5);
+    let listing = fixture.listing();
+    let offsets = listing.partitions.iter().find(|partition| partition.name.topic == "__consumer_offsets").unwrap();
+    let tier = offsets.key.split_once('/').unwrap().0.to_owned();
+    let denied = StoreFault::Fail(ErrorKind::PermissionDenied);
+    fixture.store.intercept(move |request| if request.key.starts_with(&tier) { Some(denied) } else { None });
+    old.delete_topic(TOPIC).unwrap();
+    old.create_topic(TOPIC, tiered_topic()).unwrap();
+    append(&old, 100..130);
+    fixture.run(&old, 5);
+
+    let (log, _) = take_over(&fixture, "/new");
+    assert_eq!(drain(&fixture, &log, &mut member(&log)), numbers(100..130));
+}
+
+#[test]
+fn compacted_topic_can_start_inside_a_batch() {
+    let (fixture, old) = uploaded(tiered_topic().set("cleanup.policy", "compact,delete").unwrap(), 0);
+    let mut batch = BatchBuilder::new();
+    for value in ["0", "1", "2", "3"] {
+        batch.push(&Record::new(value).key(value)).unwrap();
+    }
+    let partition = old.raw_partition(TOPIC, 0).unwrap();
+    partition.append(&mut batch).unwrap().wait().unwrap();
+    partition.delete_records(Some(Offset(2))).unwrap();
+    fixture.run(&old, 5);
+    let (log, _) = take_over(&fixture, "/new");
+    append(&log, 4..5);
+    fixture.run(&log, 5);
+    assert_eq!(background_problems(&log), []);
+    assert_eq!(read_all(&take_over(&fixture, "/newer").0), [2, 3, 4]);
+}
+
+#[test]
 fn lost_epochs_and_producer_ids_are_not_reused() {
     let (mut fixture, old) = uploaded(tiered_topic(), 10);
     fixture.storage = Arc::new(fixture.storage.kill());
@@ -402,6 +442,8 @@ fn rehearsal_never_writes_and_keeps_its_own_records() {
     fixture.run(&log, 5);
     log.close().unwrap();
 
+    let cluster = ClusterConfig::new("test", [NodeId(1)]);
+    assert_eq!(problem(fixture.builder("/new").convert_to_cluster(NodeId(1), &cluster)), TierProblem::NotOwner);
     let log = read_only_builder(&fixture, "/new").open().unwrap();
     assert_eq!(read_all(&log), numbers(0..70));
     assert_eq!(problem(log.upload(Duration::ZERO)), TierProblem::NotOwner);

@@ -142,6 +142,12 @@ impl GroupContext {
         // the coordinator again for as long as the cache is stale.
         let topics = metadata.topics();
         let Some(load_count) = self.inner.driver.load_count() else { return topics };
+        #[cfg(feature = "tiering")]
+        if metadata.metadata.image().bucket().is_some()
+            && let Some(shard) = self.inner.driver.shard_mut()
+        {
+            shard.store_topic_ids();
+        }
         let mut is_newly_loaded = true;
         if let Some(applied) = &self.applied_metadata
             && applied.load_count == load_count

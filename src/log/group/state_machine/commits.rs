@@ -153,7 +153,7 @@ fn commit_events(
         // A negative leader epoch decodes as `None`. Store `None` now, so that the state is the same after a replay.
         let leader_epoch = offset.leader_epoch.filter(|epoch| epoch.0 >= 0);
         let offset = OffsetAndMetadata { leader_epoch, ..offset };
-        let topic_id = state.topic_id(&partition.topic);
+        let topic_id = state.stored_topic_id(&partition.topic);
         let committed = OffsetCommit { value: offset, commit_timestamp: now.wall, expire_timestamp: None, topic_id };
         events.push(Event::OffsetCommit { group: group.to_owned(), partition, committed: Some(committed) });
     }

@@ -43,8 +43,8 @@ pub(crate) struct OffsetCommit {
     /// An explicit expiry time set by an old Kafka client. An offset with this field has no leader epoch, because no
     /// record version stores both.
     pub(crate) expire_timestamp: Option<Timestamp>,
-    /// The id of the topic at the time of the commit. Only clusters use this field, to recognize offsets of a topic
-    /// that was deleted and recreated.
+    /// The id of the topic at the time of the commit. Only clusters and tiered logs use this field, to recognize
+    /// offsets of a topic that was deleted and recreated.
     pub(crate) topic_id: Option<TopicId>,
 }
 

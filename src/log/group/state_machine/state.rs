@@ -90,6 +90,9 @@ pub(super) struct TransientState {
     pub(super) resolver: Option<TopicResolver>,
     /// Whether offsets are stored with their topic ids and checked against them.
     pub(super) uses_topic_ids: bool,
+    /// Whether offsets are stored with their topic ids even though `uses_topic_ids` is not set.
+    #[cfg(feature = "tiering")]
+    stores_topic_ids: bool,
     /// Deleted topics whose offsets have yet to be removed.
     pub(super) deleted_topics: SortedSet<String>,
     /// Whether a sweep is unfinished. A sweep updates the groups and their offsets after a change of the topic
@@ -247,6 +250,22 @@ impl GroupCoordinatorShard {
     /// Must be called before the first command.
     pub(crate) const fn use_topic_ids(&mut self) {
         self.transient.uses_topic_ids = true;
+    }
+
+    /// Makes the coordinator store the topic id with each new offset. A restore from the object store needs that,
+    /// because it can find a recreated topic, but not the tombstones for the offsets of the deleted one.
+    #[cfg(feature = "tiering")]
+    pub(crate) const fn store_topic_ids(&mut self) {
+        self.transient.stores_topic_ids = true;
+    }
+
+    /// Returns the topic id to store with a new offset.
+    pub(super) fn stored_topic_id(&self, name: &str) -> Option<TopicId> {
+        #[cfg(feature = "tiering")]
+        if self.transient.stores_topic_ids {
+            return self.transient.resolver.as_ref()?.topics().id(name);
+        }
+        self.topic_id(name)
     }
 
     /// Returns the current id of a topic, if topic ids are in use.
