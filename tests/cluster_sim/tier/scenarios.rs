@@ -104,7 +104,10 @@ impl Scenario {
         for _ in 0..self.rng.between(1, 2) {
             self.elect(elected);
             self.write();
-            if !self.rng.one_in(3) {
+            // The new copy of a compacted partition waits for its open transactions, whose coordinator is offline.
+            let leader = self.replica(elected).unwrap();
+            let can_upload = !self.is_compacted || leader.last_stable_offset() == leader.log_end_offset();
+            if can_upload && !self.rng.one_in(3) {
                 self.upload();
             }
             elected = self.rng.pick(&self.cluster.followers(EVENTS, 0));
