@@ -28,9 +28,9 @@ use std::sync::Arc;
 use super::consumer_records::ConsumerRecords;
 use super::membership::MembershipManager;
 use super::position::{FetchPosition, OffsetResetPolicy, Position, StartOffset};
-use super::ready_set::ReadySet;
 #[cfg(feature = "tiering")]
-use super::remote_lookups::RemoteLookups;
+use super::prefetch::remote_lookups::RemoteLookups;
+use super::ready_set::ReadySet;
 use super::subscription_state::{Buffered, PartitionSelector, SubscriptionState, TopicPartitionState};
 use super::waker::PollWaker;
 use crate::clock::MonotonicTime;

@@ -46,8 +46,6 @@ mod prefetch;
 mod reader;
 mod ready_set;
 mod rebalance;
-#[cfg(feature = "tiering")]
-mod remote_lookups;
 mod settings;
 mod subscription_state;
 mod txn_offset_tracker;

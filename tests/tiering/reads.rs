@@ -269,7 +269,7 @@ fn sequential_reader_keeps_all_threads_busy_and_downloads_each_chunk_once() {
             round_trips += 1;
         }
     }
-    assert_eq!(read, Vec::from_iter(0..1024));
+    assert_eq!(read, (0..1024).collect::<Vec<_>>());
     assert_eq!((meter.requests.load(SeqCst), round_trips), (256 + 16, 30));
 }
 
@@ -389,7 +389,7 @@ fn damaged_object_is_reported_with_its_offsets_until_it_is_recovered() {
         }
         assert_eq!(partition.get(Offset(lost.end)).unwrap().unwrap().offset(), Offset(lost.end));
         put(original.clone());
-        assert_eq!(read_all(&log), Vec::from_iter(0..70));
+        assert_eq!(read_all(&log), (0..70).collect::<Vec<_>>());
         log.close().unwrap();
     }
 }
@@ -438,13 +438,13 @@ fn read_replica_drops_cached_chunks_when_a_compacted_partition_is_uploaded_again
     append(&log, 0..10);
     fixture.run(&log, 5);
     let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
-    assert_eq!(read_all(&replica), Vec::from_iter(0..10));
+    assert_eq!(read_all(&replica), (0..10).collect::<Vec<_>>());
 
     append(&log, 10..100);
     log.partition((TOPIC, 0)).unwrap().roll().unwrap();
     fixture.run(&log, 120);
     fixture.run(&replica, 60);
-    assert_eq!(read_all(&replica), Vec::from_iter(90..100));
+    assert_eq!(read_all(&replica), (90..100).collect::<Vec<_>>());
     let partition = replica.partition((TOPIC, 0)).unwrap();
     assert_eq!(partition.get(Offset(5)).unwrap(), None);
     assert!(partition.range(..).rev().map(|record| record.unwrap().offset().0).eq((90..100).rev()));

@@ -55,7 +55,7 @@ pub(crate) struct RemoteLog {
     first_entry: Option<ObjectId>,
 }
 
-/// How a reader uses a chunk.
+/// The way in which a reader uses a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// It reads forwards, and does not wait for downloads.

@@ -53,7 +53,7 @@ pub(super) struct DownloadQueue {
     effects: Effects,
 }
 
-/// What the owner of the queue must do after it has released its lock.
+/// The actions that the owner of the queue must take after it has released its lock.
 #[derive(Default)]
 pub(super) struct Effects {
     pub(super) jobs: Vec<Job>,
@@ -269,7 +269,7 @@ impl DownloadQueue {
             request.error = None;
         }
         if let Some(error) = request.error.take() {
-            // Keep the backoff while the store is unavailable. After any other error, the next read starts anew.
+            // Keep the backoff while the store is unavailable. After any other error, the next read starts over.
             if !request.retry.waits_after(&error) {
                 self.remove_request(position);
             }

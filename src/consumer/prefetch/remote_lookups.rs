@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use super::subscription_state::{SubscriptionState, TopicPartitionState};
+use crate::consumer::subscription_state::{SubscriptionState, TopicPartitionState};
 use crate::error::Result;
 use crate::log::fetch::prefetcher::{AssignedPartition as _, Lookup};
 use crate::log::fetch::read_service::{OffsetSpec, PartitionQuery};
@@ -17,7 +17,7 @@ use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
 /// The lookups of one consumer. They advance on the thread that polls it.
 #[derive(Default)]
-pub(super) struct RemoteLookups {
+pub(in crate::consumer) struct RemoteLookups {
     pending: SortedMap<(TopicId, u32), PendingLookup>,
     /// The latest revision of the assignment in which no position needed a lookup.
     resolved_revision: Option<u64>,
@@ -31,14 +31,14 @@ struct PendingLookup {
 
 impl RemoteLookups {
     /// Returns whether a lookup may have to wait for the object store.
-    pub(super) fn is_needed(state: &TopicPartitionState, spec: OffsetSpec) -> bool {
+    pub(in crate::consumer) fn is_needed(state: &TopicPartitionState, spec: OffsetSpec) -> bool {
         let (OffsetSpec::Time(_), Target::Local(replica)) = (spec, state.fetch_target()) else { return false };
         replica.partition().tiering().is_some()
     }
 
     /// Advances the lookups that `assignment` needs, and cancels the others. A pending lookup raises `signal` when it
     /// can continue.
-    pub(super) fn poll(
+    pub(in crate::consumer) fn poll(
         &mut self,
         node: &Arc<Node>,
         assignment: &mut SubscriptionState,
