@@ -4,7 +4,8 @@
 //!    [async services](async_services);
 //!    [write-ahead logs](write_ahead_logs) for databases and Raft
 //! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
-//! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling)
+//! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling);
+//!    [tiered storage](tiered_storage)
 //! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports); serving
 //!    [Kafka clients](kafka_clients)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
@@ -50,6 +51,14 @@ pub mod clusters {}
 
 #[doc = include_str!("scaling.md")]
 pub mod scaling {}
+
+/// [cli]: cli
+/// [configuration]: configuration
+/// [operations]: operations
+/// [performance]: performance
+/// [scaling]: scaling
+#[doc = include_str!("tiered_storage.md")]
+pub mod tiered_storage {}
 
 /// [clusters]: clusters
 /// [scaling]: scaling

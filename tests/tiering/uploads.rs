@@ -228,6 +228,24 @@ fn lost_or_corrupt_manifest_stops_uploads_until_it_is_recovered() {
 }
 
 #[test]
+fn corrupt_batch_stops_uploads_until_it_is_acknowledged() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic());
+    append(&log, 0..30);
+    fixture.storage.flip_bit("/log/events-0/00000000000000000000.log", 100, 0).unwrap();
+    let error = log.upload(DAY).unwrap_err();
+    assert!(error.to_string().contains("acknowledge the corruption"), "{error}");
+    assert_eq!(listed(&fixture).offsets.end, Offset(0));
+
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    partition.verify().unwrap();
+    partition.acknowledge_corruption().unwrap();
+    fixture.run(&log, 10);
+    assert_eq!(local_start(&log), Offset(30));
+    assert_eq!(read_all(&log), Vec::from_iter(1..30));
+}
+
+#[test]
 fn copies_of_a_directory_never_mix_their_records() {
     // The same history on two disks stands for a copy of the directory.
     let fixture = Fixture::new();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::config::TopicTiering;
-use crate::error::{Error, Result};
+use crate::error::{Corruption, Error, Result};
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
 use crate::partition::{Partition, UploadStatus};
@@ -182,10 +182,23 @@ impl LedPartition {
 
     /// Reports an error, and waits until the next attempt.
     pub(crate) async fn back_off(&self, activity: Activity, error: &Error, backoff: &mut StoreBackoff) {
+        let error = &self.with_remedy(error);
         let failure = Failure { error: error.clone(), time: self.remote.executor().now() };
         self.progress.lock().failures.insert(activity, failure);
         self.changed.notify();
         self.remote.back_off(activity.description(), error, backoff).await;
+    }
+
+    /// Explains how to resume the uploads after a corrupt batch, unless the cluster repairs it.
+    fn with_remedy(&self, error: &Error) -> Error {
+        let mut error = error.clone();
+        if let Error::Corrupt { reason, .. } = &mut error
+            && self.replica.is_standalone()
+        {
+            let remedy = "to resume the uploads, verify the partition and acknowledge the corruption";
+            *reason = Corruption::Malformed { reason: format!("{reason}; {remedy}") };
+        }
+        error
     }
 
     pub(crate) fn clear_failure(&self, activity: Activity) {
