@@ -10,6 +10,7 @@ impl World {
     pub(super) fn step_admin(&mut self) {
         let name = self.random_topic_name();
         let config = random_topic_config(&mut self.rng, &self.plan);
+        let config = self.with_tiering(name, config);
         let current = self.observe_topic(name).map(|topic| topic.config);
         match (self.rng.below(10), current) {
             (0..=3, None) | (0, Some(_)) => self.create_topic(name, &config),
@@ -138,7 +139,8 @@ impl World {
         self.on_config_change(name, &current.clone().partitions(total), result.is_ok());
     }
 
-    fn set_topic_config(&mut self, name: &str, config: &TopicConfig) {
+    pub(super) fn set_topic_config(&mut self, name: &str, config: &TopicConfig) {
+        self.before_config_change(name, config);
         let result = self.log().set_topic_config(name, config.clone());
         self.trace.log(format_args!("reconfigures {name}: {result:?}, {:?}", config.settings()));
         match result {

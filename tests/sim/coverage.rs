@@ -9,6 +9,39 @@ const MIN_SEEDS_FOR_RARE_EVENTS: u64 = 1_000;
 pub(crate) const REQUIRED_EVENTS: &[(u64, &[&str])] =
     &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_EVENTS)];
 
+/// Like [`REQUIRED_EVENTS`], if some seeds are tiered.
+pub(crate) const REQUIRED_TIER_EVENTS: &[(u64, &[&str])] =
+    &[(MIN_SEEDS_FOR_COMMON_EVENTS, COMMON_TIER_EVENTS), (MIN_SEEDS_FOR_RARE_EVENTS, RARE_TIER_EVENTS)];
+
+const RARE_TIER_EVENTS: &[&str] = &[
+    "stores that ignore conditions",
+    "restarts with an empty bucket",
+    "restarts with another log's bucket",
+    "reads of damaged objects",
+    "polls failed by the store",
+    "competing copies",
+];
+
+const COMMON_TIER_EVENTS: &[&str] = &[
+    "uploads",
+    "downloads",
+    "evictions",
+    "manifest pages",
+    "object deletions",
+    "offsets uploaded again",
+    "tiers disabled",
+    "store outages",
+    "failed store requests",
+    "denied store requests",
+    "lost store replies",
+    "late store requests",
+    "short store reads",
+    "takeovers",
+    "restored group offsets",
+    "read replicas that followed",
+    "rolled-back directories",
+];
+
 const RARE_EVENTS: &[&str] = &[
     "revoked-before-commit errors",
     "in-doubt transaction commits",

@@ -79,7 +79,7 @@ impl World {
                     /* commit on revoke */ false,
                 );
             }
-            let polls = (0..max_polls).take_while(|_| self.poll_all_members(group_index)).count();
+            let polls = (0..max_polls).take_while(|_| self.poll_and_download(group_index)).count();
             assert!(polls < max_polls, "{} never reached the end of the log", self.groups[group_index].name);
             if self.lagging_partitions(group_index).is_empty() {
                 return;
@@ -87,6 +87,13 @@ impl World {
         }
         let lagging = self.lagging_partitions(group_index);
         panic!("{} has not consumed {lagging:?} after {seconds} s", self.groups[group_index].name);
+    }
+
+    /// Returns whether more records may be available.
+    fn poll_and_download(&mut self, group_index: usize) -> bool {
+        let has_more = self.poll_all_members(group_index);
+        let has_downloaded = self.run_downloads();
+        has_more || has_downloaded
     }
 
     /// Returns the subscribed partitions that no active member has read to the high watermark.

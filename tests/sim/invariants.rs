@@ -12,6 +12,7 @@ use super::world::World;
 impl World {
     pub(super) fn check_invariants(&mut self) {
         self.check_topic_list();
+        self.check_tier();
         for name in self.topic_names() {
             if let Some(topic) = self.observe_topic(name) {
                 self.check_topic(&topic);
@@ -147,6 +148,7 @@ impl World {
         stats: &PartitionStats,
     ) {
         let now = self.clock.wall().0;
+        let bytes = stats.bytes + self.remote_bytes(partition_id);
         let may_have_shrunk =
             self.model.partition(partition_id).may_be_truncated || self.model.is_compacted(partition_id.0);
         let allows_deletion = |config: &TopicConfig| {
@@ -159,7 +161,7 @@ impl World {
             // seen.
             let has_unseen = deleted.last().is_some_and(|(offset, _)| offset + 1 < start);
             let exceeded_size_limit =
-                |retention_bytes| expired_count > 0 || has_unseen || stats.bytes >= retention_bytes || may_have_shrunk;
+                |retention_bytes| expired_count > 0 || has_unseen || bytes >= retention_bytes || may_have_shrunk;
             expired_count == deleted.len() || retention.get_bytes().is_some_and(exceeded_size_limit)
         };
         let configs = self.model.configs(partition_id.0);

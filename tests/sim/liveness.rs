@@ -23,6 +23,7 @@ impl World {
         self.faults_active = false;
         self.scheduled_crash = None;
         self.await_recovery();
+        self.stop_store_faults();
         // Requests sent during faults may still fail, so drain them before errors are disallowed.
         self.drain_producers();
         self.drain_commits();
@@ -39,10 +40,12 @@ impl World {
         }
         self.scan_all();
         self.check_invariants();
+        self.await_uploads();
         self.run_final_compaction();
         self.scan_all();
         self.check_clean_shutdown();
         self.check_full_disk_recovery();
+        self.run_final_tier_phase();
     }
 
     /// Advances time and calls [`Self::try_recover`] until every partition is open and healthy.
@@ -91,6 +94,7 @@ impl World {
     fn ensure_all_topics(&mut self) {
         for name in self.topic_names() {
             let config = random_topic_config(&mut self.rng, &self.plan);
+            let config = self.with_tiering(name, config);
             match self.describe_topic(name) {
                 Some(topic) => self.ensure_topic(name, &topic.config),
                 None => self.create_topic(name, &config),

@@ -8,6 +8,7 @@
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TRACE=1` prints the trace during the run.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
+//! - With the feature `tiering`, every third seed uses tiered topics. `SIM_TIERED=1` makes that all seeds, and 0 none.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the bugs in `src/util/mutants.rs`, which the simulator must
 //!   detect.
 //!
@@ -20,6 +21,7 @@
 //! - Models: `model`, `topic_model`, `txn_model` and `group_model`.
 //! - Checks: `invariants` after every step, `scan` on whole partitions, and `liveness` and `group_liveness` after
 //!   faults stop. `disk_full` then fills the disk and recovers from that.
+//! - Tiered storage has its own steps, faults and checks in `tiering`.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 #![expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "simulated values are small")]
@@ -48,6 +50,8 @@ mod restart;
 mod retention;
 mod rng;
 mod scan;
+#[cfg_attr(not(feature = "tiering"), path = "no_tiering.rs")]
+mod tiering;
 mod topic_model;
 mod trace;
 mod transactions;
@@ -59,7 +63,7 @@ mod world;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use coverage::{MIN_SEEDS_FOR_COMMON_EVENTS, REQUIRED_EVENTS};
+use coverage::{MIN_SEEDS_FOR_COMMON_EVENTS, REQUIRED_EVENTS, REQUIRED_TIER_EVENTS};
 use trace::Counters;
 use world::World;
 
@@ -120,6 +124,9 @@ fn invariants_hold_under_faults() {
     println!("{count} seeds in {seconds:.1} s\n{counters}");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
     counters.assert_coverage(count, REQUIRED_EVENTS);
+    if cfg!(feature = "tiering") && env_u64("SIM_TIERED") != Some(0) {
+        counters.assert_coverage(count, REQUIRED_TIER_EVENTS);
+    }
 }
 
 #[test]

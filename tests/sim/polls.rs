@@ -301,6 +301,10 @@ impl World {
                 self.trace.count("consumer log truncation errors");
                 self.seek_member_to(group_index, member_index, partition, divergent_offset.0);
             }
+            error if self.is_injected_store_error(error) => {
+                self.trace.count("polls failed by the store");
+                return false;
+            }
             Error::Corrupt { path, offsets, .. } => {
                 self.on_member_corruption(group_index, member_index, path, offsets.start.0..offsets.end.0);
             }

@@ -437,6 +437,10 @@ impl World {
                 assert!(may_be_deleted, "reader {index}: {error}, but the topic was never deleted");
                 self.readers[index].close();
             }
+            error if self.is_injected_store_error(error) => {
+                self.trace.count("polls failed by the store");
+                return false;
+            }
             Error::Corrupt { path, offsets, .. } => {
                 self.on_reader_corruption(index, states, path, offsets.start.0..offsets.end.0);
             }
@@ -496,7 +500,7 @@ impl World {
     }
 
     fn check_read_error(&self, error: &Error) {
-        if !matches!(error, Error::Corrupt { .. }) {
+        if !self.is_injected_store_error(error) && !matches!(error, Error::Corrupt { .. }) {
             self.assert_error_allowed(error, "read failed");
         }
     }
@@ -514,7 +518,8 @@ impl World {
         let mut polls = 0;
         while polls < max_polls {
             let should_poll_again = self.poll_reader(index);
-            if !should_poll_again {
+            let has_downloaded = self.run_downloads();
+            if !should_poll_again && !has_downloaded {
                 break;
             }
             polls += 1;

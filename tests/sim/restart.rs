@@ -183,7 +183,7 @@ impl World {
             .disk_reserve_bytes(RESERVE_BYTES)
             .storage(self.storage.shared())
             .clock(self.clock.clone());
-        let builder = builder.groups(group_config(&self.plan));
+        let builder = self.with_object_store(builder).groups(group_config(&self.plan));
         let result = builder.background_threads(false).seed(self.rng.next_seed()).open();
         match result {
             Ok(log) => {

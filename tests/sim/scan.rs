@@ -146,7 +146,7 @@ impl World {
         let durable = limit == ReadLimit::HighWatermark && self.model.survives_power_loss(partition_id);
         let mut next = range.start;
         while next < range.end {
-            let fetched = match partition.try_read(taffrail::Offset(next), options) {
+            let fetched = match self.read_for_check(partition, next, options) {
                 Ok(fetched) => fetched,
                 Err(Error::Corrupt { offsets, .. }) => {
                     self.model.observe_corruption(partition_id, &(offsets.start.0..offsets.end.0));
@@ -304,7 +304,7 @@ impl World {
         let mut next = snapshot.start;
         let mut delivered = Vec::new();
         while next < snapshot.last_stable_offset {
-            match partition.try_read(taffrail::Offset(next), options) {
+            match self.read_for_check(partition, next, options) {
                 Ok(fetched) => {
                     delivered.extend(fetched.records().map(|record| record.offset().0));
                     let is_stuck = fetched.next_offset().0 <= next;

@@ -58,6 +58,9 @@ pub(super) struct World {
     pub(super) partition_reopened: bool,
     /// During a member's poll, the high watermark and last stable offset that each partition had before it.
     pub(super) ends_before_poll: BTreeMap<PartitionId, PartitionEnds>,
+    /// `None` unless the seed uses tiered storage.
+    #[cfg(feature = "tiering")]
+    pub(super) tier: Option<super::tiering::Tier>,
 }
 
 /// The offsets at which a partition ends for consumers, one for each isolation level.
@@ -117,6 +120,8 @@ impl World {
             errors_allowed: false,
             faults_active: false,
             partition_reopened: false,
+            #[cfg(feature = "tiering")]
+            tier: super::tiering::Tier::for_seed(seed),
         }
     }
 
@@ -126,7 +131,10 @@ impl World {
         self.open_log();
         for step in 1..=self.plan.steps {
             self.trace.step = step;
-            self.step();
+            let has_stepped = self.try_step_tier();
+            if !has_stepped {
+                self.step();
+            }
             self.restart_if_crashed();
             self.check_invariants();
             // The checks perform storage operations too, so they can trigger a scheduled crash.

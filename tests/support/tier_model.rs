@@ -55,6 +55,7 @@ struct State {
     /// The outage of each connection, by its index.
     connection_outages: Vec<Option<StoreFault>>,
     damage: Option<(String, Damage)>,
+    substitute: Option<Arc<MemoryObjectStore>>,
     is_suspended: bool,
     events: Vec<StoreEvent>,
     /// The first attempt to write each page and data object.
@@ -77,6 +78,7 @@ impl FaultyBucket {
             outage: None,
             connection_outages: Vec::new(),
             damage: None,
+            substitute: None,
             is_suspended: false,
             events: Vec::new(),
             writes: BTreeMap::new(),
@@ -95,7 +97,7 @@ impl FaultyBucket {
         let mut state = self.state.lock();
         let index = state.connection_outages.len();
         state.connection_outages.push(None);
-        let client = self.store.connect();
+        let client = Arc::new(self.store.connect());
         let shared = Arc::clone(&self.state);
         client.intercept(move |request| shared.lock().on_request(index, request));
         Arc::new(Connection { bucket: self.clone(), index, client })
@@ -114,6 +116,11 @@ impl FaultyBucket {
     /// Makes the object with this key appear damaged to all connections, in place of any earlier one.
     pub(crate) fn set_damage(&self, damage: Option<(String, Damage)>) {
         self.state.lock().damage = damage;
+    }
+
+    /// Sends the requests of all connections to another bucket.
+    pub(crate) fn set_substitute(&self, store: Option<Arc<MemoryObjectStore>>) {
+        self.state.lock().substitute = store;
     }
 
     /// Runs `work` without faults or events, so that a check can read through the log.
@@ -146,6 +153,7 @@ impl FaultyBucket {
         state.outage = None;
         state.connection_outages.fill(None);
         state.damage = None;
+        state.substitute = None;
     }
 
     /// Returns the requests since the previous call.
@@ -184,7 +192,7 @@ impl State {
 pub(crate) struct Connection {
     bucket: FaultyBucket,
     index: usize,
-    client: MemoryObjectStore,
+    client: Arc<MemoryObjectStore>,
 }
 
 impl Connection {
@@ -192,11 +200,19 @@ impl Connection {
     pub(crate) fn set_outage(&self, fault: Option<StoreFault>) {
         self.bucket.state.lock().connection_outages[self.index] = fault;
     }
+
+    fn target(&self) -> Arc<MemoryObjectStore> {
+        let state = self.bucket.state.lock();
+        match &state.substitute {
+            Some(substitute) if !state.is_suspended => Arc::clone(substitute),
+            _ => Arc::clone(&self.client),
+        }
+    }
 }
 
 impl ObjectStore for Connection {
     fn get(&self, key: &str, range: Option<Range<u64>>) -> io::Result<Option<Object>> {
-        let Some(object) = self.client.get(key, range)? else { return Ok(None) };
+        let Some(object) = self.target().get(key, range)? else { return Ok(None) };
         let mut state = self.bucket.state.lock();
         let damage = match &state.damage {
             Some((damaged, damage)) if damaged == key && !state.is_suspended => *damage,
@@ -225,11 +241,11 @@ impl ObjectStore for Connection {
                 Some(_) => state.violations.push(format!("the key {key} was reused by another run or for other bytes")),
             }
         }
-        self.client.put(key, parts, condition)
+        self.target().put(key, parts, condition)
     }
 
     fn list(&self, prefix: &str, after: Option<&str>) -> io::Result<Vec<String>> {
-        self.client.list(prefix, after)
+        self.target().list(prefix, after)
     }
 
     fn delete(&self, keys: &[String]) -> io::Result<()> {
@@ -239,7 +255,7 @@ impl ObjectStore for Connection {
         {
             self.bucket.state.lock().violations.push(format!("{key} was deleted while it was listed"));
         }
-        self.client.delete(keys)
+        self.target().delete(keys)
     }
 }
 
