@@ -123,7 +123,7 @@ fn read_raw(store: &SlowStore) -> BenchResult<f64> {
 fn cold_lookups(directory: &Path, store: &Arc<SlowStore>) -> BenchResult<()> {
     let log = open_cold(directory, store)?;
     let fetched = log.partition((TOPIC, 0))?.read(Offset(EVENTS / 2), ReadOptions::new())?;
-    let timestamp = fetched.records().next().ok_or("no record")?.timestamp();
+    let timestamp = fetched.records().next().and_then(|record| record.timestamp()).ok_or("no timestamp")?;
     let details = "an older object needs its page too, and a follower the manifest";
     println!("| GET requests of a cold seek | {} | ≤ 4 | {details} |", store.take_counts().gets);
     log.close()?;

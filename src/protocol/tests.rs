@@ -312,7 +312,12 @@ fn variant_codes_are_stable() {
          FencedLeaderEpoch UnknownLeaderEpoch CodecDisabled StaleNodeEpoch OffsetNotAvailable GroupMaxSizeReached
          FencedInstanceId GroupSubscribedToTopic NullKey InvalidRecord UnstableOffsetCommit ProducerFenced
          StalePartitionEpoch UnknownTopicId DuplicateNodeId InconsistentTopicId InconsistentClusterId
-         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete",
+         IneligibleReplica FencedMemberEpoch StaleMemberEpoch TransactionAbortable InvalidPattern FlushIncomplete Tier",
+    );
+    assert_variant_codes(
+        crate::error::TierProblem::VARIANT_CODES,
+        "Unavailable AccessDenied Missing Corrupt NewerFormat Unsupported OtherLog Fenced Diverged NotOwner NoStore
+         FeatureDisabled",
     );
 }
 
