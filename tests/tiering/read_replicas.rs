@@ -113,7 +113,7 @@ fn rejects_changes_and_applies_no_retention() {
     let replica = read_replica(&fixture);
     let producer = replica.producer().open().unwrap();
     let problems = [
-        problem(producer.send(TOPIC, Record::new("0")).and_then(|delivery| delivery.wait())),
+        problem(producer.send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait)),
         problem(replica.partition((TOPIC, 0)).unwrap().delete_records(None)),
         problem(replica.create_topic("other", TopicConfig::new())),
         problem(replica.set_topic_config(TOPIC, TopicConfig::new())),
@@ -127,7 +127,7 @@ fn rejects_changes_and_applies_no_retention() {
     // A transaction ends although the partition accepts no marker.
     let mut transactional = replica.transactional_producer("id").open().unwrap();
     let transaction = transactional.begin().unwrap();
-    assert!(transaction.send(TOPIC, Record::new("0")).and_then(|delivery| delivery.wait()).is_err());
+    assert!(transaction.send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait).is_err());
     transaction.abort().unwrap();
     fixture.run(&replica, 40);
     assert_eq!(background_problems(&replica), []);

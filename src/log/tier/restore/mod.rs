@@ -206,7 +206,7 @@ fn check_topics(bucket: &Bucket, catalog: &Catalog) -> Result<()> {
     Ok(())
 }
 
-/// Like [`Scheduler::parallel_map`], but skips the remaining items after an error, which each could take long to repeat.
+/// Like [`Scheduler::parallel_map`], but skips the remaining items after an error instead of retrying each.
 fn try_in_parallel<T: Sync, R: Send>(
     scheduler: &Scheduler,
     items: &[T],
