@@ -44,13 +44,15 @@ impl Trace {
     /// Returns the end of the trace and the command that reproduces the failure.
     pub(super) fn failure_report(&self, seed: u64) -> String {
         let recent = &self.lines[self.lines.len().saturating_sub(FAILURE_CONTEXT_LINES)..];
+        let tiered = std::env::var("SIM_TIERED").map(|value| format!("SIM_TIERED={value} ")).unwrap_or_default();
         format!(
-            "\n{}\n\nseed {seed} fails at step {}; reproduce with: SIM_SEED={seed} cargo test --release \
-                 --test {}{}",
+            "\n{}\n\nseed {seed} fails at step {}; reproduce with: {tiered}SIM_SEED={seed} cargo test --release \
+                 --test {}{}{}",
             recent.join("\n"),
             self.step,
             env!("CARGO_CRATE_NAME"),
-            if cfg!(feature = "raft") { " --features raft" } else { "" }
+            if cfg!(feature = "raft") { " --features raft" } else { "" },
+            if cfg!(feature = "tiering") { " --features tiering" } else { "" }
         )
     }
 }

@@ -4,6 +4,9 @@
 //! a [`ClientFixture`]. On a standalone log, the fixture expects results at once. In a cluster, it gives them time to
 //! arrive.
 //!
+//! With the feature `tiering`, each test runs a third time, on a standalone log whose records leave the disk before
+//! they are read.
+//!
 //! `TAFFRAIL_NETWORK_SEEDS=20` runs each remote test with that many seeds. `TAFFRAIL_SEED` runs a single one.
 
 use std::collections::BTreeSet;
@@ -15,12 +18,14 @@ use taffrail::config::{Durability, Retention};
 use taffrail::consumer::{ConsumerBuilder, ConsumerRecords};
 use taffrail::storage::MemoryStorage;
 use taffrail::testkit::LogTestExt as _;
-use taffrail::{Consumer, Log, Partition, Reader, Record, Result, Timestamp, TopicConfig};
+use taffrail::{Consumer, Log, LogBuilder, Partition, Reader, Record, Result, Timestamp, TopicConfig};
 
 use super::cluster::{self, Faults, TestCluster};
 use super::env_count;
+#[cfg(feature = "tiering")]
+use super::tiered_clients::ClientTier;
 
-/// Declares the tests `name::local` and `name::remote` for each function `name(mode: Mode)`.
+/// Declares the tests `name::local`, `name::remote` and `name::tiered` for each function `name(mode: Mode)`.
 #[allow(unused_macros, reason = "not every test binary has client tests")]
 macro_rules! local_and_remote {
     ($($(#[$attribute:meta])* $name:ident),+ $(,)?) => {$(
@@ -35,12 +40,19 @@ macro_rules! local_and_remote {
             fn remote() {
                 $crate::support::clients::run_remote(super::$name);
             }
+
+            #[cfg(feature = "tiering")]
+            #[test]
+            fn tiered() {
+                super::$name($crate::support::clients::Mode::Tiered);
+            }
         }
     )+};
 }
 #[allow(unused_imports, reason = "not every test binary has client tests")]
 pub(crate) use local_and_remote;
 
+const START_TIME: Timestamp = Timestamp(1_000_000);
 /// The node on which the remote clients run. Node 0 is the controller, and nodes 1 to 3 hold the replicas.
 const CLIENT_NODE: u32 = 4;
 /// The nodes' session timeout and maximum replica lag. It is long so that nodes stay active and in sync when a test
@@ -64,6 +76,20 @@ pub(crate) enum Mode {
     Local,
     /// The controller, the coordinators and all replicas are on other nodes. Time also passes in blocking calls.
     Remote { seed: u64 },
+    /// Like `Local`, but the fixture moves all stable records to an object store before it polls.
+    #[cfg(feature = "tiering")]
+    Tiered,
+}
+
+impl Mode {
+    pub(crate) const fn is_tiered(self) -> bool {
+        !matches!(self, Self::Local | Self::Remote { .. })
+    }
+
+    /// Returns the mode for a test that corrupts a segment, and so needs its records to stay on the disk.
+    pub(crate) const fn without_tier(self) -> Self {
+        if self.is_tiered() { Self::Local } else { self }
+    }
 }
 
 /// Runs `test` in a cluster, once for each network seed.
@@ -86,12 +112,22 @@ pub(crate) struct ClientFixture {
     /// The storage of `log`. In a cluster, it holds no partitions.
     pub(crate) storage: MemoryStorage,
     cluster: Option<Arc<TestCluster>>,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: Option<ClientTier>,
 }
 
 /// Starting and restarting.
 impl ClientFixture {
     pub(crate) fn new(mode: Mode) -> Self {
-        let Mode::Remote { seed } = mode else { return Self::standalone(MemoryStorage::new(5)) };
+        let seed = match mode {
+            Mode::Local => return Self::standalone(MemoryStorage::new(5)),
+            Mode::Remote { seed } => seed,
+            #[cfg(feature = "tiering")]
+            Mode::Tiered => {
+                let clock = Arc::new(ManualClock::at(START_TIME));
+                return Self::open_tiered(MemoryStorage::new(5), ClientTier::new(&clock), clock);
+            }
+        };
         let cluster = TestCluster::builder(CLIENT_NODE)
             .seed(seed)
             .faults(Faults::LOSSY)
@@ -108,24 +144,58 @@ impl ClientFixture {
     }
 
     pub(crate) fn standalone(storage: MemoryStorage) -> Self {
-        Self::open(storage, Arc::new(ManualClock::at(Timestamp(1_000_000))))
+        Self::open(storage, Arc::new(ManualClock::at(START_TIME)))
     }
 
     pub(crate) fn open(storage: MemoryStorage, clock: Arc<ManualClock>) -> Self {
-        let builder = Log::builder("data").storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(7);
-        Self { log: builder.background_threads(false).open().unwrap(), clock, storage, cluster: None }
+        Self::open_with(Log::builder("data"), storage, clock)
+    }
+
+    #[cfg(feature = "tiering")]
+    fn open_tiered(storage: MemoryStorage, tier: ClientTier, clock: Arc<ManualClock>) -> Self {
+        let builder = Log::builder("data").object_store(Arc::clone(&tier.store) as _);
+        Self { tier: Some(tier), ..Self::open_with(builder, storage, clock) }
+    }
+
+    fn open_with(builder: LogBuilder, storage: MemoryStorage, clock: Arc<ManualClock>) -> Self {
+        let builder = builder.storage(storage.shared()).clock(Arc::clone(&clock) as _).seed(7);
+        Self {
+            log: builder.background_threads(false).open().unwrap(),
+            clock,
+            storage,
+            cluster: None,
+            #[cfg(feature = "tiering")]
+            tier: None,
+        }
+    }
+
+    /// Opens a standalone log in the same mode as this one.
+    fn open_again(&self, storage: MemoryStorage) -> Self {
+        let clock = Arc::clone(&self.clock);
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &self.tier {
+            return Self::open_tiered(storage, tier.clone(), clock);
+        }
+        Self::open(storage, clock)
     }
 
     fn in_cluster(cluster: Arc<TestCluster>) -> Self {
         let log = cluster.log(CLIENT_NODE);
         let storage = cluster.storage(CLIENT_NODE);
-        Self { log, clock: cluster.clock(), storage, cluster: Some(cluster) }
+        Self {
+            log,
+            clock: cluster.clock(),
+            storage,
+            cluster: Some(cluster),
+            #[cfg(feature = "tiering")]
+            tier: None,
+        }
     }
 
     /// Closes and reopens the clients' log.
     pub(crate) fn reopen(self) -> Self {
-        self.log.close().unwrap();
-        let Some(cluster) = self.cluster else { return Self::open(self.storage, self.clock) };
+        self.log.clone().close().unwrap();
+        let Some(cluster) = self.cluster else { return self.open_again(self.storage.clone()) };
         cluster.restart(CLIENT_NODE);
         Self::in_cluster(cluster)
     }
@@ -133,12 +203,12 @@ impl ClientFixture {
     /// Restarts a standalone log after a power loss. The nodes of a cluster are only killed, because replication does
     /// not protect against a power loss on all of them.
     pub(crate) fn crash_and_reopen(self, seed: u64) -> Self {
-        if self.is_remote() { self.kill_and_reopen() } else { Self::open(self.storage.crash(seed), self.clock) }
+        if self.is_remote() { self.kill_and_reopen() } else { self.open_again(self.storage.crash(seed)) }
     }
 
     /// Kills and restarts every node.
     pub(crate) fn kill_and_reopen(self) -> Self {
-        let Some(cluster) = self.cluster else { return Self::open(self.storage.kill(), self.clock) };
+        let Some(cluster) = self.cluster else { return self.open_again(self.storage.kill()) };
         for id in 0..=CLIENT_NODE {
             cluster.restart(id);
         }
@@ -213,6 +283,16 @@ impl ClientFixture {
             let delivery = producer.send(topic, Record::new("v").partition(partition)).unwrap();
             delivery.wait().unwrap();
         }
+        self.evict();
+    }
+
+    /// In the tiered mode, moves the stable records from the disk to the object store.
+    #[cfg_attr(not(feature = "tiering"), expect(clippy::unused_self, reason = "the other modes do nothing"))]
+    pub(crate) fn evict(&self) {
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &self.tier {
+            tier.evict(&self.log);
+        }
     }
 
     /// Returns the leader's replica of each partition of `topic`, once the requests in flight have completed.
@@ -281,19 +361,23 @@ impl ClientFixture {
 
     /// Calls `try_poll`. In a cluster, waits for the requests in flight if there are no records yet.
     pub(crate) fn try_poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
-        let records = client.try_poll()?;
+        let records = self.poll_once(|| client.try_poll())?;
         self.wait_if_empty(client, records)
     }
 
     /// Like [`Self::try_poll`], but calls `poll(Duration::ZERO)`, which waits for the initial assignment.
     pub(crate) fn poll(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
-        let records = client.poll(Duration::ZERO)?;
+        let records = self.poll_once(|| client.poll(Duration::ZERO))?;
         self.wait_if_empty(client, records)
     }
 
     /// Like [`Self::try_poll`], but first lets all requests complete, so that the result does not depend on which
     /// leader responds first.
     pub(crate) fn poll_in_order(&self, client: &mut dyn Poll) -> Result<ConsumerRecords> {
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &self.tier {
+            tier.fill_cache(&self.log);
+        }
         // A remote client may need two round trips: one to look up the committed offset and one to fetch.
         for _ in 0..if self.is_remote() { 2 } else { 0 } {
             self.settle();
@@ -304,6 +388,16 @@ impl ClientFixture {
         }
         self.settle();
         self.try_poll(client)
+    }
+
+    /// Calls `poll`. In the tiered mode, first evicts the records, and also waits for their download.
+    fn poll_once(&self, mut poll: impl FnMut() -> Result<ConsumerRecords>) -> Result<ConsumerRecords> {
+        self.evict();
+        #[cfg(feature = "tiering")]
+        if let Some(tier) = &self.tier {
+            return tier.poll_with_downloads(&self.log, poll);
+        }
+        poll()
     }
 
     fn wait_if_empty(&self, client: &mut dyn Poll, records: ConsumerRecords) -> Result<ConsumerRecords> {
@@ -327,7 +421,7 @@ impl ClientFixture {
 
     /// Waits for the initial assignment, then polls until no records are left.
     pub(crate) fn join_and_drain(&self, consumer: &mut Consumer) -> Vec<ConsumedRecord> {
-        [consumed(&consumer.poll(Duration::ZERO).unwrap()), self.drain(consumer)].concat()
+        [consumed(&self.poll_once(|| consumer.poll(Duration::ZERO)).unwrap()), self.drain(consumer)].concat()
     }
 
     /// Advances the clock by `seconds`, polling every 500 ms, and returns each consumer's records. Asserts that no
@@ -337,7 +431,8 @@ impl ClientFixture {
         for steps_left in (0..seconds * 2).rev() {
             self.advance(STEP);
             for (consumer, received) in consumers.iter_mut().zip(&mut received) {
-                let poll = || if steps_left == 0 { self.try_poll(*consumer) } else { consumer.try_poll() };
+                let poll =
+                    || if steps_left == 0 { self.try_poll(*consumer) } else { self.poll_once(|| consumer.try_poll()) };
                 received.extend(until_empty(poll).flat_map(|records| consumed(&records)));
             }
             let assigned: Vec<_> = consumers.iter().flat_map(|consumer| consumer.assignment()).collect();

@@ -21,6 +21,8 @@ pub(crate) mod settings;
 pub(crate) mod sha256;
 #[cfg(feature = "tiering")]
 pub(crate) mod tier_model;
+#[cfg(feature = "tiering")]
+mod tiered_clients;
 pub(crate) mod trees;
 pub(crate) mod wal;
 

@@ -348,7 +348,7 @@ fn zero_auto_commit_interval_does_not_spin() {
 
 /// The error repeats on every attempt to resolve the start offset, unless the partition is paused.
 fn start_offset_error_affects_only_its_partition(mode: Mode) {
-    let fixture = ClientFixture::with_topic(mode, "orders", 2);
+    let fixture = ClientFixture::with_topic(mode.without_tier(), "orders", 2);
     (0..2).for_each(|partition| fixture.send("orders", partition, 3));
     let segment_path = format!("{}/orders-1/00000000000000000000.log", fixture.directory());
     fixture.corrupt_all_replicas("orders", &segment_path, 16, 0); // The magic byte of the first batch.

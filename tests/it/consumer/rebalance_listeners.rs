@@ -208,7 +208,9 @@ fn retained_partitions_keep_their_state(mode: Mode) {
     assert_eq!(consumed[0].len(), 2, "reassigned partitions should not be paused");
     first.resume("orders").unwrap();
     let consumed = fixture.poll_for(&mut [&mut first], 1);
-    assert_eq!(consumed[0].iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), [2, 3, 4, 2, 3, 4]);
+    // A poll of remote records ends with their object, so the partitions take turns earlier.
+    let expected = if mode.is_tiered() { [2, 3, 2, 3, 4, 4] } else { [2, 3, 4, 2, 3, 4] };
+    assert_eq!(consumed[0].iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), expected);
 }
 
 #[test]

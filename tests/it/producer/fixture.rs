@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use taffrail::config::{Durability, Retention};
+use taffrail::partition::FetchData;
 use taffrail::producer::ProducerBuilder;
 use taffrail::{BatchBuilder, Error, Offset, Partition, Producer, ReadOptions, Record, TopicConfig};
 
@@ -49,9 +50,9 @@ impl Fixture {
     /// Returns the keys and values of the committed records in a partition.
     pub(super) fn records(&self, index: u32) -> Vec<(String, String)> {
         let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-        let fetched = self.partition("orders", index).try_read(Offset(0), ReadOptions::new()).unwrap();
-        assert_eq!(fetched.next_offset(), fetched.high_watermark());
-        fetched.iter().map(|record| (text(record.key()), text(record.value()))).collect()
+        self.evict();
+        let reads = read_all(&self.partition("orders", index));
+        reads.iter().flatten().map(|record| (text(record.key()), text(record.value()))).collect()
     }
 
     pub(super) fn values(&self, index: u32) -> Vec<String> {
@@ -81,8 +82,20 @@ pub(super) fn unsynced_config() -> TopicConfig {
 }
 
 pub(super) fn records_per_batch(partition: &Partition) -> Vec<u32> {
-    let fetched = partition.try_read(Offset(0), ReadOptions::new()).unwrap();
-    fetched.batches().iter().map(|batch| batch.header().record_count()).collect()
+    read_all(partition).iter().flat_map(FetchData::batches).map(|batch| batch.header().record_count()).collect()
+}
+
+/// Reads up to the high watermark, which takes several reads if the records are in several objects.
+fn read_all(partition: &Partition) -> Vec<FetchData> {
+    let mut reads = Vec::new();
+    let mut next = Offset(0);
+    while next < partition.high_watermark() {
+        let fetched = partition.read(next, ReadOptions::new()).unwrap();
+        assert!(fetched.next_offset() > next);
+        next = fetched.next_offset();
+        reads.push(fetched);
+    }
+    reads
 }
 
 /// Returns the size of an uncompressed batch of `count` copies of `record`.

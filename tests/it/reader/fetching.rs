@@ -103,7 +103,7 @@ fn applies_offset_reset_policy(mode: Mode) {
 }
 
 fn corrupt_batch_fails_until_skipped_by_seek(mode: Mode) {
-    let fixture = ClientFixture::new(mode);
+    let fixture = ClientFixture::new(mode.without_tier());
     create_topic(&fixture, "t", 2);
     (0..3).for_each(|_| append(&fixture, "t", 0, 2));
     append(&fixture, "t", 1, 1);
@@ -179,6 +179,22 @@ fn read_committed_stops_at_open_transaction(mode: Mode) {
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [0]);
     transaction.commit().unwrap();
     assert_eq!(offsets(&fixture.drain(&mut reader), "t-0"), [1, 2, 3]);
+}
+
+/// Checks the fixture itself, because the tiered tests would also pass if their records stayed on the disk.
+#[cfg(feature = "tiering")]
+#[test]
+fn tiered_mode_downloads_every_record() {
+    let fixture = ClientFixture::new(Mode::Tiered);
+    create_topic(&fixture, "t", 1);
+    let mut reader = fixture.log.reader().topics(["t"]).open().unwrap();
+    for round in 1..=3 {
+        append(&fixture, "t", 0, 5);
+        assert_eq!(fixture.drain(&mut reader).len(), 5);
+        assert_eq!(fixture.partition("t", 0).stats().bytes, 0);
+        // Each round adds an object, which takes one request for its index and one for its only chunk.
+        assert_eq!(fixture.tier.as_ref().unwrap().downloads(), 2 * round);
+    }
 }
 
 #[test]

@@ -37,6 +37,7 @@ fn fixture_with_20_records(mode: Mode) -> ClientFixture {
     for time in 100..120 {
         producer.send("t", Record::new("value").key("key").timestamp(Timestamp(time))).unwrap().wait().unwrap();
     }
+    fixture.evict();
     fixture
 }
 
