@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use taffrail::config::TieringConfig;
+use taffrail::config::{Durability, TieringConfig};
 use taffrail::error::TierProblem;
 use taffrail::testkit::bucket::{ListedPartition, largest_manifest_bytes};
 use taffrail::tiering::{ObjectStore, PutCondition, StoreFault, StoreMethod};
-use taffrail::{CleanupPolicy, Error, Log, Offset};
+use taffrail::{CleanupPolicy, Error, Log, Offset, Record};
 
 use crate::fixture::{Fixture, TOPIC, append, read_all, tiered_topic};
 
@@ -290,4 +290,23 @@ fn compacted_copy_is_replaced_in_one_commit() {
 #[test]
 fn manifest_for_a_week_of_the_largest_partition_is_small() {
     assert!(largest_manifest_bytes(500_000) <= 128 << 10);
+}
+
+/// An object records the outcomes of its transactions, so a power loss must not change them afterwards.
+#[test]
+fn upload_syncs_the_markers_that_follow_its_object() {
+    let fixture = Fixture::new();
+    let config = tiered_topic().durability(Durability::Os).segment_bytes(1 << 20);
+    let log = fixture.open(config.checkpoint_interval(DAY).upload_interval(DAY));
+    fixture.run(&log, 2);
+    let partition = log.partition((TOPIC, 0)).unwrap();
+    let mut producer = log.transactional_producer("billing").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send(TOPIC, Record::new(&[7; 1024])).unwrap().wait().unwrap();
+    partition.sync().unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(partition.synced_offset(), Offset(1));
+    fixture.run(&log, 2);
+    assert_eq!(listed(&fixture).offsets, Offset(0)..Offset(1));
+    assert_eq!(partition.synced_offset(), Offset(2));
 }

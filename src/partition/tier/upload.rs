@@ -94,7 +94,10 @@ impl UploadReader {
             last_header: None,
         };
         let result = builder.build(partition, start, config);
-        if result.is_ok() && partition.synced_offset() < position.offset {
+        // The object records the outcomes of its transactions, so markers that follow it must be durable too.
+        let has_open_transaction = position.producers.iter().any(|(_, producer)| producer.txn_first_offset.is_some());
+        let required_end = if has_open_transaction { offsets.high_watermark } else { position.offset };
+        if result.is_ok() && partition.synced_offset() < required_end {
             inner.flusher.flush()?;
         }
         // A concurrent truncation can make batches look corrupt, so check for one first.
