@@ -56,11 +56,14 @@ impl Partition {
     /// - [`Error::InvalidName`] if the path does not end in a name, or [`Error::InvalidLogDir`] if it holds a log.
     /// - [`Error::Locked`] if the directory is in use, or [`Error::InvalidLogDir`] if it is not empty.
     /// - [`Error::LogChanged`] if the log is truncated or reopened during the export.
+    /// - [`Error::InvalidConfig`] if records are only in the object store. A backup of the log downloads them.
     /// - [`Error::Io`] if a file cannot be linked or written.
     /// - Any error from [`Partition::sync`] or [`Partition::user_metadata`].
     pub fn export(&self, directory: impl AsRef<Path>) -> Result<Offset> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
+        #[cfg(feature = "tiering")]
+        self.check_all_local(&inner.published.view())?;
         let target = PartitionDir::open_unmanaged(
             Arc::clone(&inner.dir.storage),
             directory.as_ref(),
@@ -83,6 +86,8 @@ impl Partition {
         // Flush before capturing the state, because a flush advances the high watermark, which the export records.
         inner.flusher.flush()?;
         let (mut source, _pin) = self.capture_export_source();
+        #[cfg(feature = "tiering")]
+        self.check_all_local(&source.view)?;
         // Flush again to cover the records appended since the first flush. Everything below the export's recovery point
         // must be synced.
         inner.flusher.flush()?;
@@ -93,6 +98,20 @@ impl Partition {
         target.end_export()?;
         target.unlock();
         Ok(source.end)
+    }
+
+    #[cfg(feature = "tiering")]
+    fn check_all_local(&self, view: &LogSegments) -> Result<()> {
+        if view.log_start() == view.local_log_start {
+            return Ok(());
+        }
+        let reason = format!(
+            "offsets {}..{} of {} are only in the object store; back up the log instead of exporting the partition",
+            view.log_start(),
+            view.local_log_start,
+            self.name()
+        );
+        Err(Error::InvalidConfig { setting: "remote.storage.enable", reason })
     }
 
     /// Captures the state to export, with a pin that protects its segments from deletion.

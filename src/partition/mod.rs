@@ -82,6 +82,8 @@ pub use open::PartitionBuilder;
 pub use published::ReadLimit;
 pub use read::fetch::{FetchData, FetchedRecords, IntoFetchedRecords, OffsetAndTimestamp, ReadOptions};
 pub use read::record_range::RecordRange;
+#[cfg(all(feature = "tools", feature = "tiering"))]
+pub use read_only::TierStatus;
 #[cfg(feature = "tools")]
 pub use read_only::{PartitionStatus, ReadOnlyPartition};
 pub use recovery::report::{CorruptRange, RecoveryReport, TruncatedTail};
@@ -97,14 +99,16 @@ pub use write::writer::TruncateMode;
 pub(crate) use producers::snapshot_codec::fuzz as fuzz_snapshot;
 pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
-#[cfg(all(feature = "tiering", feature = "tools"))]
-pub(crate) use tier::file::TierFile;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
     state::UploadStatus,
     upload::{Upload, UploadReader},
 };
 pub(crate) use write::quota::DiskFullHandler;
+#[cfg(all(feature = "tiering", feature = "tools"))]
+pub(crate) use {
+    producers::snapshot_codec::parse as parse_producer_snapshot, read_only::RemoteRecords, tier::file::TierFile,
+};
 
 #[cfg(feature = "tiering")]
 pub(crate) use self::tier::{

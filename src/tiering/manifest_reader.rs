@@ -39,7 +39,7 @@ impl ManifestReader {
     }
 
     /// Returns the entries of the page that covers `offset`, or else the manifest's newest objects.
-    pub(crate) fn entries_around(&mut self, offset: Offset) -> Result<&[ObjectEntry]> {
+    fn entries_around(&mut self, offset: Offset) -> Result<&[ObjectEntry]> {
         let Some(entry) = self.manifest.pages.iter().find(|page| offset < page.end) else {
             return Ok(&self.manifest.objects);
         };
@@ -55,6 +55,24 @@ impl ManifestReader {
         let entries = self.entries_around(offset)?;
         let object = entries.iter().find(|object| (object.id.start..object.end).contains(&offset)).copied();
         object.ok_or_else(|| self.unlisted(offset))
+    }
+
+    /// Returns the size of the batches in the objects that follow `object`.
+    #[cfg(feature = "tools")]
+    pub(crate) fn bytes_after(&mut self, object: &ObjectEntry) -> Result<u64> {
+        let mut bytes = 0_u64;
+        let mut counted_end = object.end;
+        for entry in self.entries_around(object.id.start)?.iter().filter(|entry| entry.end > object.end) {
+            bytes = bytes.saturating_add(entry.bytes);
+            counted_end = entry.end;
+        }
+        for page in self.manifest.pages.iter().filter(|page| page.end > counted_end) {
+            bytes = bytes.saturating_add(page.bytes);
+        }
+        for entry in self.manifest.objects.iter().filter(|entry| entry.end > counted_end) {
+            bytes = bytes.saturating_add(entry.bytes);
+        }
+        Ok(bytes)
     }
 
     pub(crate) fn index(&mut self, object: &ObjectEntry) -> Result<Arc<ObjectIndex>> {

@@ -53,7 +53,7 @@ fn read_raft_log(source: &PartitionSource) -> Result<RaftLog> {
     let corrupt = |offset, reason| corrupt_log(source, offset, reason);
     source.with_files(|files| {
         let mut replay = RaftLogLoader::default();
-        let end = files.scan(files.log_start, &mut None, &mut |_, bytes| {
+        let end = files.scan(files.local_log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), SEGMENT_BYTES as usize)?;
             for record in batches.iter().flat_map(|batch| batch.records()) {
                 let result = replay.replay_record(record.value().unwrap_or_default());

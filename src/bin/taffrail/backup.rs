@@ -10,6 +10,7 @@ use taffrail::Log;
 use taffrail::tools::BackupOptions;
 
 use crate::output::{Output, exit_code, note, plural, progress_bar};
+use crate::store::{self, Store};
 use crate::{Result, directory};
 
 /// Make a consistent copy of a log, or update an earlier one
@@ -26,12 +27,19 @@ pub(crate) struct Arguments {
     /// Link sealed segments instead of copying them; corruption then affects both the log and the backup
     #[arg(long)]
     hard_links: bool,
+    /// Leave out the records that are only in the object store, and list their offsets; an update removes them
+    #[arg(long)]
+    local_only: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = Log::open_read_only(&arguments.dir)?;
+    let log = arguments.store.add_to(Log::builder(&arguments.dir))?.open_read_only()?;
     directory::check_owner(&arguments.target)?;
-    let report = log.backup_with(&arguments.target, &options_with_progress_bar()?.hard_links(arguments.hard_links))?;
+    let options = options_with_progress_bar()?.hard_links(arguments.hard_links).local_only(arguments.local_only);
+    let report = log.backup_with(&arguments.target, &options).map_err(store::suggest_local_only)?;
+    drop(options);
     let missing: Vec<_> = report.missing_partitions.iter().map(ToString::to_string).collect();
     out.text(format_args!(
         "backed up {} to {}: copied {} of {}",
@@ -40,10 +48,12 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         ByteSize(report.copied_bytes),
         ByteSize(report.size_bytes)
     ))?;
+    store::print_offsets("omitted", &report.omitted_offsets, out)?;
     out.json(&json!({
         "partitions": report.end_offsets.len(),
         "size_bytes": report.size_bytes,
         "copied_bytes": report.copied_bytes,
+        "omitted_offsets": store::offsets_to_json(&report.omitted_offsets),
         "missing_partitions": missing,
     }))?;
     if log.is_cluster_node() {

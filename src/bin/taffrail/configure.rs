@@ -17,6 +17,7 @@ use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, note_dry_run, plural};
 use crate::settings::{self, Settings};
+use crate::store::Store;
 
 /// Change the retention or other settings of a topic
 ///
@@ -32,11 +33,13 @@ pub(crate) struct Arguments {
     /// Apply the change
     #[arg(long)]
     write: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, write, .. } = arguments;
-    let log = directory::preview(dir)?;
+    let log = directory::preview(dir, &arguments.store)?;
     let old = log.topic(topic)?.config;
     if arguments.settings.is_empty() {
         return Err("specify --retention, --retention-size or --set; `taffrail topics` shows the settings".into());
@@ -49,7 +52,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     deletion::warn_about_unread_records(&log, &deletions);
     let mut deleted = Vec::new();
     if *write {
-        let paused = PausedLog::open(dir)?;
+        let paused = PausedLog::open(dir, &arguments.store)?;
         paused.log.set_topic_config(topic, new.clone())?;
         for index in 0..new.get_partitions() {
             let partition = paused.log.partition((topic, index))?;
@@ -98,8 +101,14 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
             None => Offset::ZERO,
         };
         let mut remaining_bytes = status.size_bytes;
+        let segments = partition.segments()?;
+        let local_start = segments.first().map_or(status.log_start_offset, |first| first.base_offset);
         let mut end = status.log_start_offset;
-        for segment in partition.segments()? {
+        if end < local_start {
+            let first_kept = first_remote_offset_kept(&mut partition, &status, config).unwrap_or(local_start);
+            end = first_kept.max(first_unexpired).clamp(end, local_start);
+        }
+        for segment in segments {
             remaining_bytes = remaining_bytes.saturating_sub(segment.bytes);
             let is_expired = segment.end_offset <= first_unexpired;
             let is_beyond_size_limit = retention.get_bytes().is_some_and(|limit| remaining_bytes >= limit);
@@ -112,6 +121,24 @@ fn estimate_retention(log: &ReadOnlyLog, topic: &str, config: &TopicConfig) -> R
         deletions.insert(partition.name().clone(), status.log_start_offset..end);
     }
     Ok((deletions, freed_bytes))
+}
+
+/// Estimates where the size limit of `config` would make a tiered partition start, as if all records had one size.
+/// Returns `None` if it could delete all remote records.
+fn first_remote_offset_kept(
+    partition: &mut ReadOnlyPartition,
+    status: &PartitionStatus,
+    config: &TopicConfig,
+) -> Option<Offset> {
+    if !config.get_remote_storage() {
+        return None;
+    }
+    let Some(limit) = config.partition_config().get_retention().get_bytes() else { return Some(Offset::ZERO) };
+    // An unreachable store must not prevent the change.
+    let tier = partition.tier_status().ok()??;
+    let uploaded_records = tier.tiered_offset.0.saturating_sub(status.log_start_offset.0);
+    let record_bytes = tier.size_bytes?.checked_div(uploaded_records)?;
+    Some(Offset(status.log_end_offset.0.saturating_sub(limit / record_bytes.max(1))))
 }
 
 /// Returns the offset of the first record that is not older than `age`.

@@ -16,6 +16,7 @@ use taffrail::{Offset, ReadOptions, TopicPartition};
 
 use crate::output::{Output, escape};
 use crate::selection::{POSITION_HELP, Position, Selector};
+use crate::store::Store;
 use crate::{Result, directory, record_json};
 
 /// The time that `--follow` sleeps when no partition has new records.
@@ -50,6 +51,8 @@ pub(crate) struct Arguments {
     /// Include the records of open and aborted transactions
     #[arg(long)]
     uncommitted: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 #[derive(Clone, Debug)]
@@ -77,7 +80,7 @@ impl FromStr for Source {
 type Readers = BTreeMap<TopicPartition, ReadOnlyPartition>;
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir)?;
+    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
     let mut readers = Readers::new();
     add_readers(&log, &arguments.sources, arguments.from, &mut readers)?;
     let remaining = arguments.max_records.unwrap_or(u64::MAX);

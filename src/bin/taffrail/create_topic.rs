@@ -10,6 +10,7 @@ use crate::Result;
 use crate::directory::{self, PausedLog};
 use crate::output::{Output, note, plural};
 use crate::settings::Settings;
+use crate::store::Store;
 
 /// Create a topic
 ///
@@ -28,6 +29,8 @@ pub(crate) struct Arguments {
     /// Create the log if the directory is empty or does not exist
     #[arg(long)]
     create_log: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
@@ -42,11 +45,11 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         if arguments.create_log && Log::open_read_only(dir).is_err() {
             note(format_args!("note: --create-log needs an empty directory, and {} is not empty", dir.display()));
         }
-        if directory::preview(dir)?.topic(topic).is_ok() {
+        if directory::preview(dir, &arguments.store)?.topic(topic).is_ok() {
             return Err(format!("topic {topic:?} already exists").into());
         }
     }
-    let paused = PausedLog::open(dir)?;
+    let paused = PausedLog::open(dir, &arguments.store)?;
     let created = paused.log.create_topic(topic, config);
     if created.is_err() && paused.log.list_topics().contains(topic) {
         note("note: the topic now exists, and the log creates its remaining files when it can");

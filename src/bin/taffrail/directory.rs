@@ -4,15 +4,18 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::config::GroupConfig;
 use taffrail::tools::ReadOnlyLog;
-use taffrail::{Log, LogBuilder};
+use taffrail::{Error, Log, LogBuilder};
 
 use crate::Result;
 use crate::output::{format_time, note};
+use crate::store::{self, Store};
 
 const METADATA_DIR: &str = "__taffrail_metadata-0";
 /// The disk reserve: a file that sets space aside for the log to use when the disk is full.
@@ -21,10 +24,15 @@ const DEFAULT_RESERVE_BYTES: u64 = 4 << 20;
 /// The group session timeout of a [`PausedLog`]. It is shorter than the retention check interval, so that advancing the
 /// clock expires members without deleting records.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(100);
+/// The timeout for the upload of a [`PausedLog`], on its own clock. Together with the expiry of members, it too is
+/// shorter than the retention check interval.
+const PAUSED_UPLOAD_TIMEOUT: Duration = Duration::from_millis(600);
+/// The number of steps in which the clock advances to that timeout.
+const PAUSED_UPLOAD_STEPS: u32 = 600;
 
 /// Opens a log for reading, and tells the user if it is a backup or only part of a cluster.
-pub(crate) fn open_read_only(directory: &Path) -> Result<ReadOnlyLog> {
-    let log = Log::open_read_only(directory)?;
+pub(crate) fn open_read_only(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
+    let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     if log.is_cluster_node() {
         note("note: this is one node of a cluster; only its replicas are shown, up to about 10 seconds late");
     }
@@ -46,8 +54,8 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 ///
 /// Without these checks, `Log::open` would create a log at a mistyped path, adopt a broker's partitions, and turn a
 /// backup into a log.
-pub(crate) fn preview(directory: &Path) -> Result<ReadOnlyLog> {
-    let log = Log::open_read_only(directory)?;
+pub(crate) fn preview(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
+    let log = store.add_to(Log::builder(directory))?.open_read_only()?;
     let reason = if log.is_cluster_node() {
         "it belongs to a cluster, which only a running node can change; use the API on any node"
     } else if log.backup_info()?.is_some() {
@@ -84,11 +92,11 @@ pub(crate) fn check_owner(directory: &Path) -> Result<()> {
 }
 
 /// Returns a builder for opening the log for writing.
-pub(crate) fn builder(directory: &Path) -> Result<LogBuilder> {
+pub(crate) fn builder(directory: &Path, store: &Store) -> Result<LogBuilder> {
     check_owner(directory)?;
     // The application may have configured a larger disk reserve, which the default would shrink.
     let reserve_bytes = fs::metadata(directory.join(RESERVE_FILE)).map_or(0, |file| file.len());
-    Ok(Log::builder(directory).disk_reserve_bytes(reserve_bytes.max(DEFAULT_RESERVE_BYTES)))
+    store.add_to(Log::builder(directory).disk_reserve_bytes(reserve_bytes.max(DEFAULT_RESERVE_BYTES)))
 }
 
 /// A log that is open for one administrative change.
@@ -102,10 +110,14 @@ pub(crate) struct PausedLog {
 impl PausedLog {
     /// Locks the log, and recovers it if it was not closed cleanly. This creates a log if there is none, so the caller
     /// must first check the directory, usually with `preview`.
-    pub(crate) fn open(directory: &Path) -> Result<Self> {
+    pub(crate) fn open(directory: &Path, store: &Store) -> Result<Self> {
         let clock = Arc::new(ManualClock::at(SystemClock.wall()));
         let groups = GroupConfig::new().session_timeout(SESSION_TIMEOUT).heartbeat_interval(SESSION_TIMEOUT / 2);
-        let log = builder(directory)?.clock(Arc::clone(&clock) as _).background_threads(false).groups(groups).open()?;
+        let log = builder(directory, store)?
+            .clock(Arc::clone(&clock) as _)
+            .background_threads(false)
+            .groups(groups)
+            .open()?;
         Ok(Self { log, clock })
     }
 
@@ -116,7 +128,33 @@ impl PausedLog {
         self.log.tick();
     }
 
+    /// Uploads the change if the log is tiered, and closes the log.
     pub(crate) fn close(self) -> Result<()> {
-        Ok(self.log.close()?)
+        let uploaded = self.upload();
+        self.log.close()?;
+        uploaded
+    }
+
+    /// Retries and timeouts need a running clock, so another thread advances it in slow motion. After an error of the
+    /// store, it runs at the normal speed, which leaves time for a few retries.
+    fn upload(&self) -> Result<()> {
+        let (running, finished) = mpsc::channel::<()>();
+        let advance_clock = move || {
+            let interval = store::UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS;
+            let mut elapsed = Duration::ZERO;
+            while elapsed <= PAUSED_UPLOAD_TIMEOUT {
+                let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(interval) else { return };
+                let is_failing = self.log.background_errors().iter().any(|error| matches!(error, Error::Tier { .. }));
+                let step = if is_failing { interval } else { PAUSED_UPLOAD_TIMEOUT / PAUSED_UPLOAD_STEPS };
+                self.clock.advance(step);
+                elapsed += step;
+            }
+        };
+        thread::scope(|scope| {
+            thread::Builder::new().spawn_scoped(scope, advance_clock)?;
+            let uploaded = store::upload(&self.log, PAUSED_UPLOAD_TIMEOUT);
+            drop(running);
+            uploaded
+        })
     }
 }

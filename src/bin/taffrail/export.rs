@@ -10,6 +10,7 @@ use taffrail::tools::KafkaExport;
 use taffrail::types::NodeId;
 
 use crate::output::{Output, note, plural, progress_bar};
+use crate::store::{self, Store};
 use crate::{Result, directory, settings};
 
 /// Copy a closed log into the directory of a new Kafka broker
@@ -29,20 +30,29 @@ pub(crate) struct Arguments {
     /// The ids of other brokers, each of which gets a replica of every partition when it starts
     #[arg(long, value_name = "IDS", value_delimiter = ',')]
     followers: Vec<u32>,
+    /// Leave out the records that are only in the object store, and list their offsets
+    #[arg(long)]
+    local_only: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let Arguments { dir, target, topic, followers } = arguments;
+    let Arguments { dir, target, topic, followers, local_only, .. } = arguments;
     directory::check_owner(dir)?;
     directory::check_owner(target)?;
     directory::note_backup(&Log::open_read_only(dir)?)?;
     let export = KafkaExport::new(dir, target).topics(topic).followers(followers.iter().copied().map(NodeId));
+    let mut export = export.local_only(*local_only);
+    if let Some(store) = arguments.store.open()? {
+        export = export.object_store(store);
+    }
     let bar = progress_bar("copying");
     let export = export.on_progress(move |progress| {
         bar.set_length(progress.total);
         bar.set_position(progress.done);
     });
-    let report = export.run()?;
+    let report = export.run().map_err(store::suggest_local_only)?;
 
     let topics = plural(report.topics.len(), "topic");
     let groups = plural(report.groups.len(), "group");
@@ -52,6 +62,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     if !aborted.is_empty() {
         out.text(format_args!("aborted open transactions in {}", aborted.join(", ")))?;
     }
+    store::print_offsets("omitted", &report.omitted_offsets, out)?;
     settings::print_skipped(&report.skipped_settings, out)?;
     let end_offsets: serde_json::Map<_, _> =
         report.end_offsets.iter().map(|(name, offset)| (name.to_string(), offset.0.into())).collect();
@@ -59,6 +70,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         "topics": report.topics,
         "end_offsets": end_offsets,
         "copied_bytes": report.copied_bytes,
+        "omitted_offsets": store::offsets_to_json(&report.omitted_offsets),
         "groups": report.groups,
         "aborted_partitions": aborted,
         "skipped_settings": settings::skipped_to_json(&report.skipped_settings),

@@ -1,7 +1,7 @@
 //! `taffrail groups`: shows the lag of consumer groups, and resets their offsets.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::Result;
 use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, describe_error, exit_code, note, note_dry_run};
 use crate::selection::{POSITION_HELP, Position, Selector};
+use crate::store::Store;
 
 /// Show the lag of consumer groups, or reset a group's offsets
 ///
@@ -40,6 +41,8 @@ pub(crate) struct Arguments {
     /// Apply the reset; this also removes the members that a stopped application left in any group
     #[arg(long, requires = "reset")]
     write: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 /// The value of `--reset`: a position, or a number of offsets relative to the committed offset.
@@ -64,7 +67,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 fn show(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir)?;
+    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
     let names = match &arguments.group {
         Some(name) => vec![log.describe_group(name)?.name],
         None => log.list_groups()?.into_iter().map(|group| group.name).collect(),
@@ -177,7 +180,7 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 }
 
 fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Result<ExitCode> {
-    let log = directory::preview(&arguments.dir)?;
+    let log = directory::preview(&arguments.dir, &arguments.store)?;
     let selector = arguments.topic.as_ref();
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
         Ok(found) => found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),
@@ -199,7 +202,7 @@ fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Res
         offsets.push((name, offset));
     }
     if arguments.write {
-        offsets = apply_reset(&arguments.dir, group, selector, target)?;
+        offsets = apply_reset(arguments, group, selector, target)?;
     }
     let mut rows = Vec::new();
     for (name, offset) in offsets {
@@ -232,7 +235,7 @@ fn resolve_target(target: Target, partition: &mut ReadOnlyPartition, committed: 
 
 /// Opens the log for writing, resets the offsets, and returns the new ones.
 fn apply_reset(
-    directory: &Path,
+    arguments: &Arguments,
     group: &str,
     selector: Option<&Selector>,
     target: Target,
@@ -249,7 +252,7 @@ fn apply_reset(
         Target::Position(Position::Time(time)) => OffsetResetTarget::Time(time),
         Target::Shift(delta) => OffsetResetTarget::Shift(delta),
     };
-    let paused = PausedLog::open(directory)?;
+    let paused = PausedLog::open(&arguments.dir, &arguments.store)?;
     if paused.log.describe_group(group).is_ok_and(|group| !group.members.is_empty()) {
         paused.expire_members();
     }

@@ -3,6 +3,7 @@
 //! Each command has a module with its `Arguments` and a `run` function. The commands share these modules:
 //!
 //! - `directory` opens a log for reading or writing.
+//! - `store` opens the object store of a tiered log.
 //! - `selection` parses the arguments that select partitions and offsets.
 //! - `output` prints tables, JSON, errors and progress bars.
 //! - `interrupt` handles Ctrl-C.
@@ -12,8 +13,6 @@ mod backup;
 mod configure;
 mod consume;
 mod create_topic;
-mod delete_records;
-mod delete_topic;
 mod deletion;
 mod directory;
 mod dump;
@@ -69,8 +68,8 @@ enum Command {
     Produce(produce::Arguments),
     CreateTopic(create_topic::Arguments),
     Configure(configure::Arguments),
-    DeleteRecords(delete_records::Arguments),
-    DeleteTopic(delete_topic::Arguments),
+    DeleteRecords(deletion::records::Arguments),
+    DeleteTopic(deletion::topic::Arguments),
     Dump(dump::Arguments),
     Verify(verify::Arguments),
     Repair(repair::Arguments),
@@ -92,8 +91,8 @@ fn main() -> ExitCode {
         Command::Produce(arguments) => produce::run(arguments, out),
         Command::CreateTopic(arguments) => create_topic::run(arguments, out),
         Command::Configure(arguments) => configure::run(arguments, out),
-        Command::DeleteRecords(arguments) => delete_records::run(arguments, out),
-        Command::DeleteTopic(arguments) => delete_topic::run(arguments, out),
+        Command::DeleteRecords(arguments) => deletion::records::run(arguments, out),
+        Command::DeleteTopic(arguments) => deletion::topic::run(arguments, out),
         Command::Dump(arguments) => dump::run(arguments, out),
         Command::Verify(arguments) => verify::run(arguments, out),
         Command::Repair(arguments) => repair::run(arguments, out),

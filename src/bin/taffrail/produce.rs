@@ -15,6 +15,7 @@ use crate::interrupt::{self, Interrupt, Interrupted};
 use crate::output::{Output, describe_error, plural};
 use crate::record_json::{self, InputRecord};
 use crate::selection::Selector;
+use crate::store::{self, Store};
 use crate::{Result, directory, settings};
 
 /// The limit for one input line. It is large enough for the largest record that a producer accepts by default, even in
@@ -49,13 +50,15 @@ pub(crate) struct Arguments {
     /// A header for all records; can be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = settings::parse_pair)]
     header: Vec<(String, String)>,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     // Check that the topic or partition exists before opening the log for writing.
-    arguments.selector.open(&directory::preview(&arguments.dir)?)?;
+    arguments.selector.open(&directory::preview(&arguments.dir, &arguments.store)?)?;
     let interrupt = Interrupt::register()?;
-    let log = directory::builder(&arguments.dir)?.open()?;
+    let log = directory::builder(&arguments.dir, &arguments.store)?.open()?;
     let producer = log.producer().open()?;
     let lines = read_lines();
     let mut outcome = Outcome::default();
@@ -75,6 +78,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         outcome.count_finished();
     }
     outcome.wait_for_all();
+    let uploaded = store::upload(&log, store::UPLOAD_TIMEOUT);
     let closed = log.close();
 
     let topic = &arguments.selector.topic;
@@ -87,6 +91,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         return Err(format!("line {line_number}: {error}{later}").into());
     }
     closed?;
+    uploaded?;
     if interrupt.is_requested() { Err(Interrupted.into()) } else { Ok(ExitCode::SUCCESS) }
 }
 

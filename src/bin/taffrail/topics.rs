@@ -4,16 +4,19 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use taffrail::partition::PartitionStatus;
+use taffrail::partition::{PartitionStatus, TierStatus};
 use taffrail::tools::{ReadOnlyLog, StoredTopic};
 
 use crate::output::{Cell, Output, Row, describe_error, exit_code, json_object, note, plural};
+use crate::store::Store;
 use crate::{Result, directory, settings};
 
 /// List the topics, or show the settings and partitions of one
 ///
 /// RECORDS counts offsets, so it includes transaction markers and records that compaction has removed. The exit
 /// status is 1 if segments are missing. Use `verify` to check their contents.
+///
+/// SIZE is the space on the disk. A tiered topic also has a REMOTE SIZE, which is known only with --store.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The log's directory
@@ -23,18 +26,27 @@ pub(crate) struct Arguments {
     /// Also list the topics that store committed offsets and transactions
     #[arg(long, conflicts_with = "topic")]
     internal: bool,
+    #[command(flatten)]
+    store: Store,
+}
+
+struct Status {
+    partition: PartitionStatus,
+    tier: Option<TierStatus>,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir)?;
+    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
     if let Some(name) = &arguments.topic {
         return describe(&log, &log.topic(name)?, out);
     }
     let mut rows = Vec::new();
     let mut is_complete = true;
-    for topic in log.list_topics()?.iter().filter(|topic| arguments.internal || !topic.is_internal) {
+    let topics = log.list_topics()?;
+    let is_tiered = topics.iter().any(|topic| topic.config.get_remote_storage());
+    for topic in topics.iter().filter(|topic| arguments.internal || !topic.is_internal) {
         match statuses(&log, topic, &mut is_complete) {
-            Ok(statuses) => rows.push(topic_row(topic, &statuses)),
+            Ok(statuses) => rows.push(topic_row(topic, &statuses, is_tiered)),
             Err(error) => {
                 note(format_args!("error: topic {}: {}", topic.name, describe_error(&*error)));
                 is_complete = false;
@@ -49,7 +61,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 }
 
 /// Returns the status of each partition. If segments are missing, reports them and clears `is_complete`.
-fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<PartitionStatus>> {
+fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> Result<Vec<Status>> {
     let mut statuses = Vec::new();
     for &index in &topic.partitions {
         let mut partition = log.partition((&topic.name, index))?;
@@ -57,14 +69,15 @@ fn statuses(log: &ReadOnlyLog, topic: &StoredTopic, is_complete: &mut bool) -> R
             note(format_args!("problem: {} has missing segments; run `taffrail verify` for details", partition.name()));
             *is_complete = false;
         }
-        statuses.push(partition.status()?);
+        let tier = partition.tier_status()?;
+        statuses.push(Status { partition: partition.status()?, tier });
     }
     Ok(statuses)
 }
 
-fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
+fn topic_row(topic: &StoredTopic, statuses: &[Status], shows_tier: bool) -> Row {
     let mut records: u64 = 0;
-    for status in statuses {
+    for Status { partition: status, .. } in statuses {
         let offsets = status.log_end_offset.0.saturating_sub(status.log_start_offset.0);
         records = records.saturating_add(offsets);
     }
@@ -74,33 +87,50 @@ fn topic_row(topic: &StoredTopic, statuses: &[PartitionStatus]) -> Row {
         Some((_, policy)) => policy,
         None => "delete".to_owned(),
     };
-    vec![
+    let mut row = vec![
         ("topic", Cell::text(&topic.name)),
         ("partitions", Cell::count(statuses.len())),
         ("records", Cell::Number(records)),
-        ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.size_bytes).sum())),
+        ("size_bytes", Cell::Bytes(statuses.iter().map(|status| status.partition.size_bytes).sum())),
         ("retention_ms", retention.get_age().into()),
         ("retention_size_bytes", retention.get_bytes().map(Cell::Bytes).into()),
         ("cleanup_policy", Cell::Text(policy)),
-    ]
+    ];
+    if shows_tier {
+        let bytes: Option<u64> = statuses.iter().map(|status| status.tier?.size_bytes).sum();
+        row.push(("remote_size_bytes", bytes.map(Cell::Bytes).into()));
+    }
+    row
 }
 
-fn partition_row(index: u32, status: &PartitionStatus) -> Row {
-    vec![
+fn partition_row(index: u32, status: &Status, shows_tier: bool) -> Row {
+    let Status { partition: status, tier } = status;
+    let mut row = vec![
         ("partition", Cell::Number(index.into())),
         ("log_start_offset", status.log_start_offset.into()),
         ("last_stable_offset", status.last_stable_offset.into()),
         ("log_end_offset", status.log_end_offset.into()),
         ("segments", Cell::count(status.segments)),
         ("size_bytes", Cell::Bytes(status.size_bytes)),
-    ]
+    ];
+    if shows_tier {
+        row.push(("local_start_offset", tier.map(|tier| tier.local_log_start_offset).into()));
+        row.push(("tiered_offset", tier.map(|tier| tier.tiered_offset).into()));
+        row.push(("remote_size_bytes", tier.and_then(|tier| tier.size_bytes).map(Cell::Bytes).into()));
+    }
+    row
 }
 
 fn describe(log: &ReadOnlyLog, topic: &StoredTopic, out: Output) -> Result<ExitCode> {
     let mut is_complete = true;
     let statuses = statuses(log, topic, &mut is_complete)?;
-    let rows: Vec<Row> =
-        topic.partitions.iter().zip(&statuses).map(|(index, status)| partition_row(*index, status)).collect();
+    let is_tiered = statuses.iter().any(|status| status.tier.is_some());
+    let rows: Vec<Row> = topic
+        .partitions
+        .iter()
+        .zip(&statuses)
+        .map(|(index, status)| partition_row(*index, status, is_tiered))
+        .collect();
     if out.json {
         out.json(&json!({
             "topic": topic.name,

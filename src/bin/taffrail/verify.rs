@@ -9,11 +9,12 @@ use taffrail::Log;
 use taffrail::tools::verify::{Problem, ProblemKind, Verifier};
 
 use crate::output::{Output, exit_code, plural, progress_bar};
+use crate::store::{self, Store};
 use crate::{Result, directory};
 
 /// Check every batch, index and checkpoint for corruption
 ///
-/// The exit status is 1 if a problem is found.
+/// With --store, every uploaded object is downloaded and checked too. The exit status is 1 if a problem is found.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Arguments {
     /// The directory of a log, a backup, a Kafka broker or one partition
@@ -21,10 +22,16 @@ pub(crate) struct Arguments {
     /// Also decompress and parse the records, which is slower
     #[arg(long)]
     decode: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let report = verifier(&arguments.dir).decode_records(arguments.decode).verify()?;
+    let mut verifier = verifier(&arguments.dir).decode_records(arguments.decode);
+    if let Some(store) = arguments.store.open()? {
+        verifier = verifier.object_store(store);
+    }
+    let report = verifier.verify()?;
     if let Ok(log) = Log::open_read_only(&arguments.dir) {
         directory::note_backup(&log)?;
     }
@@ -37,6 +44,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         plural(records, "record"),
         ByteSize(bytes)
     ))?;
+    if arguments.store.is_given() {
+        out.text(format_args!("checked {} in the object store", ByteSize(report.remote_bytes)))?;
+    }
+    store::print_offsets("objects not checked without --store", &report.unchecked_offsets, out)?;
     for problem in &report.problems {
         out.text(format_args!("problem: {problem}"))?;
     }
@@ -45,7 +56,14 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         count => out.text(format_args!("problems found: {count}"))?,
     }
     let problems = problems_to_json(&report.problems);
-    out.json(&json!({"partitions": partitions, "records": records, "size_bytes": bytes, "problems": problems}))?;
+    out.json(&json!({
+        "partitions": partitions,
+        "records": records,
+        "size_bytes": bytes,
+        "remote_size_bytes": report.remote_bytes,
+        "unchecked_offsets": store::offsets_to_json(&report.unchecked_offsets),
+        "problems": problems,
+    }))?;
     Ok(exit_code(report.problems.is_empty()))
 }
 
@@ -69,6 +87,7 @@ fn problem_to_json(problem: &Problem) -> Value {
         ProblemKind::DerivedFile => "derived_file",
         ProblemKind::Directory => "directory",
         ProblemKind::Unsupported => "unsupported",
+        ProblemKind::ObjectStore => "object_store",
         _ => "other",
     };
     json!({

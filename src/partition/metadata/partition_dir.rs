@@ -897,7 +897,7 @@ pub(crate) fn is_tier_file(entry: &DirEntry) -> bool {
 }
 
 /// Rejects the directory of a tiered partition, whose segments would pass for the whole log.
-fn check_not_tiered(directory: &Path, entries: &[DirEntry]) -> Result<()> {
+pub(crate) fn check_not_tiered(directory: &Path, entries: &[DirEntry]) -> Result<()> {
     for entry in entries {
         if is_tier_file(entry) {
             return Err(Error::Tier {

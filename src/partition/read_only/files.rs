@@ -15,6 +15,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+#[cfg(feature = "tiering")]
+use super::remote::RemoteRecords;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
 use crate::record::header::{BatchHeader, HEADER_BYTES};
@@ -65,7 +67,11 @@ pub(crate) struct PartitionFiles {
     pub(super) directory: PathBuf,
     /// In ascending order. Empty while the partition is being created.
     pub(crate) segments: Vec<SegmentFile>,
-    pub(crate) log_start: Offset,
+    /// The first offset that may be read from the segments.
+    pub(crate) local_log_start: Offset,
+    /// `None` unless the partition is tiered.
+    #[cfg(feature = "tiering")]
+    pub(crate) remote: Option<RemoteRecords>,
     /// The offset below which the log is known to be synced. An invalid batch counts as corruption below this offset.
     /// From this offset on, it can be an unfinished write.
     pub(super) durable_end: Offset,
@@ -90,12 +96,27 @@ pub(crate) struct PartitionFiles {
 }
 
 impl PartitionFiles {
+    /// Returns the first offset that may be read, from the segments or from the object store.
+    pub(crate) const fn log_start(&self) -> Offset {
+        #[cfg(feature = "tiering")]
+        if let Some(remote) = &self.remote {
+            return remote.offsets.start;
+        }
+        self.local_log_start
+    }
+
+    /// Returns the partition's tier if `offset` is only there.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn remote_at(&self, offset: Offset) -> Option<&RemoteRecords> {
+        self.remote.as_ref().filter(|remote| remote.offsets.contains(&offset))
+    }
+
     pub(crate) fn latest_epoch(&self) -> Option<LeaderEpoch> {
         self.epochs.last().map(|(epoch, _)| *epoch)
     }
 
     pub(super) fn active_base_offset(&self) -> Offset {
-        self.segments.last().map_or(self.log_start, |segment| segment.base_offset)
+        self.segments.last().map_or(self.local_log_start, |segment| segment.base_offset)
     }
 
     /// Returns whether only appends, rolls and retention happened between this listing and `later`.
@@ -143,7 +164,7 @@ impl PartitionFiles {
         Err(Error::Corrupt { path: self.directory.clone(), position: 0, offsets, reason: Corruption::Missing })
     }
 
-    /// Visits the batches that end after `from`. Returns the log end offset, or `None` if `visit` ended the scan.
+    /// Visits the local batches that end after `from`. Returns the log end offset, or `None` if `visit` ended the scan.
     ///
     /// `last` receives the last batch scanned. Passing it to the next scan can save an index lookup.
     pub(crate) fn scan(
@@ -168,7 +189,7 @@ impl PartitionFiles {
             let Some(segment_end) = scanned else { return Ok(None) };
             end = segment_end;
         }
-        Ok(Some(end.max(self.log_start)))
+        Ok(Some(end.max(self.local_log_start)))
     }
 
     /// Visits the batches of one segment, starting at or before `from`. Returns the segment's end offset, or `None` if
@@ -269,7 +290,7 @@ impl PartitionFiles {
         let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
         scan.set_chunk_bytes(CHUNK_BYTES);
         let is_active = bounds.next_base_offset.is_none();
-        if is_active && self.durable_end > self.log_start {
+        if is_active && self.durable_end > self.local_log_start {
             scan.set_synced_offset(self.durable_end);
         }
         // Seek to the hint first, and read the offset index only if the hint does not reach `from`.
@@ -326,7 +347,12 @@ impl PartitionFiles {
     pub(crate) fn metadata_files(&self, topic_id: TopicId, end: Offset) -> [(&'static str, Vec<u8>); 3] {
         // Always set `has_producers`, because the writer stores it only some time after the first producer's batch.
         let highest_epoch = self.flags.highest_epoch.max(self.latest_epoch());
-        let flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
+        let mut flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
+        if self.log_start() < self.local_log_start {
+            // This replica may never have had the remote records, so its flags do not describe them.
+            flags.has_gaps = true;
+            flags.has_transactions = true;
+        }
         [
             (partition_metadata::NAME, partition_metadata::render(&topic_id.0).into_bytes()),
             self.epoch_checkpoint(end),

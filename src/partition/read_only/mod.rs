@@ -8,8 +8,12 @@
 
 mod files;
 mod lookahead;
+#[cfg(feature = "tiering")]
+mod remote;
 mod source;
 mod tail;
+#[cfg(feature = "tiering")]
+mod tiered;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,19 +23,24 @@ use bytes::Bytes;
 use super::published::{LogOffsets, ReadLimit};
 use super::read::fetch::{FetchData, ReadOptions};
 use super::read::offset_location::OffsetLocation;
-use super::read::raw_fetch::RawFetch;
+use super::read::raw_fetch::{AbortedRange, RawFetch};
 use super::retention::rules::SegmentSummary;
 #[cfg(doc)]
 use crate::error::DataError;
 use crate::error::{Error, Result};
 use crate::partition::metadata::leader_epochs::divergent_offset;
 use crate::record::batches::Batches;
+use crate::record::header::BatchHeader;
 use crate::types::{IsolationLevel, LeaderEpoch, Offset, Timestamp, TopicPartition};
 use lookahead::Lookahead;
 
 pub(crate) use files::{BatchLocation, PartitionFiles};
+#[cfg(feature = "tiering")]
+pub(crate) use remote::RemoteRecords;
 pub(crate) use source::{LogSource, PartitionSource, Visibility};
 pub(crate) use tail::Tail;
+#[cfg(feature = "tiering")]
+pub use tiered::TierStatus;
 
 /// The interval at which a waiting read looks for new records.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -61,7 +70,7 @@ pub struct PartitionStatus {
     pub high_watermark: Offset,
     /// The offset after the last batch that has been written.
     pub log_end_offset: Offset,
-    /// The size of all batches in bytes, without indexes and preallocation.
+    /// The size of the batches on the disk in bytes, without indexes and preallocation.
     pub size_bytes: u64,
     /// The number of segments.
     pub segments: usize,
@@ -86,7 +95,28 @@ struct CollectedBatches {
     records: Vec<u8>,
     /// The offset at which the next read continues.
     end: Offset,
+    /// The first local batch that belongs to a transaction.
     first_transactional: Option<BatchLocation>,
+    /// The aborted transactions among remote batches.
+    aborted: Vec<AbortedRange>,
+}
+
+impl CollectedBatches {
+    const fn starting_at(offset: Offset) -> Self {
+        Self { records: Vec::new(), end: offset, first_transactional: None, aborted: Vec::new() }
+    }
+
+    /// Adds the next batch. Returns `false` if it ends after `limit`, or follows others and exceeds `max_bytes`.
+    fn try_add(&mut self, header: &BatchHeader, bytes: &[u8], limit: Offset, max_bytes: usize) -> bool {
+        let is_full = !self.records.is_empty() && self.records.len() + bytes.len() > max_bytes;
+        if is_full || header.next_offset() > limit {
+            self.end = self.end.max(header.base_offset());
+            return false;
+        }
+        self.records.extend_from_slice(bytes);
+        self.end = header.next_offset();
+        true
+    }
 }
 
 /// The first record at or after an offset.
@@ -130,7 +160,7 @@ impl ReadOnlyPartition {
     pub fn status(&mut self) -> Result<PartitionStatus> {
         let status = self.with_tail(|_, files, tail| {
             Ok(PartitionStatus {
-                log_start_offset: files.log_start,
+                log_start_offset: files.log_start(),
                 last_stable_offset: tail.last_stable,
                 high_watermark: tail.high_watermark,
                 log_end_offset: tail.log_end,
@@ -171,9 +201,9 @@ impl ReadOnlyPartition {
         self.with_tail(|_, files, tail| {
             let mut missing = files.missing.clone();
             if files.segments.is_empty() && missing.is_empty() {
-                missing.push(files.log_start..files.durable_end.max(tail.log_end));
+                missing.push(files.local_log_start..files.durable_end.max(tail.log_end));
             }
-            missing.retain(|offsets| offsets.end > offsets.start.max(files.log_start));
+            missing.retain(|offsets| offsets.end > offsets.start.max(files.local_log_start));
             Ok(missing)
         })
     }
@@ -191,6 +221,7 @@ impl ReadOnlyPartition {
     /// - [`Error::Corrupt`] if the next batch is corrupt or missing, or corruption hides the result of its transaction.
     /// - [`Error::InvalidBatch`], [`DataError::CodecDisabled`] or [`DataError::DecompressedSizeExceeded`] if the next
     ///   batch cannot be decoded.
+    /// - [`Error::Tier`] if the next batch is only in the object store, and the log has none or cannot read it.
     /// - Any error from [`status`](Self::status).
     pub fn read(&mut self, options: ReadOptions) -> Result<FetchData> {
         let mut remaining = options.max_wait;
@@ -213,13 +244,17 @@ impl ReadOnlyPartition {
     /// Fails like [`read`](Self::read) if the search reaches an unreadable batch.
     pub fn offset_for_timestamp(&mut self, timestamp: Timestamp) -> Result<Option<Offset>> {
         self.with_tail(|this, files, tail| {
+            #[cfg(feature = "tiering")]
+            if let Some(offset) = this.find_remote_timestamp(files, timestamp)? {
+                return Ok(Some(offset));
+            }
             let mut found = None;
             for (index, segment) in files.segments.iter().enumerate() {
                 let entry = files.time_index(segment).and_then(|time_index| time_index.lookup(timestamp));
-                let from = entry.map_or(segment.base_offset, |entry| entry.offset).max(files.log_start);
+                let from = entry.map_or(segment.base_offset, |entry| entry.offset).max(files.local_log_start);
                 files.scan_segment(index, from, None, &mut |batch, bytes| {
                     if batch.header.max_timestamp() >= Some(timestamp) {
-                        found = this.find_record(bytes, files.log_start, Some(timestamp))?;
+                        found = this.find_record(bytes, files.local_log_start, Some(timestamp))?;
                     }
                     Ok(found.is_none())
                 })?;
@@ -255,13 +290,13 @@ impl ReadOnlyPartition {
         let epoch = if is_replica { None } else { epoch };
         self.with_tail(|this, files, tail| {
             let truncated_at = epoch.and_then(|epoch| divergent_offset(&files.epochs, tail.log_end, offset, epoch));
-            let offset = truncated_at.unwrap_or(offset).max(files.log_start).min(tail.last_stable);
+            let offset = truncated_at.unwrap_or(offset).max(files.log_start()).min(tail.last_stable);
             let index = files.segment_index(offset);
-            let next = this.next_record(files, tail, offset)?;
+            let next = this.next_record(files, tail, offset.max(files.local_log_start))?;
             let first_unstable = this.next_record(files, tail, tail.last_stable)?;
             let bytes_after_segment = bytes_from_segment(files, tail, index + 1);
             let location = OffsetLocation {
-                log_start_offset: files.log_start,
+                log_start_offset: files.log_start(),
                 last_stable_offset: tail.last_stable,
                 high_watermark: tail.high_watermark,
                 log_end_offset: tail.log_end,
@@ -271,6 +306,12 @@ impl ReadOnlyPartition {
                 segment_bytes: bytes_from_segment(files, tail, index) - bytes_after_segment,
                 segment_max_timestamp: max_timestamp(files, tail, index)?.max(next.timestamp),
             };
+            #[cfg(feature = "tiering")]
+            if let Some(remote) = files.remote_at(offset) {
+                let mut location = location;
+                let timestamp = this.locate_remote(remote, files, tail, offset, &mut location)?;
+                return Ok((location, timestamp.or(next.timestamp)));
+            }
             Ok((location, next.timestamp))
         })
     }
@@ -298,7 +339,7 @@ impl ReadOnlyPartition {
 
     fn check_position(&self, files: &PartitionFiles, log_end_offset: Offset, position: Offset) -> Result<()> {
         let partition = self.name().clone();
-        let log_start_offset = files.log_start;
+        let log_start_offset = files.log_start();
         if let Some(epoch) = self.cursor.epoch
             && let Some(divergent_offset) = divergent_offset(&files.epochs, log_end_offset, position, epoch)
         {
@@ -314,14 +355,13 @@ impl ReadOnlyPartition {
     fn fetch(&self, files: &PartitionFiles, tail: &Tail, options: ReadOptions) -> Result<(FetchData, Cursor)> {
         let Tail { log_end, high_watermark, last_stable, .. } = *tail;
         let mut cursor = self.cursor.clone();
-        let offset = cursor.offset.unwrap_or(files.log_start);
+        let offset = cursor.offset.unwrap_or(files.log_start());
         self.check_position(files, log_end, offset)?;
         let limit = options.max_offset(LogOffsets { log_end, high_watermark, last_stable });
-        let CollectedBatches { records, end, first_transactional } =
+        let CollectedBatches { records, end, first_transactional, mut aborted } =
             collect_batches(files, offset..limit, options.max_bytes, &mut cursor.last_batch)?;
 
         // Find out which transactions in these batches were aborted. Their markers may come after the batches.
-        let mut aborted = Vec::new();
         if options.isolation_level == IsolationLevel::ReadCommitted
             && let Some(first) = first_transactional
         {
@@ -340,7 +380,7 @@ impl ReadOnlyPartition {
             leader_epoch: last_read_epoch.map(|(epoch, _)| *epoch),
             high_watermark: if options.up_to == ReadLimit::LogEnd { log_end } else { high_watermark },
             last_stable_offset: limit,
-            log_start_offset: files.log_start,
+            log_start_offset: files.log_start(),
             aborted,
         };
         let fetched = FetchData::from_raw(raw, offset, options.isolation_level, self.max_decompressed_bytes)?;
@@ -393,18 +433,19 @@ fn collect_batches(
     max_bytes: usize,
     last_batch: &mut Option<BatchLocation>,
 ) -> Result<CollectedBatches> {
-    let mut collected = CollectedBatches { records: Vec::new(), end: offsets.start, first_transactional: None };
+    #[cfg(feature = "tiering")]
+    if let Some(remote) = files.remote_at(offsets.start) {
+        return tiered::collect_batches(remote, offsets, max_bytes);
+    }
+    let mut collected = CollectedBatches::starting_at(offsets.start);
     if offsets.is_empty() {
         return Ok(collected);
     }
     let scanned = files.scan(offsets.start, last_batch, &mut |batch, bytes| {
-        let is_full = !collected.records.is_empty() && collected.records.len() + bytes.len() > max_bytes;
-        if is_full || batch.header.next_offset() > offsets.end {
-            collected.end = collected.end.max(batch.header.base_offset());
+        let is_added = collected.try_add(&batch.header, bytes, offsets.end, max_bytes);
+        if !is_added {
             return Ok(false);
         }
-        collected.records.extend_from_slice(bytes);
-        collected.end = batch.header.next_offset();
         if collected.first_transactional.is_none() && batch.header.is_transactional() {
             collected.first_transactional = Some(*batch);
         }

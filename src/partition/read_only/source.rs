@@ -20,6 +20,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::files::{PartitionFiles, SegmentFile};
+#[cfg(feature = "tiering")]
+use super::remote::{RemoteRecords, RemoteSource};
 use crate::error::{DataError, Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken, PendingReplays};
@@ -30,10 +32,14 @@ use crate::partition::metadata::partition_dir::{
 };
 use crate::partition::recovery::integrity_check::end_of_lost_directory;
 use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
+#[cfg(feature = "tiering")]
+use crate::partition::verify::stored_tier::read_tier_file;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
 use crate::storage::directory::{file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
+#[cfg(feature = "tiering")]
+use crate::tiering::bucket::Bucket;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
@@ -52,6 +58,8 @@ pub(crate) struct LogSource {
     pending_replays: PendingReplays,
     /// The last search for merged segments in each partition that came from a broker.
     merges: Mutex<SortedMap<TopicPartition, KnownMerges>>,
+    #[cfg(feature = "tiering")]
+    remote: Arc<RemoteSource>,
 }
 
 /// The contents of a checkpoint file, kept so that it is not parsed again for every partition.
@@ -91,7 +99,15 @@ impl LogSource {
             checkpoints: Default::default(),
             pending_replays: PendingReplays::default(),
             merges: Mutex::default(),
+            #[cfg(feature = "tiering")]
+            remote: Arc::default(),
         }
+    }
+
+    /// Sets the bucket from which remote records are read.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn with_bucket(self, bucket: Option<Bucket>) -> Self {
+        Self { remote: Arc::new(RemoteSource::new(bucket)), ..self }
     }
 
     /// Returns the topic id in a partition's directory, unless it is missing or corrupt.
@@ -159,7 +175,13 @@ impl PartitionSource {
         for _ in 0..MAX_ATTEMPTS {
             let result = operation(&files);
             let later = self.list()?;
-            let has_shrunk = later.log_start != files.log_start || later.durable_end < files.durable_end;
+            if let Err(Error::Tier { .. }) = result {
+                // The request was retried already, and no change to the files explains its failure.
+                return result;
+            }
+            let has_new_start =
+                later.log_start() != files.log_start() || later.local_log_start != files.local_log_start;
+            let has_shrunk = has_new_start || later.durable_end < files.durable_end;
             // Also retry an error if the active segment has changed. That looks like a roll, but a truncation inside a
             // batch also creates a segment, and moves the remaining part of the batch into it (see `batch_split.rs`).
             let has_rolled = later.active_base_offset() != files.active_base_offset();
@@ -170,6 +192,15 @@ impl PartitionSource {
             files = later;
         }
         Err(Error::LogChanged { offset: files.durable_end })
+    }
+
+    /// Fails if the partition has remote records, but no store or no manifest for them.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn check_remote_readable(&self) -> Result<()> {
+        match self.list()?.remote {
+            Some(remote) => remote.check_readable(),
+            None => Ok(()),
+        }
     }
 
     /// Lists the segments and reads the metadata files.
@@ -227,6 +258,10 @@ impl PartitionSource {
         let stored_flags = default_if_corrupt(PartitionFlags::read(storage, &directory))?;
         let mut flags = stored_flags.unwrap_or(PartitionFlags::UNKNOWN);
         flags.has_gaps |= has_merges;
+        #[cfg(feature = "tiering")]
+        let tier_file = read_tier_file(storage, &directory, &entries)?;
+        #[cfg(not(feature = "tiering"))]
+        crate::partition::metadata::partition_dir::check_not_tiered(&directory, &entries)?;
         self.check_topic_id()?;
 
         Ok(PartitionFiles {
@@ -235,7 +270,9 @@ impl PartitionSource {
             epochs: epochs.unwrap_or_default(),
             directory,
             segments,
-            log_start,
+            local_log_start: log_start,
+            #[cfg(feature = "tiering")]
+            remote: tier_file.map(|file| RemoteRecords::new(&self.log.remote, file, &self.name, log_start)),
             durable_end,
             high_watermark: progress.high_watermark,
             missing,

@@ -43,8 +43,8 @@ impl Tail {
         let mut tail = if can_continue { self.clone() } else { Self::starting_point(files, visible_end)? };
         tail.visible_end = visible_end;
         tail.scan_to_end(files)?;
-        tail.high_watermark = tail.high_watermark.max(files.log_start);
-        tail.last_stable = tail.last_stable.max(files.log_start);
+        tail.high_watermark = tail.high_watermark.max(files.local_log_start);
+        tail.last_stable = tail.last_stable.max(files.local_log_start);
         Ok(tail)
     }
 

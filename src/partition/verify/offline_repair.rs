@@ -50,7 +50,12 @@ pub(crate) fn repair_partition(
     drop(dir);
 
     // The application may manage the high watermark and the leader epoch. In `Manual` mode, recovery changes neither.
-    let config = PartitionConfig { high_watermark_mode: HighWatermarkMode::Manual, ..PartitionConfig::new() };
+    let config = PartitionConfig {
+        high_watermark_mode: HighWatermarkMode::Manual,
+        #[cfg(feature = "tiering")]
+        tier: verified.tier.config(),
+        ..PartitionConfig::new()
+    };
     let mut builder = PartitionBuilder::new(path).config(config).storage(Arc::clone(storage));
     if let Some(log) = log {
         builder = builder.in_log(log);

@@ -13,7 +13,7 @@ use crate::types::{Offset, TopicPartition};
 pub struct Problem {
     /// The kind of data that is affected.
     pub kind: ProblemKind,
-    /// The file or directory.
+    /// The file or directory, or the store and the key of an object.
     pub path: PathBuf,
     /// The byte position in the file, if the problem has one.
     pub position: Option<u64>,
@@ -40,9 +40,11 @@ pub enum ProblemKind {
     /// The value of [`Partition::user_metadata`](crate::Partition::user_metadata) is corrupt or missing. A repair
     /// leaves it unchanged, because only the application can restore it.
     UserMetadata,
+    /// An object in the object store is corrupt or missing, or contradicts the files. A repair does not use the store.
+    ObjectStore,
 }
 
-/// The totals of a partition's valid batches.
+/// The totals of a partition's valid batches on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionSummary {
@@ -56,7 +58,7 @@ pub struct PartitionSummary {
     pub records: u64,
     /// The size of the batches, in bytes.
     pub bytes: u64,
-    /// The log start offset and the log end offset. The range includes unreadable offsets.
+    /// The log start offset and the log end offset. The range includes unreadable and remote offsets.
     pub offsets: Range<Offset>,
 }
 

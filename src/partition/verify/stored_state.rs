@@ -8,6 +8,8 @@
 use std::path::{Path, PathBuf};
 
 use super::problem::{Problem, ProblemKind};
+#[cfg(feature = "tiering")]
+use super::stored_tier::{StoredTier, read_tier_file};
 use crate::error::{Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::journal::{self, JournalToken};
@@ -105,6 +107,8 @@ pub(crate) struct StoredState {
     /// The corruption and data loss that were recorded earlier and are still unresolved.
     pub(crate) findings: Findings,
     pub(crate) txn_checksums: TxnIndexChecksums,
+    #[cfg(feature = "tiering")]
+    pub(crate) tier: StoredTier,
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -121,6 +125,8 @@ impl StoredState {
         let manifest = Manifest::read(storage, path)?;
         let entries = list_partition(storage, path)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
+        #[cfg(not(feature = "tiering"))]
+        crate::partition::metadata::partition_dir::check_not_tiered(path, &entries)?;
         let checkpoint = |kind| local.offset(kind, name, parent);
 
         let mut problems = local.problems.clone();
@@ -185,6 +191,8 @@ impl StoredState {
             epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
             findings: Problem::record_if_invalid(&mut problems, findings.map(Some))?.unwrap_or_default(),
             txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
+            #[cfg(feature = "tiering")]
+            tier: StoredTier::default(),
             problems,
         };
         if state.merges.is_empty() {
@@ -192,7 +200,22 @@ impl StoredState {
         }
         state.list_segments(&entries, &manifest);
         state.check_snapshots(storage, path, &entries)?;
+        #[cfg(feature = "tiering")]
+        state.read_tier(storage, path, &entries)?;
         Ok(state)
+    }
+
+    #[cfg(feature = "tiering")]
+    fn read_tier(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
+        self.tier.local_log_start = self.log_start;
+        match read_tier_file(storage, directory, entries) {
+            Ok(file) => self.tier.file = file,
+            Err(Error::CorruptFile { path, reason }) => {
+                self.problems.push(Problem::new(ProblemKind::Directory, &path, reason.to_string()));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Fills `segments` with the segment files that exist, and with those that other files show to be missing.

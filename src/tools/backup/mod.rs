@@ -25,8 +25,12 @@
 mod cut;
 mod options;
 mod partition_copy;
+#[cfg(feature = "tiering")]
+mod remote_copy;
+mod segment_copy;
 mod staging;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -39,7 +43,7 @@ use crate::log::manager::backup_dir::{BackupDir, BackupFile, FileList};
 use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, NODE_STATE_FILE};
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage};
 use crate::log::node::Node;
-use crate::partition::{CheckpointKind, PartitionSource, Visibility};
+use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
 use crate::storage::checkpoint::{OffsetCheckpoint, line_checksum};
 use crate::storage::directory::parent_of;
 use crate::tools::metadata_files::files_for_image;
@@ -64,6 +68,9 @@ impl Log {
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
     /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
     ///
+    /// Records that are only in the object store are downloaded. The backup is independent of that store, and has
+    /// remote storage disabled for all topics.
+    ///
     /// To restore a backup, use [`ReadOnlyLog::restore`](super::ReadOnlyLog::restore).
     ///
     /// In a cluster, the backup has only this node's replicas, and is not consistent across partitions. See the
@@ -80,6 +87,7 @@ impl Log {
     /// - [`DataError::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
     ///   [acknowledged](crate::Partition::acknowledge_corruption).
     /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.
+    /// - [`Error::Tier`] if records are only in the object store, and the log has none or cannot read them.
     /// - [`Error::Io`] if a file cannot be read or written, or [`Error::Closed`] if the log is closed.
     pub fn backup(&self, directory: impl AsRef<Path>) -> Result<BackupReport> {
         self.backup_with(directory, &BackupOptions::new())
@@ -93,7 +101,10 @@ impl Log {
     pub fn backup_with(&self, directory: impl AsRef<Path>, options: &BackupOptions) -> Result<BackupReport> {
         let node = self.node();
         node.check_open()?;
-        let files = StoredLog::open(Arc::clone(self.storage()), node.directory())?;
+        let source = LogSource::new(Arc::clone(self.storage()), node.directory());
+        #[cfg(feature = "tiering")]
+        let source = source.with_bucket(node.log_manager().tier().map(|gate| gate.remote.bucket.clone()));
+        let files = StoredLog::open(source)?;
         backup(&files, Some(node), directory.as_ref(), options, node.clock().wall())
     }
 }
@@ -213,6 +224,15 @@ impl Backup<'_> {
     /// Makes one attempt. Returns `None` if it found no consistent cut.
     fn copy_partitions(&mut self, image: &MetadataImage) -> Result<Option<Cut>> {
         self.select_partitions(image)?;
+        let Some(cut) = self.copy_local_records()? else { return Ok(None) };
+        #[cfg(feature = "tiering")]
+        for copy in self.copies.values_mut() {
+            copy.download(&mut self.staging)?;
+        }
+        Ok(Some(cut))
+    }
+
+    fn copy_local_records(&mut self) -> Result<Option<Cut>> {
         let count = self.copies.len();
         let mut budget = MAX_DEPENDENCIES;
         // Synchronize twice. The first round can take hours. The second round copies what was written in the meantime,
@@ -253,6 +273,11 @@ impl Backup<'_> {
             let source =
                 PartitionSource { log: Arc::clone(&self.log.source), name: name.clone(), topic_id, visibility };
             self.staging.dir.restrict_access(&source.directory())?;
+            // The download comes last, so check now that it can work.
+            #[cfg(feature = "tiering")]
+            if !self.staging.options.local_only {
+                source.check_remote_readable()?;
+            }
             let copy = match earlier_copies.remove(&name) {
                 Some(copy) if copy.topic_id == topic.id => copy,
                 _ => {
@@ -277,10 +302,14 @@ impl Backup<'_> {
         let mut files = Vec::new();
         let mut start_offsets = SortedMap::new();
         let mut end_offsets = SortedMap::new();
+        let mut omitted_offsets = BTreeMap::new();
         for (copy, (name, end)) in self.copies.values().zip(cut) {
             files.extend(copy.files(*end, &mut self.staging)?);
             start_offsets.insert(name.clone(), copy.log_start.min(end.offset));
             end_offsets.insert(name.clone(), end.offset);
+            if !copy.omitted.is_empty() {
+                omitted_offsets.insert(name.clone(), copy.omitted.clone());
+            }
         }
         for (name, bytes) in files_for_image(&image.to_standalone())? {
             files.push(self.staging.add_file(METADATA_DIR, name, &bytes)?);
@@ -297,6 +326,7 @@ impl Backup<'_> {
                 .map(|(_, name)| name)
                 .filter(|name| !cut.contains_key(name))
                 .collect(),
+            omitted_offsets,
             size_bytes: files.iter().map(|file| file.copy.len).sum(),
             copied_bytes: self.staging.copied_bytes(),
         };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::tools::progress::Progress;
@@ -13,6 +14,7 @@ use crate::types::{Offset, TopicPartition};
 #[must_use]
 pub struct BackupOptions {
     pub(super) hard_links: bool,
+    pub(super) local_only: bool,
     pub(super) on_progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
 }
 
@@ -31,6 +33,15 @@ impl BackupOptions {
         self
     }
 
+    /// Sets whether the records that are only in the object store are left out. Default: `false`.
+    ///
+    /// [`BackupReport::omitted_offsets`] lists them. An update also removes them from the earlier backup.
+    #[cfg(feature = "tiering")]
+    pub const fn local_only(mut self, enabled: bool) -> Self {
+        self.local_only = enabled;
+        self
+    }
+
     /// Sets a function that is called after each partition, and after about every MiB that is copied.
     pub fn on_progress(mut self, callback: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         self.on_progress = Some(Arc::new(callback));
@@ -40,7 +51,10 @@ impl BackupOptions {
 
 impl fmt::Debug for BackupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupOptions").field("hard_links", &self.hard_links).finish_non_exhaustive()
+        f.debug_struct("BackupOptions")
+            .field("hard_links", &self.hard_links)
+            .field("local_only", &self.local_only)
+            .finish_non_exhaustive()
     }
 }
 
@@ -52,6 +66,8 @@ pub struct BackupReport {
     pub end_offsets: BTreeMap<TopicPartition, Offset>,
     /// The partitions of a cluster that have no replica on this node. They are empty after a restore.
     pub missing_partitions: Vec<TopicPartition>,
+    /// The offsets that the option `local_only` has left out, because they are only in the object store.
+    pub omitted_offsets: BTreeMap<TopicPartition, Range<Offset>>,
     /// The size of the whole backup in bytes.
     pub size_bytes: u64,
     /// The number of bytes that this call copied.

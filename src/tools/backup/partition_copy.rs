@@ -14,23 +14,37 @@
 //! meanwhile.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use super::cut::{Boundary, Dependencies, Window};
+#[cfg(feature = "tiering")]
+use super::remote_copy::RemoteCopy;
+use super::segment_copy::{empty_segment, ending_with, locate_copy, parse_segment_name, segment_name};
 use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
 use crate::log::metadata::state_machine::TopicImage;
+#[cfg(feature = "tiering")]
+use crate::partition::RemoteRecords;
 use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, Tail, manifest_for_copy};
-use crate::segment::{IndexEntry, SegmentFileName};
+use crate::segment::IndexEntry;
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::collections::SortedMap;
 
-/// The segments of a partition in the new backup. Each one is a prefix of the source's segment with the same name.
+/// The segments of a partition in the new backup. From the local log start offset on, each one is a prefix of the
+/// source's segment with the same name.
 pub(super) struct PartitionCopy {
     pub(super) source: PartitionSource,
     pub(super) topic_id: TopicId,
     pub(super) log_start: Offset,
+    /// The offsets that are only in the object store, and not in the copy.
+    pub(super) omitted: Range<Offset>,
+    /// The source of `omitted`, if those offsets are to be downloaded.
+    #[cfg(feature = "tiering")]
+    remote: Option<RemoteRecords>,
+    #[cfg(feature = "tiering")]
+    segment_bytes: u32,
     /// Keyed by base offset.
     segments: SortedMap<Offset, FileCopy>,
     /// Whether to compare whole segments with the previous backup, instead of only their last batches. A compacted
@@ -62,6 +76,11 @@ impl PartitionCopy {
             source,
             topic_id: topic.id,
             log_start: Offset::ZERO,
+            omitted: Range::default(),
+            #[cfg(feature = "tiering")]
+            remote: None,
+            #[cfg(feature = "tiering")]
+            segment_bytes: topic.config.partition.effective_segment_bytes(),
             segments,
             needs_full_comparison: topic.config.partition.cleanup_policy.compacts(),
             tail: Tail::default(),
@@ -74,24 +93,46 @@ impl PartitionCopy {
     pub(super) fn synchronize(&mut self, staging: &mut Staging<'_>) -> Result<()> {
         self.tail = self.source.clone().with_files(|files| {
             files.check_no_loss()?;
-            files.check_first_segment(files.log_start)?;
+            files.check_first_segment(files.local_log_start)?;
             let tail = self.tail.advanced(files)?;
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
-            self.segments.retain(|base, _| wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok());
+            self.omitted = files.log_start()..files.local_log_start;
+            let keeps_evicted = !staging.options.local_only && !self.needs_full_comparison;
+            self.segments.retain(|base, copy| {
+                let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
+                let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
+                is_local || (is_evicted && keeps_evicted)
+            });
+            #[cfg(feature = "tiering")]
+            if !staging.options.local_only {
+                self.remote = files.remote_at(files.log_start()).cloned();
+            }
             for index in 0..count {
                 self.copy_segment(files, index, tail.high_watermark, staging)?;
             }
             // Even an empty partition has one segment.
-            if self.segments.is_empty() {
-                self.segments.insert(files.log_start, empty_segment(files.log_start, staging));
+            if count == 0 {
+                self.segments.insert(files.local_log_start, empty_segment(files.local_log_start, staging));
             }
-            self.log_start = files.log_start;
+            self.log_start = files.local_log_start;
             self.epoch = files.latest_epoch();
             self.metadata_files = files.metadata_files(self.topic_id, self.end().offset).into();
             Ok(tail)
         })?;
         self.needs_full_comparison = false;
+        Ok(())
+    }
+
+    /// Adds the records that were only in the object store at the last `synchronize`.
+    #[cfg(feature = "tiering")]
+    pub(super) fn download(&mut self, staging: &mut Staging<'_>) -> Result<()> {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        let name = &self.source.name;
+        let copy =
+            RemoteCopy { name, remote, segment_bytes: self.segment_bytes, segments: &mut self.segments, staging };
+        self.log_start = copy.run()?;
+        self.omitted = Range::default();
         Ok(())
     }
 
@@ -110,16 +151,24 @@ impl PartitionCopy {
         self.source.clone().with_files(|files| {
             let from = self.end().offset;
             let mut hint = self.tail.last_batch;
-            if files.latest_epoch() != self.epoch || files.log_start > from {
+            let log_start = if staging.options.local_only { files.local_log_start } else { files.log_start() };
+            if files.latest_epoch() != self.epoch || log_start > from {
                 return Err(changed.clone());
             }
-            let log_end = files.scan(from, &mut hint, &mut |batch, bytes| {
+            #[cfg(feature = "tiering")]
+            let segment_bytes = self.segment_bytes;
+            let mut copy_batch = |batch: &BatchLocation, bytes: &[u8]| {
                 let is_copied = self.try_copy_batch(batch, bytes, window, budget, staging)?;
                 if !is_copied {
                     return Err(changed.clone());
                 }
                 Ok(/* continue the scan */ true)
-            })?;
+            };
+            #[cfg(feature = "tiering")]
+            if let Some(remote) = files.remote_at(from) {
+                remote.scan_as_segments(from..files.local_log_start, segment_bytes, &mut copy_batch)?;
+            }
+            let log_end = files.scan(from.max(files.local_log_start), &mut hint, &mut copy_batch)?;
             self.metadata_files = files.metadata_files(self.topic_id, from).into();
             if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
         })
@@ -244,12 +293,7 @@ impl PartitionCopy {
 
     /// Returns whether the segment at `source` starts with the bytes of `copy`.
     fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
-        // `file_start` is the position in the segment of the first byte in the file at `path`.
-        let (path, file_start) = if copy.is_staged() {
-            (dir.staged_path(copy.staged), copy.reused)
-        } else {
-            (dir.path(&self.source.name.to_string(), &segment_name(base)), 0)
-        };
+        let (path, file_start) = locate_copy(dir, &self.source.name, base, copy);
         let source = dir.storage.open_read_only(source)?;
         let target = dir.storage.open_read_only(&path)?;
         let mut position = if self.needs_full_comparison { file_start } else { copy.last_batch_position };
@@ -267,25 +311,4 @@ impl PartitionCopy {
         }
         Ok(true)
     }
-}
-
-fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
-    staging.continue_file(FileCopy { end_offset: base, ..FileCopy::default() })
-}
-
-/// Returns `copy`, updated so that `batch` is its last batch.
-const fn ending_with(copy: FileCopy, batch: &BatchLocation) -> FileCopy {
-    let len = batch.position + batch.header.size();
-    let end_offset = batch.header.next_offset();
-    FileCopy { len, last_batch_position: batch.position, end_offset, ..copy }
-}
-
-fn segment_name(base: Offset) -> String {
-    SegmentFileName::log(base).to_string()
-}
-
-/// Returns the base offset in the name of a segment file, or `None` for any other file.
-fn parse_segment_name(name: &str) -> Option<Offset> {
-    let digits = name.strip_suffix(".log")?;
-    digits.parse().ok().map(Offset)
 }

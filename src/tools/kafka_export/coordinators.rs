@@ -155,7 +155,7 @@ fn replay<M: CoordinatorShard + Default>(
         files.check_no_loss()?;
         let mut loaded = LoadedShard::<M>::new(Offset::ZERO);
         let mut producers = ProducerState::default();
-        files.scan(files.log_start, &mut None, &mut |_, bytes| {
+        files.scan(files.local_log_start, &mut None, &mut |_, bytes| {
             let batches = Batches::parse(Bytes::copy_from_slice(bytes), topic.config.partition.max_decompressed_bytes)?;
             for batch in &batches {
                 loaded.replay_batch(&directory, &batch)?;

@@ -36,11 +36,13 @@ use crate::log::manager::log_dir::{META_PROPERTIES_FILE, METADATA_DIR, REPAIR_MA
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
 use crate::log::state_machine::CoordinatorRecord;
 use crate::log::transaction::state_machine::STATE_TOPIC;
-use crate::partition::{CheckpointKind, PartitionSource, Visibility};
+use crate::partition::{CheckpointKind, LogSource, PartitionSource, Visibility};
 use crate::record::{EndTxnMarker, Record, TransactionResult};
 use crate::storage::checkpoint::{OffsetCheckpoint, clean_shutdown_file, properties};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, restrict_access};
 use crate::storage::{FileStorage, LockMode, Storage};
+#[cfg(feature = "tiering")]
+use crate::tiering::{ObjectStore, bucket::Bucket};
 use crate::tools::progress::Progress;
 use crate::types::{LeaderEpoch, NodeId, Offset, ProducerId, Timestamp, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -87,6 +89,9 @@ impl<'a> KafkaExport<'a> {
             clock: Arc::new(SystemClock),
             topics: Vec::new(),
             followers: Vec::new(),
+            local_only: false,
+            #[cfg(feature = "tiering")]
+            bucket: None,
         };
         Self { options, on_progress: Box::new(|_| {}) }
     }
@@ -104,6 +109,24 @@ impl<'a> KafkaExport<'a> {
     /// minimum ISR size gets `min.insync.replicas=2`.
     pub fn followers(mut self, brokers: impl IntoIterator<Item = NodeId>) -> Self {
         self.options.followers = brokers.into_iter().collect();
+        self
+    }
+
+    /// Sets the log's object store, from which the records that have left the disk are downloaded. Default: none.
+    ///
+    /// Kafka gets them as ordinary segments, in topics without remote storage. Nothing is written to the store.
+    #[cfg(feature = "tiering")]
+    pub fn object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
+        self.options.bucket = Some(Bucket::new(store));
+        self
+    }
+
+    /// Sets whether the records that are only in the object store are left out. Default: `false`.
+    ///
+    /// [`ExportReport::omitted_offsets`] lists them.
+    #[cfg(feature = "tiering")]
+    pub const fn local_only(mut self, enabled: bool) -> Self {
+        self.options.local_only = enabled;
         self
     }
 
@@ -137,6 +160,7 @@ impl<'a> KafkaExport<'a> {
     /// - [`Error::InvalidConfig`] if a topic has a guarantee that Kafka would not keep, or the followers are invalid.
     /// - [`Error::UnknownTopic`] if a selected topic does not exist or is internal.
     /// - An error of kind [`Corruption`](crate::ErrorKind::Corruption) if the log needs a repair.
+    /// - [`Error::Tier`] if records are only in the object store, and the export has none or cannot read them.
     /// - [`Error::InvalidLogDir`] if a producer id or leader epoch is close to its maximum.
     ///
     /// Returns [`Error::Io`] if a file cannot be read or written. Kafka does not start on an unfinished export. Run the
@@ -157,7 +181,10 @@ impl fmt::Debug for KafkaExport<'_> {
 
 fn export_to_kafka(options: &ExportOptions, on_progress: &mut dyn FnMut(Progress)) -> Result<ExportReport> {
     let storage = &*options.storage;
-    let log = StoredLog::open(Arc::clone(&options.storage), &options.source)?;
+    let files = LogSource::new(Arc::clone(&options.storage), &options.source);
+    #[cfg(feature = "tiering")]
+    let files = files.with_bucket(options.bucket.clone());
+    let log = StoredLog::open(files)?;
     // Check before locking too, to avoid writing a lock file in a directory that is rejected.
     read_image(&log, options)?;
     let _lock = acquire_lock(storage, &options.source.join(LOCK_FILE_NAME), LockMode::Exclusive)?;
@@ -284,7 +311,11 @@ impl<'a> Export<'a> {
         for &topic in &selected {
             let mut partitions = Vec::new();
             for partition in source.partitions(topic)? {
-                partitions.push(ScannedPartition::scan(&partition, &topic.config, &mut maxima)?);
+                let scanned = ScannedPartition::scan(&partition, &topic.config, options.local_only, &mut maxima)?;
+                if !scanned.omitted.is_empty() {
+                    report.omitted_offsets.insert(partition.name, scanned.omitted.clone());
+                }
+                partitions.push(scanned);
             }
             let index_entries = partitions.iter().map(|partition| partition.max_index_entries).max().unwrap_or(0);
             let settings = settings::convert(topic, replicas.len(), index_entries, &mut report.skipped_settings);

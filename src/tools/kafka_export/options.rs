@@ -1,12 +1,15 @@
 //! The options and the result of an export.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::clock::Clock;
 use crate::error::{Error, Result};
 use crate::storage::Storage;
+#[cfg(feature = "tiering")]
+use crate::tiering::bucket::Bucket;
 use crate::tools::kafka_import::SkippedSetting;
 use crate::types::{NodeId, Offset, TopicPartition};
 
@@ -18,6 +21,9 @@ pub(super) struct ExportOptions {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) topics: Vec<String>,
     pub(super) followers: Vec<NodeId>,
+    pub(super) local_only: bool,
+    #[cfg(feature = "tiering")]
+    pub(super) bucket: Option<Bucket>,
 }
 
 impl ExportOptions {
@@ -49,6 +55,8 @@ pub struct ExportReport {
     pub topics: Vec<String>,
     /// The log end offset of each of their partitions on the broker.
     pub end_offsets: BTreeMap<TopicPartition, Offset>,
+    /// The offsets that the option `local_only` has left out, because they are only in the object store.
+    pub omitted_offsets: BTreeMap<TopicPartition, Range<Offset>>,
     /// The total size of the copied batches, in bytes.
     pub copied_bytes: u64,
     /// The groups whose committed offsets were exported, sorted by name.

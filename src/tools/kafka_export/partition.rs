@@ -6,6 +6,8 @@
 
 use std::io::IoSlice;
 use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -13,12 +15,15 @@ use super::target::Target;
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::state_machine::ProducerIdentity;
-use crate::partition::{PartitionFiles, PartitionSource, ProducerState};
+#[cfg(feature = "tiering")]
+use crate::partition::RemoteRecords;
+use crate::partition::{BatchLocation, PartitionFiles, PartitionSource, ProducerState};
 use crate::record::{
     BatchHeader, Batches, ControlRecord, EndTxnMarker, marker_batch, set_base_offset, set_leader_epoch,
 };
+use crate::storage::StorageFile;
 use crate::storage::checkpoint::write_atomically;
-use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
+use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 
 const COPY_CHUNK_BYTES: usize = 1 << 20;
@@ -94,17 +99,29 @@ pub(super) struct ScannedPartition {
     /// The producers whose transaction is open at the end of the partition.
     pub(super) open_transactions: Vec<ProducerIdentity>,
     abandoned: AbandonedTransactions,
+    /// The offsets that are left out, because they are only in the object store.
+    pub(super) omitted: Range<Offset>,
+    /// Set if records must be downloaded.
+    #[cfg(feature = "tiering")]
+    remote: Option<RemoteRecords>,
+    #[cfg(feature = "tiering")]
+    segment_bytes: u32,
 }
 
 impl ScannedPartition {
-    pub(super) fn scan(source: &PartitionSource, config: &TopicConfig, maxima: &mut Maxima) -> Result<Self> {
+    pub(super) fn scan(
+        source: &PartitionSource,
+        config: &TopicConfig,
+        local_only: bool,
+        maxima: &mut Maxima,
+    ) -> Result<Self> {
         source.with_files(|files| {
             files.check_no_loss()?;
             let mut producers = ProducerState::default();
             let mut abandoned = AbandonedTransactions::default();
             let mut segments = SortedMap::<Offset, SegmentSize>::new();
             maxima.include_leader_epoch(files.latest_epoch());
-            let log_end = files.scan(files.log_start, &mut None, &mut |batch, bytes| {
+            let mut visit = |batch: &BatchLocation, bytes: &[u8]| {
                 let header = &batch.header;
                 let control = if header.is_control() { control_record(bytes)? } else { None };
                 if let Some(ControlRecord::Abort { coordinator_epoch } | ControlRecord::Commit { coordinator_epoch }) =
@@ -120,18 +137,33 @@ impl ScannedPartition {
                 size.batches += 1;
                 size.bytes += header.size();
                 Ok(/* continue the scan */ true)
-            })?;
+            };
+            let log_start = if local_only { files.local_log_start } else { files.log_start() };
+            #[cfg(feature = "tiering")]
+            if let Some(remote) = files.remote_at(log_start) {
+                remote.scan_as_segments(
+                    remote.offsets.clone(),
+                    config.partition.effective_segment_bytes(),
+                    &mut visit,
+                )?;
+            }
+            let log_end = files.scan(files.local_log_start, &mut None, &mut visit)?;
             // An index has at most one entry per batch, and at most one per index interval.
             let interval = u64::from(config.partition.index_interval_bytes).max(1);
             let index_entries = segments.values().map(|size| size.batches.min(size.bytes / interval));
             Ok(Self {
                 source: source.clone(),
-                log_start: files.log_start,
-                log_end: log_end.unwrap_or(files.log_start),
+                log_start,
+                log_end: log_end.unwrap_or(files.local_log_start),
                 bytes: segments.values().map(|size| size.bytes).sum(),
                 max_index_entries: index_entries.max().unwrap_or(0),
                 open_transactions: open_producers(&producers),
                 abandoned,
+                omitted: files.log_start()..log_start,
+                #[cfg(feature = "tiering")]
+                remote: files.remote_at(log_start).cloned(),
+                #[cfg(feature = "tiering")]
+                segment_bytes: config.partition.effective_segment_bytes(),
             })
         })
     }
@@ -148,6 +180,8 @@ impl ScannedPartition {
     ) -> Result<()> {
         let name = &self.source.name;
         let directory = target.create_partition(name, topic_id, &self.source.directory())?;
+        #[cfg(feature = "tiering")]
+        self.copy_remote(target, on_copied)?;
         self.source.with_files(|files| {
             let count = files.segments.partition_point(|segment| segment.base_offset < self.log_end);
             for index in 0..count {
@@ -166,7 +200,6 @@ impl ScannedPartition {
         target.write_segment(name, self.log_end, &bytes)
     }
 
-    /// Copies the batches of a segment, except those below the log start offset and those of abandoned transactions.
     fn copy_segment(
         &self,
         files: &PartitionFiles,
@@ -175,40 +208,94 @@ impl ScannedPartition {
         on_copied: &mut dyn FnMut(u64),
     ) -> Result<()> {
         let segment = &files.segments[index];
-        let storage = target.storage;
-        let path = target.segment_path(&self.source.name, segment.base_offset);
-        let write_error = |error| Error::io("write", &path, error);
-        let file = storage.create(&path, 0).map_err(write_error)?;
-        let mut buffer = Vec::new();
-        let mut position = 0;
-        let mut omitted_bytes = 0;
-        let mut flush = |buffer: &mut Vec<u8>| {
-            file.write(position, &[IoSlice::new(buffer)]).map_err(write_error)?;
-            position += buffer.len() as u64;
-            on_copied(buffer.len() as u64);
-            buffer.clear();
-            Ok::<_, Error>(())
-        };
+        let mut writer = SegmentWriter::create(target, &self.source.name, segment.base_offset)?;
         files.scan_segment(index, self.log_start, None, &mut |batch, bytes| {
-            if self.abandoned.contains(&batch.header) {
-                omitted_bytes += batch.header.size();
-            } else if batch.header.next_offset() > self.log_start {
-                buffer.extend_from_slice(bytes);
-            }
-            if buffer.len() >= COPY_CHUNK_BYTES {
-                flush(&mut buffer)?;
-            }
+            self.copy_batch(&batch.header, bytes, &mut writer, on_copied)?;
             Ok(/* continue the scan */ true)
         })?;
-        flush(&mut buffer)?;
-        // The progress total includes the abandoned batches, so report them too.
-        if omitted_bytes > 0 {
-            on_copied(omitted_bytes);
-        }
+        writer.flush(on_copied)?;
         // Retention uses the modification time for a segment whose records have no timestamps.
+        let storage = target.storage;
         let modified = storage.modified(&segment.path).map_err(|error| Error::io("read", &segment.path, error))?;
-        storage.set_modified(&path, modified).map_err(write_error)?;
-        file.sync().map_err(write_error)
+        storage.set_modified(&writer.path, modified).map_err(|error| Error::io("write", &writer.path, error))?;
+        writer.finish(on_copied)
+    }
+
+    /// Downloads the batches that are only in the object store into new segments.
+    #[cfg(feature = "tiering")]
+    fn copy_remote(&self, target: &Target<'_>, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
+        let Some(remote) = &self.remote else { return Ok(()) };
+        let mut current: Option<SegmentWriter> = None;
+        remote.scan_as_segments(remote.offsets.clone(), self.segment_bytes, &mut |batch, bytes| {
+            if batch.position == 0
+                && let Some(full) = current.take()
+            {
+                full.finish(on_copied)?;
+            }
+            let writer = match &mut current {
+                Some(writer) => writer,
+                None => current.insert(SegmentWriter::create(target, &self.source.name, batch.segment)?),
+            };
+            self.copy_batch(&batch.header, bytes, writer, on_copied)?;
+            Ok(/* continue the scan */ true)
+        })?;
+        match current {
+            Some(last) => last.finish(on_copied),
+            None => Ok(()),
+        }
+    }
+
+    /// Copies a batch, unless it is below the log start offset or belongs to an abandoned transaction.
+    fn copy_batch(
+        &self,
+        header: &BatchHeader,
+        bytes: &[u8],
+        writer: &mut SegmentWriter,
+        on_copied: &mut dyn FnMut(u64),
+    ) -> Result<()> {
+        if self.abandoned.contains(header) {
+            // The progress total includes the abandoned batches, so report them too.
+            on_copied(header.size());
+        } else if header.next_offset() > self.log_start {
+            writer.buffer.extend_from_slice(bytes);
+        }
+        if writer.buffer.len() >= COPY_CHUNK_BYTES {
+            writer.flush(on_copied)?;
+        }
+        Ok(())
+    }
+}
+
+/// A new segment of the broker, with the bytes that are not written yet.
+struct SegmentWriter {
+    path: PathBuf,
+    file: Arc<dyn StorageFile>,
+    position: u64,
+    buffer: Vec<u8>,
+}
+
+impl SegmentWriter {
+    fn create(target: &Target<'_>, name: &TopicPartition, base: Offset) -> Result<Self> {
+        let path = target.segment_path(name, base);
+        let file = target.storage.create(&path, 0).map_err(|error| Error::io("write", &path, error))?;
+        Ok(Self { path, file, position: 0, buffer: Vec::new() })
+    }
+
+    fn flush(&mut self, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let written = self.file.write(self.position, &[IoSlice::new(&self.buffer)]);
+        written.map_err(|error| Error::io("write", &self.path, error))?;
+        self.position += self.buffer.len() as u64;
+        on_copied(self.buffer.len() as u64);
+        self.buffer.clear();
+        Ok(())
+    }
+
+    fn finish(mut self, on_copied: &mut dyn FnMut(u64)) -> Result<()> {
+        self.flush(on_copied)?;
+        self.file.sync().map_err(|error| Error::io("write", &self.path, error))
     }
 }
 

@@ -14,9 +14,10 @@ use crate::log::group::state_machine::{AssignableTopic, Command, OFFSETS_TOPIC, 
 use crate::log::handle::{Log, LogBuilder};
 use crate::log::manager::backup_dir::{BackupInfo, backup_info};
 use crate::log::manager::local_topics::TopicNames;
-use crate::log::startup::NodeOptions;
 use crate::log::state_machine::partition_for::partition_for;
-use crate::partition::ReadOnlyPartition;
+use crate::partition::{LogSource, ReadOnlyPartition};
+#[cfg(feature = "tiering")]
+use crate::tiering::bucket::Bucket;
 use crate::tools::backup::{BackupOptions, BackupReport, backup};
 use crate::tools::read_only::lag::{StoredLag, StoredProgress};
 use crate::tools::read_only::stored_log::{StoredLog, StoredTopic};
@@ -47,6 +48,12 @@ use crate::util::sync::Mutex;
 /// The directory of a node has only that node's replicas, and the groups in its replicas of `__consumer_offsets`. Only
 /// a voter stores topic configs, and these can include a change that is not committed yet. On other nodes, the topics
 /// are inferred from the partition directories, and are therefore marked as [imported](StoredTopic::imported).
+///
+/// # Tiered storage
+///
+/// Pass the log's object store to its [builder](LogBuilder::open_read_only) to read the records that have left the
+/// disk. Without it, the offsets are still correct, but a call that needs such a record fails with [`Error::Tier`].
+/// Requests run on the calling thread and are retried for 30 seconds. Up to about 64 MiB of records are cached.
 ///
 /// # Examples
 ///
@@ -85,14 +92,17 @@ impl Log {
 }
 
 impl LogBuilder {
-    /// Opens the log like [`Log::open_read_only`]. Only the storage and the clock of this builder apply.
+    /// Opens the log like [`Log::open_read_only`]. Only the storage, the clock and the object store apply.
     ///
     /// # Errors
     ///
     /// Fails like [`Log::open_read_only`].
     pub fn open_read_only(self) -> Result<ReadOnlyLog> {
-        let NodeOptions { storage, directory, clock, .. } = self.into_options();
-        Ok(ReadOnlyLog::new(StoredLog::open(storage, &directory)?, clock))
+        let options = self.into_options();
+        let source = LogSource::new(options.storage, &options.directory);
+        #[cfg(feature = "tiering")]
+        let source = source.with_bucket(options.tier.store.map(Bucket::new));
+        Ok(ReadOnlyLog::new(StoredLog::open(source)?, options.clock))
     }
 }
 

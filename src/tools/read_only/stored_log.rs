@@ -4,7 +4,6 @@
 //! groups come from replaying each partition of `__consumer_offsets` into a *shard*, the group coordinator's state
 //! machine for that partition. Both are cached, and brought up to date by each call.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
@@ -20,7 +19,6 @@ use crate::log::manager::log_dir::{
 use crate::log::metadata::state_machine::{MetadataImage, TopicImage, check_allowed_topic_name, is_internal};
 use crate::log::state_machine::StateMachine;
 use crate::partition::{LogSource, PartitionSource, ReadOnlyPartition, ReadOptions, Visibility};
-use crate::storage::Storage;
 use crate::storage::directory::list;
 use crate::tools::metadata_files::read_image;
 use crate::types::{IsolationLevel, Offset, TopicId, TopicPartition};
@@ -70,16 +68,17 @@ struct CachedMetadata {
 }
 
 impl StoredLog {
-    pub(crate) fn open(storage: Arc<dyn Storage>, directory: &Path) -> Result<Self> {
-        let entries = list(&*storage, directory)?;
+    pub(crate) fn open(source: LogSource) -> Result<Self> {
+        let directory = &source.directory;
+        let entries = list(&*source.storage, directory)?;
         check_no_import_needed(directory, &entries)?;
         reject_partition_dir(directory, &entries)?;
         backup_dir::check_readable(directory, &entries)?;
         let contains = |name| entries.iter().any(|entry| entry.name == name);
         if ![METADATA_DIR, NODE_STATE_FILE, "meta.properties"].into_iter().any(contains) {
-            return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::NotALog });
+            return Err(Error::InvalidLogDir { path: directory.clone(), reason: LogDirProblem::NotALog });
         }
-        let source = Arc::new(LogSource::new(storage, directory));
+        let source = Arc::new(source);
         let partition =
             ReadOnlyPartition::new(metadata_source(&source)?, PartitionConfig::new().max_decompressed_bytes);
         let metadata =

@@ -28,6 +28,8 @@ use crate::log::metadata::metadata_log::{
 };
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{Entry, EntryId, HardState, RaftLog, RaftLogLoader};
+#[cfg(feature = "tiering")]
+use crate::log::metadata::state_machine::{BucketImage, TierEvent};
 use crate::log::metadata::state_machine::{Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, is_internal};
 use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
@@ -36,6 +38,8 @@ use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
 use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
+#[cfg(feature = "tiering")]
+use crate::types::TierId;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
 use crate::util::collections::SortedMap;
 use crate::util::random::Random;
@@ -239,6 +243,8 @@ impl RecoveredMetadata {
             let event = self.recreate_topic(name, id, known_count.max(stored_count), lost);
             events.push(event);
         }
+        #[cfg(feature = "tiering")]
+        self.restore_tiers(partitions, &mut events);
         log_from_events(events).map_err(|_| Error::Internal { reason: "the reconstructed metadata log is invalid" })
     }
 
@@ -286,6 +292,56 @@ impl RecoveredMetadata {
             Some(topic) => topic.id,
             None => derive_topic_id(name),
         }
+    }
+}
+
+#[cfg(feature = "tiering")]
+impl RecoveredMetadata {
+    /// Returns the tier id of a topic, unless a lost entry may have changed it.
+    pub(super) fn current_tier(&self, topic: &str) -> Option<TierId> {
+        let topic = self.image.topic(topic)?;
+        let may_be_outdated = self.complete_log.is_none() && self.configs.get(&topic.id)?.may_be_outdated;
+        if may_be_outdated { None } else { topic.tier }
+    }
+
+    /// Returns a problem if reconstructed metadata would cut tiered partitions off from their bucket.
+    pub(super) fn check_bucket_known(&self, path: &Path, partitions: &[VerifiedPartition]) -> Option<Problem> {
+        let is_tiered = partitions.iter().any(|partition| partition.tier.id().is_some());
+        if !is_tiered || self.image.bucket().is_some() {
+            return None;
+        }
+        let description = "the identity of the log's bucket is lost; restore the log from its object store";
+        Some(Problem::new(ProblemKind::Metadata, path, description))
+    }
+
+    /// Keeps the reconstructed topics in `events` attached to their tiers, even if their settings were lost.
+    fn restore_tiers(&self, partitions: &[VerifiedPartition], events: &mut Vec<Event>) {
+        /// Exceeds the number of lost changes, so that the catalog does not appear to be newer than the metadata.
+        const SKIPPED_VERSIONS: u64 = 1 << 32;
+
+        let Some(identity) = self.image.bucket() else { return };
+        let mut tiers = SortedMap::new();
+        for partition in partitions {
+            if let Some(topic) = partition.topic_id
+                && let Some(tier) = partition.tier.id()
+            {
+                tiers.insert(topic, tier);
+            }
+        }
+        for event in events.iter_mut() {
+            if let Event::TopicCreated { name, id, config, .. } = event
+                && tiers.contains_key(id)
+                && !is_internal(name)
+            {
+                config.tiering.is_enabled = true;
+            }
+        }
+        events.push(Event::Tier(TierEvent::TiersAssigned(tiers.into_iter().collect())));
+        events.push(Event::Tier(TierEvent::BucketChanged(BucketImage {
+            identity,
+            catalog_version: self.image.catalog_version().saturating_add(SKIPPED_VERSIONS),
+            retired: self.image.retired_tiers().to_vec(),
+        })));
     }
 }
 

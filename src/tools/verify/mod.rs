@@ -16,6 +16,8 @@
 
 mod metadata;
 mod originals;
+#[cfg(feature = "tiering")]
+mod remote;
 mod repair;
 mod report;
 mod scan;
@@ -32,6 +34,8 @@ use crate::error::Error;
 use crate::error::Result;
 pub use crate::partition::verify::problem::{PartitionSummary, Problem, ProblemKind};
 use crate::storage::{FileStorage, ReadMode, Storage};
+#[cfg(feature = "tiering")]
+use crate::tiering::{ObjectStore, bucket::Bucket};
 use crate::tools::progress::Progress;
 
 /// Verifies or repairs the directory of a log, of a Kafka broker, or of one partition.
@@ -40,6 +44,8 @@ pub struct Verifier<'a> {
     directory: PathBuf,
     storage: Arc<dyn Storage>,
     decode_records: bool,
+    #[cfg(feature = "tiering")]
+    bucket: Option<Bucket>,
     on_progress: Box<dyn FnMut(Progress) + 'a>,
 }
 
@@ -47,13 +53,31 @@ impl<'a> Verifier<'a> {
     /// Creates a verifier for `directory`.
     pub fn new(directory: impl AsRef<Path>) -> Self {
         let storage = Arc::new(FileStorage::new().read_mode(ReadMode::Buffered));
-        Self { directory: directory.as_ref().to_owned(), storage, decode_records: false, on_progress: Box::new(|_| {}) }
+        Self {
+            directory: directory.as_ref().to_owned(),
+            storage,
+            decode_records: false,
+            #[cfg(feature = "tiering")]
+            bucket: None,
+            on_progress: Box::new(|_| {}),
+        }
     }
 
     /// Sets the storage backend. Defaults to a [`FileStorage`] with [`ReadMode::Buffered`], because a running log may
     /// truncate a mapped file.
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = storage;
+        self
+    }
+
+    /// Sets the object store of a tiered log. Default: none, which fills [`VerifyReport::unchecked_offsets`].
+    ///
+    /// [`Self::verify`] then downloads and checks every object of the directory's partitions, a chunk at a time, and
+    /// checks that the objects meet the local records without a gap. It writes nothing to the store. The total of its
+    /// progress grows once the files are checked.
+    #[cfg(feature = "tiering")]
+    pub fn object_store(mut self, store: Arc<dyn ObjectStore>) -> Self {
+        self.bucket = Some(Bucket::new(store).retrying());
         self
     }
 
@@ -80,9 +104,43 @@ impl<'a> Verifier<'a> {
     ///
     /// Returns [`Error::InvalidLogDir`] if the directory has no partitions or an unfinished import or backup, or
     /// [`Error::Io`] if it cannot be read. Corruption and unreadable partitions are part of the report.
+    ///
+    /// Returns [`Error::Tier`] if the object store is unavailable or denies access, or if the log is tiered and this
+    /// build lacks the feature `tiering`.
     pub fn verify(mut self) -> Result<VerifyReport> {
-        let scanner = Scanner::new(&*self.storage, &self.directory, self.decode_records)?;
-        scanner.verify(&mut *self.on_progress)
+        let mut scanner = Scanner::new(&*self.storage, &self.directory, self.decode_records)?;
+        let mut progress = Progress::default();
+        let verified = scanner.scan(&mut |current| {
+            progress = current;
+            (self.on_progress)(progress);
+        })?;
+        let report = verified.report();
+        #[cfg(feature = "tiering")]
+        let report = self.verify_objects(&verified, report, progress)?;
+        Ok(report)
+    }
+
+    #[cfg(feature = "tiering")]
+    fn verify_objects(
+        mut self,
+        verified: &scan::VerifiedDirectory,
+        mut report: VerifyReport,
+        progress: Progress,
+    ) -> Result<VerifyReport> {
+        let Some(bucket) = self.bucket else {
+            remote::list_unchecked(verified, &mut report);
+            return Ok(report);
+        };
+        let checks = remote::RemoteVerifier {
+            bucket,
+            log: Arc::new(crate::partition::LogSource::new(self.storage, &self.directory)),
+            decode_records: self.decode_records,
+            report: &mut report,
+            progress,
+            on_progress: &mut *self.on_progress,
+        };
+        checks.run(verified)?;
+        Ok(report)
     }
 
     /// Makes a closed log or unmanaged partition (one that is not part of a log) usable again, with every intact batch

@@ -144,6 +144,8 @@ impl Plan {
             && !partition.problems.is_empty()
         {
             if partition.problems.iter().all(is_repairable) {
+                #[cfg(feature = "tiering")]
+                plan.report.remaining.extend(metadata.check_bucket_known(&partition.path, &verified.partitions));
                 // If the metadata log has lost entries, it can be reconstructed from the partitions on disk, except in
                 // two cases. In a cluster, the other nodes depend on the original entries. If an unrepairable problem
                 // remains, such as an unreadable partition, the new metadata could omit a partition.

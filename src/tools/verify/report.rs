@@ -1,11 +1,13 @@
 //! The arguments and results of verification and repair.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use crate::config::TopicConfig;
 use crate::partition::{PartitionSummary, Problem};
-use crate::types::named_variants;
+use crate::types::{Offset, TopicPartition, named_variants};
 
 /// The result of [`Verifier::verify`](crate::tools::verify::Verifier::verify).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,6 +17,10 @@ pub struct VerifyReport {
     pub partitions: Vec<PartitionSummary>,
     /// The problems found. Empty if the directory is intact and no records are only in the journal.
     pub problems: Vec<Problem>,
+    /// The size in bytes of the batches in the object store's intact objects.
+    pub remote_bytes: u64,
+    /// The uploaded offsets whose objects were not checked, because the verifier had no store.
+    pub unchecked_offsets: BTreeMap<TopicPartition, Range<Offset>>,
 }
 
 /// Whether a repair changes any files.

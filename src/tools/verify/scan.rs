@@ -52,6 +52,20 @@ pub(super) struct VerifiedDirectory {
     pub(super) partitions: Vec<VerifiedPartition>,
 }
 
+impl VerifiedDirectory {
+    pub(super) fn report(&self) -> VerifyReport {
+        let mut report = VerifyReport { problems: self.problems.clone(), ..VerifyReport::default() };
+        if let Some((partition, _)) = &self.metadata {
+            report.problems.extend_from_slice(&partition.problems);
+        }
+        for partition in &self.partitions {
+            report.problems.extend_from_slice(&partition.problems);
+            report.partitions.push(partition.summary.clone());
+        }
+        report
+    }
+}
+
 /// Checks one directory.
 pub(crate) struct Scanner<'a> {
     storage: &'a dyn Storage,
@@ -98,19 +112,6 @@ impl<'a> Scanner<'a> {
         Ok(Self { storage, path, layout, decode_records, checkpoints })
     }
 
-    pub(crate) fn verify(mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifyReport> {
-        let VerifiedDirectory { problems, metadata, partitions } = self.scan(on_progress)?;
-        let mut report = VerifyReport { problems, partitions: Vec::new() };
-        if let Some((partition, _)) = metadata {
-            report.problems.extend(partition.problems);
-        }
-        for partition in partitions {
-            report.problems.extend(partition.problems);
-            report.partitions.push(partition.summary);
-        }
-        Ok(report)
-    }
-
     pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
         let mut result = VerifiedDirectory { metadata: self.check_metadata()?, ..VerifiedDirectory::default() };
         let metadata = match &result.metadata {
@@ -128,6 +129,12 @@ impl<'a> Scanner<'a> {
         }
         let root = root.map(Path::to_owned);
         result.partitions = self.check_partitions(root.as_deref(), metadata, &mut result.problems, on_progress)?;
+        #[cfg(feature = "tiering")]
+        if let Some(metadata) = metadata {
+            for partition in &mut result.partitions {
+                partition.tier.expected_id = metadata.current_tier(&partition.summary.partition.topic);
+            }
+        }
         Ok(result)
     }
 
@@ -176,6 +183,7 @@ impl<'a> Scanner<'a> {
             }
             match checked {
                 Ok(partition) => partitions.push(partition),
+                Err(error @ Error::Tier { .. }) => return Err(error),
                 Err(error) => problems.push(Problem::new(ProblemKind::Directory, &path, error.to_string())),
             }
             progress.done = end;

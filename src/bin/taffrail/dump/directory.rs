@@ -5,6 +5,7 @@
 //! - `leader-epoch-checkpoint` holds the start offset of each leader epoch.
 //! - `partition.metadata` holds the topic id.
 //! - `history.taffrail` holds state that cannot be derived from the records.
+//! - `tier-<id>-<log start offset>-<tiered offset>.taffrail` is empty, and exists if the partition is tiered.
 //!
 //! The offset checkpoints and `.kafka_cleanshutdown` are usually in the parent directory. An *unmanaged* partition,
 //! which an application opens without a log, has them in its own directory.
@@ -55,6 +56,14 @@ pub(super) struct Checkpoint {
     pub(super) in_partition_dir: bool,
 }
 
+/// The fields in the name of a tier file.
+#[derive(Debug)]
+pub(super) struct Tier {
+    pub(super) id: String,
+    pub(super) log_start: Offset,
+    pub(super) tiered_offset: Offset,
+}
+
 /// Everything in a partition directory except the contents of its segments.
 #[derive(Debug)]
 pub(super) struct PartitionFiles {
@@ -66,6 +75,7 @@ pub(super) struct PartitionFiles {
     pub(super) checkpoints: Vec<Checkpoint>,
     pub(super) epochs: LeaderEpochCache,
     pub(super) topic_id: Option<TopicId>,
+    pub(super) tier: Option<Tier>,
     /// Whether the partition was shut down cleanly.
     pub(super) is_clean: bool,
     pub(super) unknown_files: Vec<String>,
@@ -105,6 +115,7 @@ impl PartitionFiles {
             checkpoints: Vec::new(),
             epochs: LeaderEpochCache::new(),
             topic_id: None,
+            tier: file_names.iter().find_map(|name| parse_tier(name)),
             is_clean: false,
             unknown_files: Vec::new(),
         };
@@ -204,6 +215,15 @@ fn is_segment_file(name: &str) -> bool {
 /// Returns `true` for the expected files that are either read separately or not shown.
 fn is_other_known_file(name: &str) -> bool {
     name.ends_with(".taffrail") || IGNORED_FILES.contains(&name) || CHECKPOINTS.iter().any(|(file, _)| *file == name)
+}
+
+fn parse_tier(file_name: &str) -> Option<Tier> {
+    let mut fields = file_name.strip_prefix("tier-")?.strip_suffix(".taffrail")?.split('-');
+    Some(Tier {
+        id: fields.next()?.to_owned(),
+        log_start: Offset(fields.next()?.parse().ok()?),
+        tiered_offset: Offset(fields.next()?.parse().ok()?),
+    })
 }
 
 /// Parses `partition.metadata` by the same rules as opening a partition: a line with a non-negative version, then a

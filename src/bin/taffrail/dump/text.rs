@@ -6,7 +6,7 @@ use taffrail::Timestamp;
 use taffrail::record::{Batch, BatchHeader, ControlRecord};
 use taffrail::types::LeaderEpoch;
 
-use super::directory::{PartitionFiles, ProducerEntry};
+use super::directory::{PartitionFiles, ProducerEntry, Tier};
 use super::{Event, Summary};
 use crate::output::Output;
 
@@ -75,6 +75,9 @@ fn write_directory(out: &mut impl Write, files: &PartitionFiles) -> io::Result<(
     writeln!(out, "topic {}, partition {}, {closed}", files.name.topic, files.name.partition)?;
     if let Some(id) = &files.topic_id {
         writeln!(out, "topic id {id}")?;
+    }
+    if let Some(Tier { id, log_start, tiered_offset }) = &files.tier {
+        writeln!(out, "tier {id}, log start {log_start}, tiered offset {tiered_offset}; only the local log follows")?;
     }
     for checkpoint in &files.checkpoints {
         let source = if checkpoint.in_partition_dir { "" } else { " (from the parent directory)" };

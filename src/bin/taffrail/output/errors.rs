@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use taffrail::Error;
-use taffrail::error::{DataError, LogDirProblem};
+use taffrail::error::{DataError, LogDirProblem, TierProblem};
 
 use super::note;
 use crate::interrupt::{self, Interrupted};
@@ -58,6 +58,9 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
             "{partition} has an unacknowledged loss: {reason}; restore the log from a backup, or accept the loss with \
              `taffrail repair --write`"
         ),
+        Error::Tier { location, problem: TierProblem::NoStore, detail, .. } => {
+            format!("{location}: {detail}; add --store URL")
+        }
         Error::Corrupt { .. } | Error::CorruptFile { .. } => format!("{error}; run `taffrail verify` for details"),
         _ => error.to_string(),
     }

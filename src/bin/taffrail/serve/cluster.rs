@@ -16,6 +16,7 @@ use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
 use crate::output::note;
+use crate::store::Store;
 
 /// The interval between notes about what a starting node is waiting for.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
@@ -154,7 +155,7 @@ fn check_standalone_log(dir: &Path) -> Result<()> {
         return Err(format!("{} belongs to a cluster; add its --node-id and --peers", dir.display()).into());
     }
     // This rejects a backup, and a directory without a metadata log.
-    directory::preview(dir)?;
+    directory::preview(dir, &Store::default())?;
     Ok(())
 }
 

@@ -8,7 +8,9 @@ mod cluster;
 mod reporter;
 mod security;
 mod socket;
+mod tiering;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
@@ -24,14 +26,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::wire::Server;
-use taffrail::{Log, TopicConfig};
+use taffrail::{Error, Log, TopicConfig};
 
 use self::reporter::Reporter;
 use self::security::Tls;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
-use crate::output::{Output, note, plural};
+use crate::output::{Output, describe_error, note, plural};
 use crate::settings::Settings;
 
 /// Each client needs a file descriptor for its socket, its poller and its waker.
@@ -89,6 +91,8 @@ pub(crate) struct Arguments {
     security: security::SecurityArguments,
     #[command(flatten, next_help_heading = "Cluster")]
     cluster: cluster::ClusterArguments,
+    #[command(flatten, next_help_heading = "Tiered storage")]
+    tiering: tiering::TieringArguments,
 }
 
 impl Arguments {
@@ -100,6 +104,9 @@ impl Arguments {
         }
         let defaults = self.settings.apply(defaults)?;
         defaults.validate()?;
+        if defaults.get_remote_storage() && !self.tiering.store.is_given() {
+            return Err("new topics need remote storage; add --store URL".into());
+        }
         let required_replicas = defaults.get_replication_factor().max(defaults.get_min_insync_replicas());
         if let Some(count) = required_replicas
             && count as usize > self.cluster.node_count()
@@ -133,7 +140,7 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let Arguments { dir, listen, security, cluster, .. } = arguments;
+    let Arguments { dir, listen, security, cluster, tiering, .. } = arguments;
     let defaults = arguments.topic_defaults()?;
     let groups = arguments.group_config()?;
     let tls = security.tls()?;
@@ -152,7 +159,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
     }
     let interrupt = Interrupt::register()?;
-    let builder = directory::builder(dir)?.groups(groups).advertised_address(host, port);
+    let builder = directory::builder(dir, &tiering.store)?
+        .tiering(tiering.config())
+        .groups(groups)
+        .advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)
         .auto_create_topics(arguments.auto_create_topics)
@@ -227,10 +237,12 @@ fn accept_clients(
     let mut events = Events::with_capacity(1);
     let mut checked_at = Instant::now();
     let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
+    let mut store_errors = BTreeSet::new();
     while !interrupt.is_requested() {
         if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
             // Stop serving if a fatal error has stopped the log.
             log.check_open()?;
+            store_errors = report_store_errors(log, &store_errors, reporter);
             sockets.retain(|socket| socket.strong_count() > 0);
             // If this node's disk does not respond, make the clients move to other nodes.
             if server.is_stalled() {
@@ -257,6 +269,20 @@ fn accept_clients(
         }
     }
     Ok(())
+}
+
+/// Prints the errors of the object store that are not in `previous`, and returns the current ones.
+fn report_store_errors(log: &Log, previous: &BTreeSet<String>, reporter: &Reporter) -> BTreeSet<String> {
+    let mut current = BTreeSet::new();
+    for error in log.background_errors() {
+        if matches!(error, Error::Tier { .. }) {
+            current.insert(describe_error(&error));
+        }
+    }
+    for error in current.difference(previous) {
+        reporter.note(format!("warning: {error}"));
+    }
+    current
 }
 
 /// Disconnects the clients whose threads may be blocked on the disk.

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::interrupt::{self, Interrupt};
 use crate::output::{Output, json_object};
+use crate::store::Store;
 use crate::{Result, directory};
 use sampler::{Entry, Sampler};
 use screen::Screen;
@@ -28,6 +29,8 @@ pub(crate) struct Arguments {
     /// The time between samples, from 10ms to 1h
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
+    #[command(flatten)]
+    store: Store,
 }
 
 fn parse_interval(text: &str) -> Result<Duration> {
@@ -39,7 +42,7 @@ fn parse_interval(text: &str) -> Result<Duration> {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::open_read_only(&arguments.dir)?;
+    let log = directory::open_read_only(&arguments.dir, &arguments.store)?;
     // Fail now if the topics cannot be read. The sampler would only report the error in every sample.
     log.list_topics()?;
     let scope = if log.is_cluster_node() { " (this node's replicas)" } else { "" };

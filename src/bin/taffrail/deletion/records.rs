@@ -13,6 +13,7 @@ use crate::deletion::{self, Deletions};
 use crate::directory::{self, PausedLog};
 use crate::output::{Cell, Output, Row, note_dry_run};
 use crate::selection::{POSITION_HELP, Position, Selector};
+use crate::store::Store;
 
 /// Delete the oldest records of a topic or partition
 ///
@@ -31,10 +32,12 @@ pub(crate) struct Arguments {
     /// Delete the records
     #[arg(long)]
     write: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::preview(&arguments.dir)?;
+    let log = directory::preview(&arguments.dir, &arguments.store)?;
     let topic = &arguments.selector.topic;
     if log.topic(topic)?.config.get_cleanup_policy() == CleanupPolicy::Compact {
         return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());
@@ -54,7 +57,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     deletion::warn_about_unread_records(&log, &deletions);
     if arguments.write {
-        let paused = PausedLog::open(&arguments.dir)?;
+        let paused = PausedLog::open(&arguments.dir, &arguments.store)?;
         let mut rows = Vec::new();
         let result = delete(&paused.log, &deletions, &mut rows);
         // Print the rows before returning any error, so that the operator sees which partitions were already changed.

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use crate::Result;
 use crate::directory::{self, PausedLog};
-use crate::output::{Output, note_dry_run, plural};
+use crate::output::{Output, note, note_dry_run, plural};
+use crate::store::Store;
 
 /// Delete a topic with its records and committed offsets
 #[derive(Debug, clap::Args)]
@@ -20,11 +21,13 @@ pub(crate) struct Arguments {
     /// Delete the topic
     #[arg(long)]
     write: bool,
+    #[command(flatten)]
+    store: Store,
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let Arguments { dir, topic, write } = arguments;
-    let log = directory::preview(dir)?;
+    let Arguments { dir, topic, write, .. } = arguments;
+    let log = directory::preview(dir, &arguments.store)?;
     let stored = log.topic(topic)?;
     if stored.is_internal {
         return Err(format!("cannot delete {topic}, because it is an internal topic").into());
@@ -39,13 +42,16 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         }
     }
     if *write {
-        let paused = PausedLog::open(dir)?;
+        let paused = PausedLog::open(dir, &arguments.store)?;
         paused.log.delete_topic(topic)?;
         paused.close()?;
     }
     let action = if *write { "deleted" } else { "would delete" };
     let partitions = stored.partitions.len();
     out.text(format_args!("{action} topic {topic}: {}, {}", plural(partitions, "partition"), ByteSize(size_bytes)))?;
+    if stored.config.get_remote_storage() {
+        note("note: this includes the records in the object store, which a running log removes in the background");
+    }
     out.json(&json!({"topic": topic, "partitions": partitions, "size_bytes": size_bytes}))?;
     if !write {
         note_dry_run();

@@ -1,4 +1,7 @@
-//! Predicts the effect of deleting the oldest records of a topic.
+//! The commands that delete records and topics, and predictions of their effect.
+
+pub(crate) mod records;
+pub(crate) mod topic;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

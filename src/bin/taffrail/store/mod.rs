@@ -1,0 +1,80 @@
+//! The flag `--store`, and the output that the commands with this flag share.
+
+mod url;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use taffrail::error::TierProblem;
+use taffrail::tiering::ObjectStore;
+use taffrail::{Error, Log, LogBuilder, Offset, TopicPartition};
+
+use crate::Result;
+use crate::output::{Output, describe_error};
+
+/// The time that a command waits for its changes to be uploaded.
+pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Store {
+    /// The object store of a tiered log: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a directory
+    // This is parsed later, because clap would print a rejected URL with its credentials.
+    #[arg(long = "store", id = "store", value_name = "URL", display_order = 99)]
+    url: Option<String>,
+}
+
+impl Store {
+    pub(crate) const fn is_given(&self) -> bool {
+        self.url.is_some()
+    }
+
+    pub(crate) fn open(&self) -> Result<Option<Arc<dyn ObjectStore>>> {
+        self.url.as_deref().map(url::open).transpose()
+    }
+
+    pub(crate) fn add_to(&self, builder: LogBuilder) -> Result<LogBuilder> {
+        match self.open()? {
+            Some(store) => Ok(builder.object_store(store)),
+            None => Ok(builder),
+        }
+    }
+}
+
+/// Uploads a command's changes, if the log has a store and may write to it.
+pub(crate) fn upload(log: &Log, timeout: Duration) -> Result<()> {
+    match log.upload(timeout) {
+        Ok(()) | Err(Error::Tier { problem: TierProblem::NoStore | TierProblem::NotOwner, .. }) => Ok(()),
+        Err(error) => {
+            let error = describe_error(&error);
+            Err(format!("the change is saved, but is uploaded only when the log runs again: {error}").into())
+        }
+    }
+}
+
+/// Adds the alternative to `--store` to the error of a command that copies the log.
+pub(crate) fn suggest_local_only(error: Error) -> Box<dyn std::error::Error + Send + Sync> {
+    match error {
+        Error::Tier { problem: TierProblem::NoStore, .. } => {
+            format!("{}, or --local-only to leave them out", describe_error(&error)).into()
+        }
+        error => error.into(),
+    }
+}
+
+/// Prints a line for the offsets of each partition, such as `label: offsets 0..5 of orders-0`.
+pub(crate) fn print_offsets(label: &str, offsets: &BTreeMap<TopicPartition, Range<Offset>>, out: Output) -> Result<()> {
+    for (partition, Range { start, end }) in offsets {
+        out.text(format_args!("{label}: offsets {start}..{end} of {partition}"))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn offsets_to_json(offsets: &BTreeMap<TopicPartition, Range<Offset>>) -> Value {
+    offsets
+        .iter()
+        .map(|(name, range)| (name.to_string(), json!({"start": range.start.0, "end": range.end.0})))
+        .collect()
+}

@@ -1,0 +1,229 @@
+//! Reads the records that a tiered partition has only in the object store.
+//!
+//! The writer deletes a local segment only after a manifest lists its records, and an object only after the manifest
+//! has stopped listing it. If a cached manifest lacks an offset or lists a missing object, the current one therefore
+//! shows what happened.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::error::{Error, Result, TierProblem};
+use crate::partition::read::raw_fetch::AbortedRange;
+use crate::partition::tier::file::TierFile;
+use crate::record::header::BatchHeader;
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{AbortedTransaction, Manifest, ObjectEntry, PartitionPrefix};
+use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
+use crate::types::{Offset, Timestamp, TopicPartition};
+use crate::util::collections::SortedMap;
+use crate::util::sync::Mutex;
+
+/// The number of partitions whose reader is kept between operations. Each has one chunk, of about 4 MiB.
+const MAX_CACHED_READERS: usize = 16;
+
+/// The object store of a log that is open read-only.
+#[derive(Debug, Default)]
+pub(super) struct RemoteSource {
+    bucket: Option<Bucket>,
+    /// The most recently used one is last.
+    readers: Mutex<Vec<ManifestReader>>,
+    /// The log start offsets of the manifests that were read. They are ahead of the files if another node leads.
+    log_starts: Mutex<SortedMap<PartitionPrefix, Offset>>,
+}
+
+impl RemoteSource {
+    pub(super) fn new(bucket: Option<Bucket>) -> Self {
+        Self { bucket: bucket.map(|bucket| bucket.retrying()), ..Self::default() }
+    }
+
+    fn take_reader(&self, prefix: PartitionPrefix) -> Option<ManifestReader> {
+        let mut readers = self.readers.lock();
+        let index = readers.iter().rposition(|reader| reader.prefix == prefix)?;
+        Some(readers.remove(index))
+    }
+
+    fn keep_reader(&self, reader: ManifestReader) {
+        let mut readers = self.readers.lock();
+        if readers.len() == MAX_CACHED_READERS {
+            readers.remove(0);
+        }
+        readers.push(reader);
+    }
+
+    fn log_start(&self, prefix: PartitionPrefix) -> Offset {
+        self.log_starts.lock().get(&prefix).copied().unwrap_or_default()
+    }
+}
+
+/// The tier of a partition, as of one listing of its files.
+///
+/// A method that needs records which have been deleted since returns [`Error::LogChanged`] with the new log start
+/// offset.
+#[derive(Clone, Debug)]
+pub(crate) struct RemoteRecords {
+    source: Arc<RemoteSource>,
+    name: TopicPartition,
+    prefix: PartitionPrefix,
+    /// From the log start offset to the local one.
+    pub(crate) offsets: Range<Offset>,
+    /// The tiered offset in the files, which can be behind that of the manifest.
+    pub(super) tiered_offset: Offset,
+}
+
+/// The place of an offset among the objects.
+pub(super) struct RemoteLocation {
+    pub(super) object: ObjectEntry,
+    /// The size of the batches from the offset to the end of `object`.
+    pub(super) bytes_in_object: u64,
+    /// The size of the later objects.
+    pub(super) bytes_after_object: u64,
+}
+
+impl RemoteRecords {
+    pub(super) fn new(
+        source: &Arc<RemoteSource>,
+        file: TierFile,
+        name: &TopicPartition,
+        local_log_start: Offset,
+    ) -> Self {
+        let prefix = PartitionPrefix { tier: file.id, partition: name.partition };
+        let log_start = file.log_start.max(source.log_start(prefix)).min(local_log_start);
+        Self {
+            source: Arc::clone(source),
+            name: name.clone(),
+            prefix,
+            offsets: log_start..local_log_start,
+            tiered_offset: file.tiered_offset,
+        }
+    }
+
+    /// Fails if there are records that cannot be read, because the store or the manifest is absent.
+    pub(super) fn check_readable(&self) -> Result<()> {
+        if self.offsets.is_empty() {
+            return Ok(());
+        }
+        match self.with_reader(self.offsets.start, |_| Ok(())) {
+            Err(Error::LogChanged { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Visits the batches in `offsets`. `visit` returns `false` to end the scan.
+    pub(super) fn scan(
+        &self,
+        offsets: Range<Offset>,
+        visit: &mut dyn FnMut(&BatchHeader, &[u8]) -> Result<bool>,
+    ) -> Result<()> {
+        let mut position = offsets.start;
+        while position < offsets.end {
+            let chunk = self.chunk_at(position)?;
+            for (header, bytes) in chunk.batches_from(position) {
+                if header.base_offset() >= offsets.end {
+                    break;
+                }
+                let should_continue = visit(header, bytes)?;
+                if !should_continue {
+                    return Ok(());
+                }
+            }
+            position = chunk.offsets.end;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn chunk_at(&self, offset: Offset) -> Result<Arc<VerifiedChunk>> {
+        self.with_reader(offset, |reader| reader.chunk_at(offset))
+    }
+
+    /// Returns the chunk that covers `offset`, and the aborted transactions of its object.
+    pub(super) fn chunk_with_aborted(&self, offset: Offset) -> Result<(Arc<VerifiedChunk>, Vec<AbortedRange>)> {
+        self.with_reader(offset, |reader| {
+            let object = reader.object_at(offset)?;
+            let mut aborted = Vec::new();
+            for &AbortedTransaction { producer_id, first_offset, last_offset } in &reader.index(&object)?.aborted {
+                aborted.push(AbortedRange { producer_id, first_offset, last_offset });
+            }
+            Ok((reader.chunk_at(offset)?, aborted))
+        })
+    }
+
+    /// Returns the end of the page, object or chunk that covers `offset` if all its records are older than `timestamp`.
+    pub(super) fn end_of_older_records(&self, offset: Offset, timestamp: Timestamp) -> Result<Option<Offset>> {
+        self.with_reader(offset, |reader| {
+            if let Some(page) = reader.manifest.pages.iter().find(|page| offset < page.end)
+                && page.max_timestamp < timestamp
+            {
+                return Ok(Some(page.end));
+            }
+            let object = reader.object_at(offset)?;
+            if object.max_timestamp < timestamp {
+                return Ok(Some(object.end));
+            }
+            let (_, chunk) = reader.locate(offset)?;
+            if chunk.max_timestamp < timestamp {
+                return Ok(Some(chunk.offsets.end));
+            }
+            Ok(None)
+        })
+    }
+
+    /// Locates `offset`, and returns the tiered offset up to which the sizes count.
+    pub(super) fn locate(&self, offset: Offset) -> Result<(RemoteLocation, Offset)> {
+        self.with_reader(offset, |reader| {
+            let (object, chunk) = reader.locate(offset)?;
+            let mut bytes_in_object = object.bytes - chunk.bytes.end;
+            for (header, _) in reader.chunk_at(offset)?.batches_from(offset) {
+                bytes_in_object += header.size();
+            }
+            let bytes_after_object = reader.bytes_after(&object)?;
+            Ok((RemoteLocation { object, bytes_in_object, bytes_after_object }, reader.manifest.end))
+        })
+    }
+
+    /// Reads the current manifest. Returns `None` without a store.
+    pub(super) fn current_manifest(&self) -> Result<Option<Manifest>> {
+        match &self.source.bucket {
+            Some(bucket) => self.load_manifest(bucket).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Runs `read`, which needs `offset`, with a manifest that reaches the local log.
+    fn with_reader<T>(&self, offset: Offset, read: impl Fn(&mut ManifestReader) -> Result<T>) -> Result<T> {
+        let mut reader = match self.source.take_reader(self.prefix) {
+            Some(reader) if reader.manifest.log_start <= offset && self.offsets.end <= reader.manifest.end => reader,
+            _ => self.new_reader(offset)?,
+        };
+        let mut result = read(&mut reader);
+        if let Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, .. }) = result {
+            reader = self.new_reader(offset)?;
+            result = read(&mut reader);
+        }
+        self.source.keep_reader(reader);
+        result
+    }
+
+    fn new_reader(&self, offset: Offset) -> Result<ManifestReader> {
+        let Some(bucket) = &self.source.bucket else {
+            let detail = format!("offsets {}..{} are only in the object store", self.offsets.start, self.offsets.end);
+            return Err(Error::Tier { location: self.name.to_string(), problem: TierProblem::NoStore, detail });
+        };
+        let manifest = self.load_manifest(bucket)?;
+        if manifest.log_start > offset {
+            return Err(Error::LogChanged { offset: manifest.log_start });
+        }
+        Ok(ManifestReader::new(bucket.clone(), self.prefix, Arc::new(manifest)))
+    }
+
+    fn load_manifest(&self, bucket: &Bucket) -> Result<Manifest> {
+        let Some(stored) = bucket.manifest(self.prefix)? else {
+            if self.offsets.is_empty() && self.tiered_offset == Offset::ZERO {
+                return Ok(Manifest::default());
+            }
+            let detail = format!("the manifest of {} does not exist", self.name);
+            return Err(bucket.error(&self.prefix.manifest_key(), TierProblem::Missing, detail));
+        };
+        self.source.log_starts.lock().insert(self.prefix, stored.value.log_start);
+        Ok(stored.value)
+    }
+}

@@ -1,0 +1,66 @@
+//! Reads the tier of a partition that another process may have open.
+
+use std::path::Path;
+
+use crate::config::{BucketAccess, PartitionTiering, TopicTiering};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::metadata::partition_dir::{FlagsFile, is_tier_file};
+use crate::partition::tier::file::TierFile;
+use crate::storage::directory::list_partition;
+use crate::storage::{DirEntry, Storage};
+use crate::types::{Offset, TierId};
+
+/// A listing can miss the tier file while the writer renames it.
+const MAX_LISTINGS: usize = 5;
+
+/// What the verifier knows about a partition's tier.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct StoredTier {
+    pub(crate) file: Option<TierFile>,
+    /// The topic's tier id in the metadata log, which stands in for a lost file.
+    pub(crate) expected_id: Option<TierId>,
+    pub(crate) local_log_start: Offset,
+}
+
+impl StoredTier {
+    pub(crate) fn id(&self) -> Option<TierId> {
+        self.file.map(|file| file.id).or(self.expected_id)
+    }
+
+    /// Returns the setting with which a repair opens the partition. Without it, the partition would leave its tier.
+    pub(super) fn config(&self) -> Option<PartitionTiering> {
+        let settings = TopicTiering { is_enabled: true, ..TopicTiering::DEFAULT };
+        Some(PartitionTiering { id: self.id()?, access: BucketAccess::Owner, settings })
+    }
+}
+
+/// Returns the current tier file, or `None` if the partition is not tiered. `earlier` is an earlier listing.
+///
+/// Call this after reading the local log start offset, because a deletion renames the file before it raises that.
+pub(crate) fn read_tier_file(
+    storage: &dyn Storage,
+    directory: &Path,
+    earlier: &[DirEntry],
+) -> Result<Option<TierFile>> {
+    if !earlier.iter().any(is_tier_file) && !requires_tier_file(storage, directory)? {
+        return Ok(None);
+    }
+    for _ in 0..MAX_LISTINGS {
+        if let Some(file) = TierFile::find(&list_partition(storage, directory)?) {
+            return Ok(Some(file));
+        }
+    }
+    if !requires_tier_file(storage, directory)? {
+        return Ok(None);
+    }
+    let reason = "the file tier-*.taffrail is missing; open the log with its object store to recreate it".to_owned();
+    Err(Error::CorruptFile { path: directory.to_owned(), reason: Corruption::Malformed { reason } })
+}
+
+fn requires_tier_file(storage: &dyn Storage, directory: &Path) -> Result<bool> {
+    match FlagsFile::read(storage, directory) {
+        Ok(Some(file)) => Ok(file.requires_tier_file),
+        Ok(None) | Err(Error::CorruptFile { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,112 @@
+//! Adds the records that a partition has only in the object store to a backup, as ordinary segments.
+//!
+//! The download comes after the cut is chosen, because it can take days and those records no longer change. Copies of
+//! segments that have since left the log's disk are kept, so only the offsets between them are downloaded.
+
+use std::ops::Range;
+
+use super::segment_copy::{empty_segment, ending_with, locate_copy};
+use super::staging::Staging;
+use crate::error::{Error, Result};
+use crate::log::manager::backup_dir::FileCopy;
+use crate::partition::RemoteRecords;
+use crate::record::header::{BatchHeader, verify_checksum};
+use crate::types::{Offset, TopicPartition};
+use crate::util::collections::SortedMap;
+
+/// Completes the segments of one partition below its local log start offset.
+pub(super) struct RemoteCopy<'a, 'b> {
+    pub(super) name: &'a TopicPartition,
+    pub(super) remote: &'a RemoteRecords,
+    pub(super) segment_bytes: u32,
+    /// All segments of the copy, by base offset.
+    pub(super) segments: &'a mut SortedMap<Offset, FileCopy>,
+    pub(super) staging: &'a mut Staging<'b>,
+}
+
+impl RemoteCopy<'_, '_> {
+    /// Returns the copy's log start offset, which is higher than expected if retention has overtaken the download.
+    pub(super) fn run(mut self) -> Result<Offset> {
+        let Range { mut start, end } = self.remote.offsets;
+        self.remove_outdated()?;
+        loop {
+            match self.fill_gaps(start..end) {
+                Ok(()) => break,
+                Err(Error::LogChanged { offset: log_start }) => start = log_start.min(end),
+                Err(error) => return Err(error),
+            }
+        }
+        let first_local = self.first_local_base();
+        self.segments.retain(|base, copy| *base >= first_local || copy.end_offset > start);
+        Ok(start)
+    }
+
+    fn first_local_base(&self) -> Offset {
+        let last_below = self.segments.range(..=self.remote.offsets.end).next_back();
+        last_below.map_or(Offset::ZERO, |(base, _)| *base)
+    }
+
+    /// Removes the segments that are damaged, or whose records the log has replaced since they were copied.
+    fn remove_outdated(&mut self) -> Result<()> {
+        self.staging.flush()?;
+        let evicted: Vec<_> =
+            self.segments.range(..self.first_local_base()).map(|(base, copy)| (*base, *copy)).collect();
+        // The previous backup is a copy of one log. If one of its batches is current, so are all earlier ones.
+        let mut is_previous_current = false;
+        for (base, copy) in evicted.into_iter().rev() {
+            let is_current = match self.last_batch(base, &copy) {
+                None => false,
+                Some(_) if is_previous_current && !copy.is_staged() => true,
+                Some(header) => self.is_uploaded(&header)?,
+            };
+            if !is_current {
+                self.segments.remove(&base);
+            } else if !copy.is_staged() {
+                is_previous_current = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the header of the last batch in `copy`, or `None` if that batch is unreadable.
+    fn last_batch(&self, base: Offset, copy: &FileCopy) -> Option<BatchHeader> {
+        let (path, file_start) = locate_copy(self.staging.dir, self.name, base, copy);
+        let file = self.staging.dir.storage.open_read_only(&path).ok()?;
+        let start = copy.last_batch_position.checked_sub(file_start)?;
+        let bytes = file.read(start..copy.len - file_start).ok()?;
+        let header = BatchHeader::parse(&bytes).ok()?;
+        verify_checksum(&bytes, &header).ok()?;
+        Some(header)
+    }
+
+    fn is_uploaded(&self, header: &BatchHeader) -> Result<bool> {
+        match self.remote.chunk_at(header.last_offset()) {
+            Ok(chunk) => Ok(chunk.batches.iter().any(|(uploaded, _)| uploaded == header)),
+            Err(Error::LogChanged { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn fill_gaps(&mut self, offsets: Range<Offset>) -> Result<()> {
+        let mut gaps = Vec::new();
+        let mut position = offsets.start;
+        for (&base, copy) in self.segments.range(..=offsets.end) {
+            if position < base {
+                gaps.push(position..base);
+            }
+            position = position.max(copy.end_offset);
+        }
+        for gap in gaps {
+            self.remote.scan_as_segments(gap, self.segment_bytes, &mut |batch, bytes| {
+                let mut copy = match self.segments.get(&batch.segment) {
+                    Some(copy) if batch.position > 0 => *copy,
+                    _ => empty_segment(batch.segment, self.staging),
+                };
+                self.staging.append(&mut copy, bytes)?;
+                self.segments.insert(batch.segment, ending_with(copy, batch));
+                Ok(/* continue the scan */ true)
+            })?;
+        }
+        Ok(())
+    }
+}

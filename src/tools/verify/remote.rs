@@ -1,0 +1,253 @@
+//! Checks the objects of a tiered log, and that they fit its local files.
+//!
+//! The files are checked first. A running log evicts only what a manifest lists, so the manifests that are read
+//! afterwards must reach the local records. It may also delete objects meanwhile, so an unreadable object counts only
+//! if the current manifest still lists it.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::report::VerifyReport;
+use super::scan::VerifiedDirectory;
+use crate::config::{BucketAccess, PartitionConfig};
+use crate::error::{Error, Result, TierProblem};
+use crate::log::metadata::state_machine::MetadataImage;
+use crate::partition::{
+    LogSource, PartitionSource, Problem, ProblemKind, TierFile, VerifiedPartition, Visibility, parse_producer_snapshot,
+};
+use crate::record::batches::Batches;
+use crate::tiering::bucket::Bucket;
+use crate::tiering::format::{CATALOG_KEY, Manifest, ObjectEntry, PartitionPrefix};
+use crate::tiering::manifest_reader::ManifestReader;
+use crate::tools::progress::Progress;
+use crate::types::Offset;
+
+/// Adds the uploaded offsets to the report of a verification that has no store.
+pub(super) fn list_unchecked(verified: &VerifiedDirectory, report: &mut VerifyReport) {
+    for (partition, file) in tiered_partitions(verified) {
+        let offsets = uploaded_offsets(partition, file);
+        if !offsets.is_empty() {
+            report.unchecked_offsets.insert(partition.summary.partition.clone(), offsets);
+        }
+    }
+}
+
+fn tiered_partitions(verified: &VerifiedDirectory) -> impl Iterator<Item = (&VerifiedPartition, TierFile)> {
+    verified.partitions.iter().filter_map(|partition| Some((partition, partition.tier.file?)))
+}
+
+/// Returns the retained offsets that the files show to be uploaded.
+fn uploaded_offsets(partition: &VerifiedPartition, file: TierFile) -> Range<Offset> {
+    file.log_start..file.tiered_offset.max(partition.tier.local_log_start)
+}
+
+/// One verification of a bucket.
+pub(super) struct RemoteVerifier<'a> {
+    pub(super) bucket: Bucket,
+    pub(super) log: Arc<LogSource>,
+    pub(super) decode_records: bool,
+    pub(super) report: &'a mut VerifyReport,
+    pub(super) progress: Progress,
+    pub(super) on_progress: &'a mut dyn FnMut(Progress),
+}
+
+impl RemoteVerifier<'_> {
+    /// Fails only if the store is unavailable or denies access.
+    pub(super) fn run(mut self, verified: &VerifiedDirectory) -> Result<()> {
+        let no_metadata = MetadataImage::default();
+        let image = verified.metadata.as_ref().map_or(&no_metadata, |(_, metadata)| &metadata.image);
+        if let Err(error) = self.check_catalog(verified, image) {
+            self.add_problem(error, None)?;
+        }
+        let mut manifests = Vec::new();
+        for (partition, file) in tiered_partitions(verified) {
+            let prefix = PartitionPrefix { tier: file.id, partition: partition.summary.partition.partition };
+            let remote_only = file.log_start..partition.tier.local_log_start;
+            match self.load_manifest(prefix, !uploaded_offsets(partition, file).is_empty()) {
+                Ok(manifest) => {
+                    self.check_gap(prefix, &manifest, remote_only)?;
+                    if let Some(detail) = self.find_contradiction(partition, &manifest, image) {
+                        let error = self.bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail);
+                        self.add_problem(error, None)?;
+                    }
+                    self.progress.total = self.progress.total.saturating_add(manifest.bytes());
+                    manifests.push((prefix, manifest));
+                }
+                Err(error) => self.add_problem(error, Some(remote_only))?,
+            }
+        }
+        for (prefix, manifest) in manifests {
+            self.check_objects(prefix, manifest)?;
+        }
+        self.progress.done = self.progress.total;
+        (self.on_progress)(self.progress);
+        Ok(())
+    }
+
+    fn check_catalog(&self, verified: &VerifiedDirectory, image: &MetadataImage) -> Result<()> {
+        let fail = |problem, detail: &str| Err(self.bucket.error(CATALOG_KEY, problem, detail));
+        let uploaded: Vec<_> = tiered_partitions(verified)
+            .filter(|(partition, file)| !uploaded_offsets(partition, *file).is_empty())
+            .collect();
+        let Some(stored) = self.bucket.catalog()? else {
+            if !uploaded.is_empty() || image.bucket().is_some_and(|identity| identity.is_published) {
+                return fail(TierProblem::Missing, "the log has written this object, but it does not exist");
+            }
+            return Ok(());
+        };
+        let catalog = stored.value;
+        if let Some(identity) = image.bucket() {
+            if catalog.log_id != identity.log_id {
+                return fail(TierProblem::OtherLog, "the object belongs to another log");
+            }
+            if catalog.generation < identity.generation {
+                return fail(TierProblem::Diverged, "the object is older than the restore of this log");
+            }
+            if catalog.generation > identity.generation && identity.access == BucketAccess::Owner {
+                return fail(TierProblem::Fenced, "a restore has taken over the bucket");
+            }
+        }
+        for (partition, file) in uploaded {
+            if catalog.topics.iter().all(|topic| topic.tier != Some(file.id)) {
+                let topic = &partition.summary.partition.topic;
+                return fail(TierProblem::Diverged, &format!("the object does not list the tier of topic {topic}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn load_manifest(&self, prefix: PartitionPrefix, must_exist: bool) -> Result<Manifest> {
+        match self.bucket.manifest(prefix)? {
+            Some(stored) => Ok(stored.value),
+            None if must_exist => {
+                Err(self.bucket.error(&prefix.manifest_key(), TierProblem::Missing, "the manifest does not exist"))
+            }
+            None => Ok(Manifest::default()),
+        }
+    }
+
+    fn check_gap(&mut self, prefix: PartitionPrefix, manifest: &Manifest, remote_only: Range<Offset>) -> Result<()> {
+        let gap = manifest.end.max(remote_only.start)..remote_only.end;
+        if gap.is_empty() {
+            return Ok(());
+        }
+        let detail = "the manifest ends before the local log starts";
+        self.add_problem(self.bucket.error(&prefix.manifest_key(), TierProblem::Diverged, detail), Some(gap))
+    }
+
+    /// Compares the last uploaded batch with the files of a standalone log that owns the bucket. Any other log can be
+    /// behind the manifest.
+    fn find_contradiction(
+        &self,
+        partition: &VerifiedPartition,
+        manifest: &Manifest,
+        image: &MetadataImage,
+    ) -> Option<String> {
+        if image.is_cluster() || !image.may_write_to_bucket() {
+            return None;
+        }
+        let name = &partition.summary.partition;
+        let is_compacted = image.topic(&name.topic)?.config.partition.cleanup_policy.compacts();
+        let checksum = if is_compacted { None } else { manifest.last_batch_checksum };
+        let last_offset = Offset(manifest.end.0.checked_sub(1)?);
+        let log = Arc::clone(&self.log);
+        let source = PartitionSource { log, name: name.clone(), topic_id: None, visibility: Visibility::Written };
+        let matches = source.with_files(|files| {
+            if last_offset < files.local_log_start {
+                return Ok(true);
+            }
+            let mut found = None;
+            let log_end = files.scan(last_offset, &mut None, &mut |batch, _| {
+                found = Some(batch.header.checksum());
+                Ok(/* continue the scan */ false)
+            })?;
+            match log_end {
+                Some(log_end) => Ok(log_end >= manifest.end),
+                None => Ok(checksum.is_none() || checksum == found),
+            }
+        });
+        match matches {
+            Ok(false) => Some(format!("{name} lacks the record that was uploaded at offset {last_offset}")),
+            // Unreadable files have been reported already.
+            Ok(true) | Err(_) => None,
+        }
+    }
+
+    fn check_objects(&mut self, prefix: PartitionPrefix, manifest: Manifest) -> Result<()> {
+        let end = manifest.end;
+        let mut position = manifest.log_start;
+        let mut reader = ManifestReader::new(self.bucket.clone(), prefix, Arc::new(manifest));
+        let mut failed_at = None;
+        while position < end.min(reader.manifest.end) {
+            let (next, result) = match reader.object_at(position) {
+                Ok(object) => (object.end, self.check_object(&mut reader, &object)),
+                Err(error) => {
+                    let page = reader.manifest.pages.iter().find(|page| position < page.end);
+                    (page.map_or(end, |page| page.end), Err(error))
+                }
+            };
+            match result {
+                Ok(()) => position = next,
+                Err(error) if failed_at == Some(position) || is_outage(&error) => {
+                    self.add_problem(error, Some(position..next))?;
+                    position = next;
+                }
+                Err(_) => {
+                    failed_at = Some(position);
+                    let current = match self.load_manifest(prefix, /* must exist */ true) {
+                        Ok(current) => current,
+                        Err(error) => return self.add_problem(error, Some(position..end)),
+                    };
+                    position = position.max(current.log_start);
+                    reader = ManifestReader::new(self.bucket.clone(), prefix, Arc::new(current));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_object(&mut self, reader: &mut ManifestReader, object: &ObjectEntry) -> Result<()> {
+        let key = reader.prefix.data_key(object.id);
+        for entry in &reader.index(object)?.chunks {
+            let chunk = reader.chunk_at(entry.offsets.start)?;
+            for (header, bytes) in &chunk.batches {
+                if self.decode_records
+                    && let Err(error) = Batches::parse(bytes.clone(), PartitionConfig::new().max_decompressed_bytes)
+                {
+                    let location = self.bucket.location(&key);
+                    let description = format!("cannot decode the records: {error}");
+                    let problem = Problem::new(ProblemKind::Unsupported, Path::new(&location), description);
+                    let offsets = Some(header.base_offset()..header.next_offset());
+                    self.report.problems.push(Problem { offsets, ..problem });
+                    break;
+                }
+            }
+            self.progress.done = self.progress.total.min(self.progress.done + (entry.bytes.end - entry.bytes.start));
+            (self.on_progress)(self.progress);
+        }
+        let snapshot = self.bucket.producers(reader.prefix, object)?;
+        if let Err(reason) = parse_producer_snapshot(&snapshot.0, object.end) {
+            let detail = format!("the producer snapshot is corrupt: {reason}");
+            return Err(self.bucket.error(&key, TierProblem::Corrupt, detail));
+        }
+        self.report.remote_bytes += object.bytes;
+        Ok(())
+    }
+
+    /// Adds `error` to the report, or returns it if it says nothing about the objects.
+    fn add_problem(&mut self, error: Error, offsets: Option<Range<Offset>>) -> Result<()> {
+        if is_outage(&error) {
+            return Err(error);
+        }
+        let Error::Tier { location, problem, detail } = error else { return Err(error) };
+        let description = format!("{detail}; {}", problem.remedy());
+        let problem = Problem::new(ProblemKind::ObjectStore, Path::new(&location), description);
+        self.report.problems.push(Problem { offsets: offsets.filter(|offsets| !offsets.is_empty()), ..problem });
+        Ok(())
+    }
+}
+
+const fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Tier { problem: TierProblem::Unavailable | TierProblem::AccessDenied, .. })
+}
