@@ -8,6 +8,7 @@ mod export;
 mod produce;
 mod runbook;
 mod serve;
+mod tiering;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
