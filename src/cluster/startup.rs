@@ -36,6 +36,10 @@ pub(crate) fn open_member(
     member.quorum.validate(node_id, &config)?;
 
     let (log_dir, meta) = lock_directory(&options, node_id, &config)?;
+    #[cfg(feature = "tiering")]
+    if options.tier.store.is_none() {
+        crate::log::manager::store_checks::check_no_tiered_replica(&log_dir)?;
+    }
     let mut directory = ClusterDirectory::open(&log_dir, node_id, &config, &*options.clock, options.seed)?;
     let startup = Startup::begin(&options, log_dir, meta)?;
     let seed = directory.next_seed();

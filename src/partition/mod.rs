@@ -131,7 +131,7 @@ pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
     internal_api::{AppendTicket, ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
-    metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file},
+    metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
     open::LogContext,
     producers::state::{AppendOrigin, OpenTransaction},
     read::fetch::FetchSplitter,

@@ -10,8 +10,11 @@ use taffrail::clock::ManualClock;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::{CleanupPolicy, ClusterConfig, Durability, Retention};
 use taffrail::types::NodeId;
-use taffrail::{Log, LogBuilder, Offset, Timestamp, TopicConfig};
+use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
+use crate::support::trees::snapshot_directory;
+
+const TIERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/tiered-log.tar.gz");
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/log-0.1.tar.gz");
 /// The time at which the fixture was written.
 const WRITTEN_AT: Timestamp = Timestamp(1_700_000_000_000);
@@ -113,4 +116,22 @@ fn fixture_becomes_the_first_node_of_a_cluster() {
         let offsets = polls.flat_map(|records| records.iter().map(|record| record.offset().0).collect::<Vec<_>>());
         assert_eq!(offsets.collect::<Vec<_>>(), [0, 1, 2, 3, 8]);
     });
+}
+
+#[test]
+fn tiered_log_names_what_it_needs_and_stays_unchanged() {
+    let directory = tempfile::tempdir().unwrap();
+    let status = Command::new("tar").args(["-xzf", TIERED_FIXTURE, "-C"]).arg(directory.path()).status().unwrap();
+    assert!(status.success());
+    let before = snapshot_directory(directory.path());
+
+    let error = Log::builder(directory.path()).open().unwrap_err();
+    let remedy = if cfg!(feature = "tiering") { "with an object store" } else { "the Cargo feature `tiering`" };
+    assert!(matches!(error, Error::Tier { .. }) && error.to_string().ends_with(remedy), "{error}");
+    let after = snapshot_directory(directory.path());
+    assert!(before.keys().eq(after.keys()));
+    for (path, content) in &before {
+        // The lock file names the last process that held it.
+        assert!(path.ends_with(".lock") || after[path] == *content, "{} has changed", path.display());
+    }
 }

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use crate::config::MAX_PARTITIONS;
 use crate::error::{DataError, Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
-use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file};
+use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
@@ -286,6 +286,12 @@ impl LogDir {
         let io_error = |error| Error::io("add partitions to", &self.directory, error);
         allocated.map_err(io_error)?;
         removed.map_err(io_error)
+    }
+
+    /// Returns whether a partition's directory shows that it keeps records in an object store.
+    pub(crate) fn is_tiered(&self, name: &TopicPartition) -> Result<bool> {
+        let entries = list(&*self.storage, &self.path(&name.to_string()))?;
+        Ok(entries.iter().any(is_tier_file))
     }
 
     /// Returns whether a directory that is named like a partition really is one. It is not if it contains no partition

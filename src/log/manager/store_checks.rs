@@ -3,6 +3,8 @@
 
 use std::path::Path;
 
+#[cfg(feature = "cluster")]
+use super::log_dir::LogDir;
 use super::log_manager::LogManager;
 use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
@@ -33,6 +35,18 @@ impl LogManager {
             None => Ok(()),
         }
     }
+}
+
+/// Fails if a node without an object store has a tiered replica. Its metadata is not available yet when it opens.
+#[cfg(feature = "cluster")]
+pub(crate) fn check_no_tiered_replica(log_dir: &LogDir) -> Result<()> {
+    // An unreadable directory must not stop the whole node. It is reported when the replicas are opened.
+    for name in log_dir.list_partitions().unwrap_or_default() {
+        if matches!(log_dir.is_tiered(&name), Ok(true)) {
+            return Err(no_store_error(&log_dir.directory, &name.topic));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the error for a node that has no object store, but needs one for `topic`.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::batch_file::for_each_batch;
 use super::log_dir::LogDir;
 use crate::config::MAX_PARTITIONS;
-use crate::error::{DataError, Error, Result};
+use crate::error::{DataError, Error, Result, TierProblem};
 use crate::log::metadata::internal_topics::internal_topic_config;
 use crate::log::metadata::state_machine::{MetadataImage, is_internal};
 use crate::log::state_machine::partition_for::partition_for;
@@ -44,6 +44,7 @@ pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Ve
     };
     for name in log_dir.list_partitions()? {
         if !is_in_metadata(&name) && log_dir.is_partition(&name)? && !is_pending_deletion(log_dir, image, &name)? {
+            check_not_tiered(log_dir, &name)?;
             by_topic.entry(name.topic.clone()).or_default().push(name);
         }
     }
@@ -52,6 +53,18 @@ pub(crate) fn find_imports(log_dir: &LogDir, image: &MetadataImage) -> Result<Ve
         imports.push(plan_import(log_dir, image, topic, &names)?);
     }
     Ok(imports)
+}
+
+/// Rejects a tiered partition, which an import would cut off from its uploaded records.
+fn check_not_tiered(log_dir: &LogDir, name: &TopicPartition) -> Result<()> {
+    if !log_dir.is_tiered(name)? {
+        return Ok(());
+    }
+    Err(Error::Tier {
+        location: log_dir.path(&name.to_string()).display().to_string(),
+        problem: if cfg!(feature = "tiering") { TierProblem::Diverged } else { TierProblem::FeatureDisabled },
+        detail: "the partition has records in an object store, but this log's metadata does not list it".to_owned(),
+    })
 }
 
 fn plan_import(

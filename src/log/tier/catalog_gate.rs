@@ -7,10 +7,11 @@ use std::time::Duration;
 use super::catalog_check;
 use super::remote::Remote;
 use super::shared_request::SharedRequest;
-use crate::error::{Result, TierProblem};
+use crate::clock::MonotonicTime;
+use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::cache::MetadataCache;
 use crate::tiering::format::{CATALOG_KEY, Catalog, CatalogTopic, PartitionPrefix};
-use crate::util::sync::Notify;
+use crate::util::sync::{Mutex, Notify};
 
 /// The time for which a response or an error serves further callers.
 const MAX_AGE: Duration = Duration::from_millis(500);
@@ -24,6 +25,7 @@ pub(crate) struct CatalogGate {
     invalidations: AtomicU64,
     probes: SharedRequest<Result<()>>,
     has_passed_probe: AtomicBool,
+    write_failure: Mutex<Option<(MonotonicTime, Error)>>,
 }
 
 #[derive(Clone)]
@@ -42,6 +44,7 @@ impl CatalogGate {
             invalidations: AtomicU64::new(0),
             probes: SharedRequest::new(),
             has_passed_probe: AtomicBool::new(false),
+            write_failure: Mutex::default(),
         }
     }
 
@@ -67,8 +70,22 @@ impl CatalogGate {
         if image.bucket().is_none() {
             return Ok(true);
         }
-        let Some(catalog) = self.published_catalog(Duration::ZERO).await? else { return Ok(false) };
-        Ok(catalog.metadata_version >= image.catalog_version())
+        let catalog = self.published_catalog(Duration::ZERO).await?;
+        if catalog.is_some_and(|catalog| catalog.metadata_version >= image.catalog_version()) {
+            return Ok(true);
+        }
+        // The cause of an older failure may have been fixed already.
+        match &*self.write_failure.lock() {
+            Some((time, error)) if self.remote.executor().now().since(*time) < MAX_AGE => Err(error.clone()),
+            _ => Ok(false),
+        }
+    }
+
+    /// Lets [`Self::is_current`] report why this node could not write the catalog.
+    pub(super) fn record_write_failure(&self, error: &Error) {
+        let now = self.remote.executor().now();
+        *self.write_failure.lock() = Some((now, error.clone()));
+        self.invalidate();
     }
 
     /// Fires when this node has updated the catalog, or has new metadata.

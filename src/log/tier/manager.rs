@@ -91,14 +91,16 @@ impl UploadManager {
         }
         let prefix = PartitionPrefix { tier: tiering.id, partition: replica.partition().name().partition };
         let epoch = route.state.leader_epoch;
+        // This changes only if a repair has lost the settings, and the operator restores them.
+        let is_compacted = topic.config.partition.cleanup_policy.compacts();
         if let Some(uploader) = running.get(&prefix)
             && uploader.led.epoch == epoch
+            && uploader.led.is_compacted == is_compacted
             && Arc::ptr_eq(&uploader.led.replica, replica)
         {
             return running.remove(&prefix);
         }
         let remote = &self.gate.remote;
-        let is_compacted = topic.config.partition.cleanup_policy.compacts();
         let led = Arc::new(LedPartition::new(Arc::clone(remote), Arc::clone(replica), prefix, epoch, is_compacted));
         let uploader = Uploader::new(Arc::clone(&led), Arc::clone(&self.gate), Arc::clone(&self.resources));
         Some(RunningUploader { led, _task: remote.executor().spawn(uploader.run()) })

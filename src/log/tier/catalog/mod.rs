@@ -74,8 +74,11 @@ impl CatalogClient<'_> {
         let remote = &self.gate.remote;
         self.gate.probe().await?;
         catalog.write_id = remote.env().next_seed();
-        let outcome = remote.call(move |bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref())).await?;
-        Ok(matches!(outcome, Replacement::Written(_)))
+        let outcome = remote.call(move |bucket| bucket.replace(CATALOG_KEY, &catalog, expected.as_ref())).await;
+        if let Err(error) = &outcome {
+            self.gate.record_write_failure(error);
+        }
+        Ok(matches!(outcome?, Replacement::Written(_)))
     }
 
     /// Waits until the next attempt. Reports `error`, unless it may only mean that this controller was replaced.

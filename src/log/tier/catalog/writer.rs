@@ -45,11 +45,11 @@ async fn write_changes(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
         let (image, identity) = controller.changed().until(next_change).await;
         let mut result = write(client, &image, identity).await;
         if result.is_ok() {
+            client.gate.invalidate();
             if written_version == 0 || !image.retired_tiers().is_empty() {
                 sweeper.request_sweep();
             }
             result = confirm(client, &image, identity).await;
-            client.gate.invalidate();
         }
         match result {
             Ok(()) => {
