@@ -158,6 +158,11 @@ impl Actor for Member {
             }
             None => self.session = Session::open(world, rng, &self.group),
         }
+        // The smallest cache holds one batch, so catching up from the store can take a step for each.
+        #[cfg(feature = "tiering")]
+        if world.plan.tier.is_some() && !world.is_fault_phase() {
+            return millis(rng.between(1, 10));
+        }
         millis(rng.between(1, 80))
     }
 
