@@ -8,40 +8,42 @@ use crate::util::sync::{Mutex, Notify};
 /// A semaphore that serves its waiters in order, so that a busy partition cannot starve the others.
 pub(crate) struct Slots {
     count: usize,
-    /// The tickets of the holders, followed by those of the waiters. They are in ascending order.
-    tickets: Mutex<VecDeque<u64>>,
-    released: Notify,
+    /// The tickets of the holders, followed by those of the waiters. Each fires when its waiter gets a slot, so that a
+    /// release does not wake thousands of partitions.
+    tickets: Mutex<VecDeque<Arc<Notify>>>,
 }
 
 impl Slots {
     pub(crate) fn new(count: usize) -> Arc<Self> {
-        Arc::new(Self { count, tickets: Mutex::default(), released: Notify::default() })
+        Arc::new(Self { count, tickets: Mutex::default() })
     }
 
     pub(crate) async fn acquire(self: &Arc<Self>) -> Slot {
-        let slot = Slot { slots: Arc::clone(self), ticket: self.take_ticket() };
-        let position = || self.tickets.lock().partition_point(|ticket| *ticket < slot.ticket);
-        self.released.until_true(|| position() < self.count).await;
+        let slot = Slot { slots: Arc::clone(self), ticket: Arc::default() };
+        self.tickets.lock().push_back(Arc::clone(&slot.ticket));
+        slot.ticket.until_true(|| self.is_holder(&slot.ticket)).await;
         slot
     }
 
-    fn take_ticket(&self) -> u64 {
-        let mut tickets = self.tickets.lock();
-        let ticket = tickets.back().map_or(0, |last| last + 1);
-        tickets.push_back(ticket);
-        ticket
+    fn is_holder(&self, ticket: &Arc<Notify>) -> bool {
+        self.tickets.lock().iter().take(self.count).any(|holder| Arc::ptr_eq(holder, ticket))
     }
 }
 
 /// Releases a slot, or a place in the queue for one, when dropped.
 pub(crate) struct Slot {
     slots: Arc<Slots>,
-    ticket: u64,
+    ticket: Arc<Notify>,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.tickets.lock().retain(|ticket| *ticket != self.ticket);
-        self.slots.released.notify();
+        let mut tickets = self.slots.tickets.lock();
+        tickets.retain(|ticket| !Arc::ptr_eq(ticket, &self.ticket));
+        let newest_holder = tickets.get(self.slots.count - 1).cloned();
+        drop(tickets);
+        if let Some(ticket) = newest_holder {
+            ticket.notify();
+        }
     }
 }
