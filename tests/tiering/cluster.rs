@@ -201,6 +201,31 @@ fn clean_election_does_not_wait_for_the_store() {
 }
 
 #[test]
+fn upload_of_a_new_leader_waits_for_its_high_watermark() {
+    let tiered = Tiered::new(tiered_topic());
+    let cluster = &tiered.cluster;
+    cluster.log(0).set_topic_config(TOPIC, tiered_topic().replication_factor(2).min_insync_replicas(2)).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    let producer = cluster.log(1).producer().open().unwrap();
+    cluster.run_for(Duration::from_millis(100));
+    cluster.clog(2, 1, Duration::from_millis(100));
+    let delivery = producer.send(TOPIC, Record::new("0")).unwrap();
+    cluster.run_until("the follower has the record", || tiered.local_offsets(2) == (0..1));
+    cluster.block(1, 2);
+    delivery.wait().unwrap();
+    cluster.kill(1);
+    cluster.wait_for_new_leader(TOPIC, 0, 1);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(tiered.replica(2).high_watermark(), Offset(0));
+    cluster.log(2).upload(Duration::from_secs(2)).unwrap_err();
+
+    cluster.heal();
+    cluster.restart(1);
+    cluster.log(2).upload(TIMEOUT).unwrap();
+    assert_eq!(tiered.replica(2).tiered_offset(), Some(Offset(1)));
+}
+
+#[test]
 fn stale_leader_cannot_change_the_manifest() {
     let tiered = Tiered::new(tiered_topic());
     tiered.append(0..20);

@@ -64,7 +64,7 @@ impl Log {
     /// records below the current last stable offsets. This includes the committed offsets of groups.
     ///
     /// In a cluster, this covers the partitions that this node leads. Closing a log uploads nothing, so call this first
-    /// if its disk will be discarded.
+    /// if its disk will be discarded. The records of topics with `remote.log.copy.disable=true` are not uploaded.
     ///
     /// # Errors
     ///

@@ -19,7 +19,7 @@ const MAX_AGE: Duration = Duration::from_millis(500);
 /// Reads the catalog and probes the store, once for all partitions of the node.
 pub(crate) struct CatalogGate {
     pub(crate) remote: Arc<Remote>,
-    metadata: Arc<MetadataCache>,
+    pub(super) metadata: Arc<MetadataCache>,
     reads: SharedRequest<CatalogRead>,
     /// Counts the calls to [`Self::invalidate`].
     invalidations: AtomicU64,

@@ -13,7 +13,7 @@ use crate::clock::MonotonicTime;
 use crate::config::BucketAccess;
 use crate::error::{ClusterError, Error, ErrorKind, Result, TierProblem};
 use crate::log::manager::local_topics::{LocalTopics, Route, Target, Topic};
-use crate::log::runtime::executor::Task;
+use crate::log::runtime::executor::{Task, race};
 use crate::tiering::bucket::StoreBackoff;
 use crate::tiering::format::{CATALOG_KEY, PartitionPrefix};
 use crate::types::Offset;
@@ -113,19 +113,54 @@ impl UploadManager {
         // A new topic has no uploaders until the catalog lists it. The others need not wait for that.
         self.request_uploads();
         self.wait_for_catalog(deadline).await?;
-        for (led, offsets) in self.request_uploads() {
+        self.wait_for_tiers(deadline).await?;
+        let mut requests = Vec::new();
+        for led in self.request_uploads() {
+            wait_for_high_watermark(&led, deadline).await?;
+            let offsets = led.request_upload();
+            requests.push((led, offsets));
+        }
+        for (led, offsets) in requests {
             wait_for_commit(&led, &offsets, started, deadline).await?;
+        }
+        // A topic that could not be opened has no uploaders.
+        for topic in self.gate.metadata.image().topics().filter(|topic| topic.tier.is_some()) {
+            self.topics.check_available(&topic.name)?;
         }
         Ok(())
     }
 
-    fn request_uploads(&self) -> Vec<(Arc<LedPartition>, Range<Offset>)> {
-        let mut requests = Vec::new();
-        for led in self.update_uploaders() {
-            let offsets = led.request_upload();
-            requests.push((led, offsets));
+    fn request_uploads(&self) -> Vec<Arc<LedPartition>> {
+        let partitions = self.update_uploaders();
+        for led in &partitions {
+            led.request_upload();
         }
-        requests
+        partitions
+    }
+
+    /// Waits until the partitions have their tier ids. Another thread applies those, and the catalog can be faster.
+    async fn wait_for_tiers(&self, deadline: MonotonicTime) -> Result<()> {
+        let remote = &self.gate.remote;
+        let is_applied = || self.are_tiers_applied();
+        let applied = race(self.topics.changed().until_true(is_applied), self.gate.changed().until_true(is_applied));
+        let result = remote.executor().timeout_at(deadline, applied).await;
+        let detail = "timed out enabling remote storage in the partitions";
+        result.ok_or_else(|| remote.bucket.error(CATALOG_KEY, TierProblem::Unavailable, detail))
+    }
+
+    fn are_tiers_applied(&self) -> bool {
+        let image = self.gate.metadata.image();
+        for topic in self.topics.snapshot().values() {
+            let Some(tier) = image.topic_by_id(topic.id).and_then(|topic| topic.tier) else { continue };
+            for route in &topic.routes {
+                if let Target::Local(replica) = route.target()
+                    && replica.partition().tiering().map(|tiering| tiering.id) != Some(tier)
+                {
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     async fn wait_for_catalog(&self, deadline: MonotonicTime) -> Result<()> {
@@ -149,6 +184,22 @@ impl UploadManager {
         };
         let result = remote.executor().timeout_at(deadline, wait).await;
         result.unwrap_or(Err(last_error))
+    }
+}
+
+/// Waits until a new leader's high watermark covers the records that its predecessor has acknowledged (KIP-207).
+async fn wait_for_high_watermark(led: &LedPartition, deadline: MonotonicTime) -> Result<()> {
+    let is_current = || led.replica.check_offsets_available().is_ok();
+    let decided = led.changed.until_true(|| is_current() || led.has_ended());
+    led.remote.executor().timeout_at(deadline, decided).await;
+    let partition = led.partition().name().clone();
+    if is_current() {
+        Ok(())
+    } else if led.has_ended() {
+        Err(Error::Cluster(ClusterError::NotLeader { partition }))
+    } else {
+        let detail = format!("timed out waiting for the new leader of {partition} to commit its records");
+        Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Unavailable, detail))
     }
 }
 
