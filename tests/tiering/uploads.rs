@@ -270,6 +270,40 @@ fn copies_of_a_directory_never_mix_their_records() {
 }
 
 #[test]
+fn old_copy_of_a_directory_keeps_new_records_at_deleted_offsets() {
+    let mut fixture = Fixture::new();
+    evicted_log(&fixture, 10).close().unwrap();
+    let old_copy = fixture.storage.snapshot();
+    let log = fixture.open(tiered_topic());
+    append(&log, 10..20);
+    log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(20))).unwrap();
+    fixture.run(&log, 5);
+    log.close().unwrap();
+
+    fixture.storage = Arc::new(old_copy);
+    let log = fixture.open(tiered_topic());
+    append(&log, 500..520);
+    fixture.run(&log, 10);
+    log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(10))).unwrap();
+    assert_eq!(read_all(&log), Vec::from_iter(500..520));
+    assert_reports(&log, TierProblem::Diverged, "manifest");
+}
+
+#[test]
+fn segments_stay_on_disk_after_the_bucket_is_emptied() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().local_retention_bytes(Some(10_000)));
+    append(&log, 0..40);
+    log.upload(DAY).unwrap();
+    fixture.store.delete(&fixture.store.keys()).unwrap();
+    append(&log, 40..41);
+    fixture.run(&log, 5);
+    append(&log, 41..120);
+    fixture.run(&log, 5);
+    assert_eq!(local_start(&log), Offset(0));
+}
+
+#[test]
 fn compacted_copy_is_replaced_in_one_commit() {
     let fixture = Fixture::new();
     let log = fixture.open(tiered_topic().cleanup_policy(CleanupPolicy::Compact));

@@ -124,7 +124,7 @@ impl<'a> TieredRetention<'a> {
     /// Returns the limits for evicting the segments below `end`.
     fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
         let is_compacted = self.local.lock_writer()?.settings().is_compacted();
-        let keeps_all = is_compacted || self.local.pins.has_local_pin();
+        let keeps_all = is_compacted || self.tier.is_eviction_suspended || self.local.pins.has_local_pin();
         Ok(DeletionLimits {
             log_start: Offset::ZERO,
             high_watermark: end.min(self.local.published.last_stable()),

@@ -49,7 +49,14 @@ impl Partition {
             state.tiered_offset = manifest.end.min(self.log_end_offset());
             state.manifest = Some(manifest);
             state.first_page = first_page;
+            state.is_eviction_suspended = false;
         });
+    }
+
+    /// Keeps the uploaded segments on the disk, because they may be the only copy, until a manifest or a leader confirms
+    /// the tiered offset. Does not block.
+    pub(crate) fn suspend_eviction(&self, tier: TierId) {
+        self.update_tier(tier, |state| state.is_eviction_suspended = true);
     }
 
     /// Advances a follower's tiered offset to that of its leader, as far as its high watermark allows. Does not block.
@@ -57,6 +64,7 @@ impl Partition {
         self.update_tier(tier, |state| {
             let reached = offset.min(self.high_watermark());
             state.tiered_offset = state.tiered_offset.max(reached);
+            state.is_eviction_suspended = false;
         });
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct TierState {
     pub(crate) first_page: Option<Arc<Page>>,
     /// Records would leave the disk if the tiered offset reached this offset.
     pub(crate) wanted_offset: Offset,
+    /// Set while the bucket may lack the records below the tiered offset.
+    pub(crate) is_eviction_suspended: bool,
     pub(crate) upload_status: UploadStatus,
 }
 
@@ -156,6 +158,7 @@ impl TierTracker {
             manifest: None,
             first_page: None,
             wanted_offset: Offset::ZERO,
+            is_eviction_suspended: false,
             upload_status: UploadStatus::default(),
         };
         if let Some(file) = self.files.lock().get(config.id) {

@@ -46,8 +46,12 @@ impl Uploader {
             self.led.changed.until_true(|| self.led.is_leading()).await;
             let Err(error) = self.claim_and_upload().await else { continue };
             self.led.set_committed(None);
-            if matches!(error, Error::Tier { problem: TierProblem::Fenced, .. }) {
-                break error;
+            match error {
+                Error::Tier { problem: TierProblem::Fenced, .. } => break error,
+                Error::Tier { problem: TierProblem::Missing | TierProblem::Diverged, .. } => {
+                    self.led.partition().suspend_eviction(self.led.prefix.tier);
+                }
+                _ => {}
             }
             self.led.back_off(Activity::Claim, &error, &mut backoff).await;
         };
@@ -74,9 +78,14 @@ impl Uploader {
         }
         let manifest = &claimable.manifest;
         let compared = Arc::clone(manifest);
-        let contradiction = led.with_partition(move |partition| partition.contradiction_with(&compared)).await?;
+        let mut contradiction = led.with_partition(move |partition| partition.contradiction_with(&compared)).await?;
+        let may_replace = led.is_compacted && self.was_loss_accepted_after(manifest);
+        // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
+        if contradiction.is_none() && (may_replace || led.replica.is_standalone()) {
+            contradiction = self.unknown_deletion(manifest);
+        }
         if let Some(contradiction) = contradiction {
-            if led.is_compacted && self.was_loss_accepted_after(manifest) {
+            if may_replace {
                 return Ok(Plan::Replace);
             }
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
@@ -86,6 +95,17 @@ impl Uploader {
         let may_lack_tombstones =
             led.is_compacted && !manifest.objects.is_empty() && manifest.end < led.partition().tombstone_horizon();
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
+    }
+
+    /// Detects a manifest that would make the log delete records which it has never uploaded. Without objects, nothing
+    /// shows that the deleted records were the same ones.
+    fn unknown_deletion(&self, manifest: &Manifest) -> Option<String> {
+        let partition = self.led.partition();
+        let known_end = partition.local_log_start_offset().max(partition.tiered_offset()?);
+        if !manifest.objects.is_empty() || manifest.end <= known_end {
+            return None;
+        }
+        Some(format!("the records below offset {} were deleted, but not by this log", manifest.end))
     }
 
     /// Returns whether an unclean election has followed the last uploaded record.
