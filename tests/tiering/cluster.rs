@@ -92,12 +92,19 @@ impl Tiered {
 
 #[test]
 fn idle_follower_learns_the_tiered_offset_and_keeps_the_log_start() {
-    let tiered = Tiered::new(tiered_topic());
+    let tiered = Tiered::new(tiered_topic().local_retention_bytes(Some(8000)));
     tiered.append(0..40);
-    tiered.cluster.run_for(TIMEOUT);
+    // The upload must change no other offset that the leader announces.
+    for node in [1, 2] {
+        tiered.replica(node).sync().unwrap();
+    }
+    tiered.cluster.run_for(Duration::from_secs(2));
+    assert_eq!(tiered.replica(2).tiered_offset(), Some(Offset(0)));
     tiered.cluster.log(1).upload(TIMEOUT).unwrap();
     tiered.cluster.run_for(Duration::from_millis(50));
     assert_eq!(tiered.replica(2).tiered_offset(), Some(Offset(40)));
+
+    tiered.cluster.log(0).set_topic_config(TOPIC, tiered_topic()).unwrap();
     tiered.cluster.run_for(Duration::from_secs(2));
     tiered.append(40..41);
     assert!(tiered.local_offsets(2).start > 30);

@@ -101,8 +101,15 @@ impl Scenario {
         self.write();
         self.request_upload(self.leader());
         self.tiered_before_loss = Some(self.tiered_offset());
-        for _ in 0..self.rng.between(1, 2) {
-            self.elect(elected);
+        for round in 0..self.rng.between(1, 2) {
+            if round > 0 || self.is_compacted {
+                // A power loss could otherwise tear records that no other replica can repair, which needs an operator.
+                self.replica(elected).unwrap().sync().unwrap();
+            }
+            let is_alone = self.elect(elected);
+            if !is_alone {
+                return;
+            }
             self.write();
             // The new copy of a compacted partition waits for its open transactions, whose coordinator is offline.
             let leader = self.replica(elected).unwrap();
@@ -155,7 +162,8 @@ impl Scenario {
     }
 
     /// Makes `node`, which is isolated and out of sync, the leader. The old leader can still reach the store.
-    fn elect(&mut self, node: u32) {
+    /// Returns `false` if the other nodes must come back to repair its log.
+    fn elect(&mut self, node: u32) -> bool {
         self.model.lock().trace.log(format_args!("only node {node} remains"));
         for other in DATA_NODES {
             self.cluster.isolate(other);
@@ -178,9 +186,10 @@ impl Scenario {
                 let result = log.cluster().unwrap().elect_unclean_leader((EVENTS, 0));
                 this.model.lock().trace.log(format_args!("admin elects an unclean leader: {result:?}"));
             }
-            this.is_leading(node)
+            this.is_leading(node) || (!is_offline(this) && this.needs_other_replicas(node))
         });
         self.cluster.storage(node).clear_faults();
+        self.is_leading(node)
     }
 
     fn recover(&mut self) {
@@ -195,7 +204,7 @@ impl Scenario {
         });
         self.store.lock().bucket.stop_faults();
         let leader = self.cluster.log(self.leader());
-        leader.upload(TIME_LIMIT).unwrap();
+        self.cluster.run_until("everything is uploaded", || leader.upload(TIME_LIMIT).is_ok());
         self.check_bucket();
     }
 }
@@ -303,6 +312,12 @@ impl Scenario {
         let has_role = replica.advance_log_start_offset(Offset::ZERO).is_ok();
         let is_elected = state.leader == Some(NodeId(node)) && replica.leader_epoch() == state.leader_epoch;
         is_elected && has_role && !self.cluster.storage(node).is_killed()
+    }
+
+    /// Returns `true` if a power loss has torn records that are not uploaded.
+    fn needs_other_replicas(&self, node: u32) -> bool {
+        let Some(replica) = self.replica(node) else { return false };
+        replica.recovery().corrupt_ranges.iter().any(|range| range.offsets.end > self.tiered_offset())
     }
 
     fn replica(&self, node: u32) -> Option<Partition> {
