@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use taffrail::admin::OffsetResetTarget;
+use taffrail::config::CleanupPolicy;
 use taffrail::consumer::PartitionSelector;
 use taffrail::error::TierProblem;
 use taffrail::storage::Storage as _;
-use taffrail::tiering::{MemoryObjectStore, ObjectStore as _, PutCondition, StoreFault};
+use taffrail::tiering::{MemoryObjectStore, ObjectStore as _, PutCondition, RestoreMode, StoreFault};
 use taffrail::tools::verify::{ProblemKind, RepairMode, Verifier};
 use taffrail::tools::{BackupOptions, KafkaExport, KafkaImport, ReadOnlyLog};
 use taffrail::{Error, Log, LogBuilder, Offset, ReadOptions, Record, Timestamp, TopicPartition};
@@ -181,7 +182,7 @@ fn read_only_log_follows_eviction_and_deletion() {
     partition.read(ReadOptions::new()).unwrap();
     append(&log, 100..150);
     evict(&fixture, &log);
-    assert_eq!(numbers_in(&reader), Vec::from_iter(0..150));
+    assert_eq!(numbers_in(&reader), (0..150).collect::<Vec<_>>());
 
     // Like a follower's, these files know nothing about the deletion.
     let stale = fixture.builder("/log").storage(fixture.storage.snapshot().shared()).open_read_only().unwrap();
@@ -193,7 +194,7 @@ fn read_only_log_follows_eviction_and_deletion() {
         let error = partition.read(ReadOptions::new()).unwrap_err();
         assert!(matches!(error, Error::OffsetOutOfRange { log_start_offset: Offset(50), .. }), "{error}");
     }
-    assert_eq!(numbers_in(&stale), Vec::from_iter(50..150));
+    assert_eq!(numbers_in(&stale), (50..150).collect::<Vec<_>>());
 }
 
 #[test]
@@ -252,12 +253,12 @@ fn incremental_backup_downloads_only_what_it_lacks() {
     // One index, the batch that confirms the earlier backup, and the four new ones.
     assert_eq!(requests.load(Ordering::Relaxed), 6);
     assert_eq!(reader.backup("/backup").unwrap().copied_bytes, 0);
-    assert_eq!(restored_numbers(&fixture), Vec::from_iter(0..104));
+    assert_eq!(restored_numbers(&fixture), (0..104).collect::<Vec<_>>());
 
     fixture.storage.remove(Path::new("/backup/events-0/00000000000000000044.log")).unwrap();
     log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(30))).unwrap();
     log.backup("/backup").unwrap();
-    assert_eq!(restored_numbers(&fixture), Vec::from_iter(30..104));
+    assert_eq!(restored_numbers(&fixture), (30..104).collect::<Vec<_>>());
     assert!(files_with(&fixture, "/backup/events-0/00000000000000000011").is_empty());
 }
 
@@ -270,7 +271,7 @@ fn incremental_backup_replaces_the_records_of_a_recreated_topic() {
     append(&log, 500..620);
     evict(&fixture, &log);
     log.backup("/backup").unwrap();
-    assert_eq!(restored_numbers(&fixture), Vec::from_iter(500..620));
+    assert_eq!(restored_numbers(&fixture), (500..620).collect::<Vec<_>>());
 }
 
 #[test]
@@ -289,7 +290,7 @@ fn backup_finishes_although_new_records_are_evicted_after_each_step() {
     });
     let (fixture, log) = &*shared;
     log.backup_with("/backup", &options).unwrap();
-    assert_eq!(restored_numbers(fixture), Vec::from_iter(0..130));
+    assert_eq!(restored_numbers(fixture), (0..130).collect::<Vec<_>>());
 }
 
 #[test]
@@ -305,7 +306,7 @@ fn backup_starts_at_the_new_log_start_if_a_deletion_overtakes_the_download() {
         }
     });
     reader.backup("/backup").unwrap();
-    assert_eq!(restored_numbers(&shared.0), Vec::from_iter(62..100));
+    assert_eq!(restored_numbers(&shared.0), (62..100).collect::<Vec<_>>());
 }
 
 #[test]
@@ -441,7 +442,7 @@ fn lost_tier_file_is_reported() {
     let error = fixture.builder("/log").open_read_only().unwrap().backup("/backup").unwrap_err();
     assert!(error.to_string().contains("tier-*.taffrail is missing"), "{error}");
     assert_eq!(verifier(&fixture).repair(RepairMode::Write).unwrap().remaining.len(), 1);
-    assert_eq!(read_all(&fixture.open(tiered_topic())), Vec::from_iter(0..100));
+    assert_eq!(read_all(&fixture.open(tiered_topic())), (0..100).collect::<Vec<_>>());
     assert_eq!(verifier(&fixture).verify().unwrap().problems, []);
 }
 
@@ -455,7 +456,7 @@ fn repair_of_lost_files_keeps_the_remote_records() {
         }
         let report = local_verifier(&fixture).repair(RepairMode::Write).unwrap();
         assert!(!report.repaired.is_empty() && report.remaining.is_empty(), "{lost}: {report:?}");
-        let expected = Vec::from_iter(0..99);
+        let expected = (0..99).collect::<Vec<_>>();
         assert!(numbers_in(&fixture.builder("/log").open_read_only().unwrap()).starts_with(&expected), "{lost}");
         let log = fixture.open(tiered_topic());
         fixture.run(&log, 10);
@@ -484,5 +485,34 @@ fn repair_of_the_metadata_keeps_the_bucket_or_refuses() {
     log.set_topic_config(TOPIC, tiered_topic()).unwrap();
     append(&log, 100..120);
     evict(&fixture, &log);
-    assert_eq!(read_all(&log), Vec::from_iter(0..120));
+    assert_eq!(read_all(&log), (0..120).collect::<Vec<_>>());
+}
+
+#[test]
+fn compacted_topic_is_copied_from_its_owner_and_from_a_read_replica() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().cleanup_policy(CleanupPolicy::Compact));
+    append(&log, 0..100);
+    log.partition((TOPIC, 0)).unwrap().roll().unwrap();
+    fixture.run(&log, 60);
+    without_store(&fixture, "/log").open_read_only().unwrap().backup("/other").unwrap();
+    assert_eq!(read_all(&without_store(&fixture, "/other").open().unwrap()), (90..100).collect::<Vec<_>>());
+    assert_eq!(verifier(&fixture).verify().unwrap().problems, []);
+
+    let (replica, _) = fixture.builder("/replica").restore(RestoreMode::ReadReplica).unwrap();
+    assert_eq!(numbers_in(&fixture.builder("/replica").open_read_only().unwrap()), (90..100).collect::<Vec<_>>());
+    replica.backup("/backup").unwrap();
+    assert_eq!(restored_numbers(&fixture), (90..100).collect::<Vec<_>>());
+}
+
+#[test]
+fn backup_of_a_restored_log_hides_aborted_records() {
+    let (fixture, log, committed) = transactional_log();
+    evict(&fixture, &log);
+    let (rehearsal, _) = fixture.builder("/rehearsal").restore(RestoreMode::Rehearsal).unwrap();
+    append(&log, 500..510);
+    evict(&fixture, &log);
+    append(&rehearsal, 900..901);
+    rehearsal.backup("/backup").unwrap();
+    assert_eq!(restored_numbers(&fixture), [committed, vec![900]].concat());
 }

@@ -20,7 +20,7 @@ pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Store {
-    /// The object store of a tiered log: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a directory
+    /// A tiered log's object store: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or a directory
     // This is parsed later, because clap would print a rejected URL with its credentials.
     #[arg(long = "store", id = "store", value_name = "URL", display_order = 99)]
     url: Option<String>,
