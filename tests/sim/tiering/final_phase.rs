@@ -12,7 +12,10 @@ use super::restores::{Contents, KeyValue, OFFSETS_TOPIC};
 use super::run_until_idle;
 use crate::world::World;
 
-const MAX_UPLOAD_SECONDS: u32 = 60;
+/// An uploader that has work changes the bucket within this time, even under the rate limit.
+const ROUND: Duration = Duration::from_secs(3);
+/// Under the rate limit, each step of the clock may let only one small object pass.
+const MAX_ROUNDS: u32 = 1_000;
 const MAX_REPLICA_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A little more than the interval of the sweeps.
 const DAY: Duration = Duration::from_secs(25 * 3_600);
@@ -59,11 +62,14 @@ impl World {
             return;
         }
         let log = self.log().clone();
-        for _ in 0..MAX_UPLOAD_SECONDS {
-            self.run_for(&log, Duration::from_secs(1));
+        let store = self.tier().bucket.store();
+        for _ in 0..MAX_ROUNDS {
+            let change_count = store.change_count();
+            self.run_for(&log, ROUND);
             self.upload_now(&log);
             self.check_invariants();
-            if self.lagging_manifests().is_empty() {
+            // A compacted partition may be in the middle of a new upload, which suspends its compaction.
+            if store.change_count() == change_count && self.lagging_manifests().is_empty() {
                 return;
             }
         }
@@ -229,8 +235,8 @@ impl World {
             self.run_for(owner, DAY);
         }
         // The jumps make records expire and compact, so further commits follow.
-        for _ in 0..MAX_UPLOAD_SECONDS {
-            self.run_for(owner, Duration::from_secs(1));
+        for _ in 0..MAX_ROUNDS {
+            self.run_for(owner, ROUND);
             self.check_bucket();
             if self.tier().model.checker.orphans().is_empty() {
                 assert_eq!(self.tier().model.listing().deleted_tiers, 0, "deleted tiers are still being swept");
