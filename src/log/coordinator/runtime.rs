@@ -517,7 +517,14 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> CoordinatorContext<M, 
         let needs_poll = self.driver.is_standalone() && !self.pending_writes.is_empty();
         let next_poll = needs_poll.then(|| now.monotonic.after(COMPLETION_POLL_INTERVAL));
         let next_reload = self.driver.needs_load().then(|| now.monotonic.after(RELOAD_BACKOFF));
-        let deadlines = [next_poll, next_reload, self.driver.deadline()];
+        let mut next_timer = self.driver.deadline();
+        if let Some(time) = &mut next_timer
+            && self.driver.has_waiting_marker()
+        {
+            // No timer can run before the marker is written, so an expired one would make the scheduler spin.
+            *time = now.monotonic.after(COMPLETION_POLL_INTERVAL).max(*time);
+        }
+        let deadlines = [next_poll, next_reload, next_timer];
         deadlines.into_iter().flatten().min()
     }
 }

@@ -235,6 +235,11 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         }
     }
 
+    /// Returns `true` while a marker waits for earlier writes. New commands then queue behind it.
+    pub(crate) fn has_waiting_marker(&self) -> bool {
+        self.active.as_ref().is_some_and(|active| !active.queue.is_empty())
+    }
+
     /// Returns the coordinator epoch, which is the partition's leader epoch at load time, or 0 if the shard is not
     /// loaded.
     pub(crate) fn coordinator_epoch(&self) -> LeaderEpoch {

@@ -202,6 +202,10 @@ impl GroupContext {
             self.update_metadata(metadata, now);
         }
         self.inner.poll_writes(now);
+        if self.inner.driver.has_waiting_marker() {
+            // The timers would stay due, so each call would queue their commands again.
+            return;
+        }
         // Like other commands, timers act on uncommitted state, so they need not wait for writes in flight.
         let Some(shard) = self.inner.driver.shard() else { return };
         let actions = shard.actions(now);
