@@ -242,11 +242,13 @@ impl<'a> IntegrityCheck<'a> {
         let findings = self.dir.corruption.findings();
         let readers = readers_of(&state.segments);
         let sealed_readers = &readers[..readers.len().saturating_sub(1)];
+        let is_replica = self.dir.corruption.handling() == CorruptionHandling::Repair;
         for range in &findings.ranges {
-            if range.is_missing()
-                && let Some(base) = range.segment()
-                && let Some(sealed) = sealed_readers.iter().find(|reader| reader.base_offset() == base)
-            {
+            let Some(base) = range.segment() else { continue };
+            let Some(sealed) = sealed_readers.iter().find(|reader| reader.base_offset() == base) else { continue };
+            // Reads notice a short file only while the log has no gaps, and the repair of another segment can add one.
+            let ends_early = range.position >= sealed.size() && !range.offsets.is_empty();
+            if range.is_missing() || (is_replica && ends_early) {
                 sealed.mark_incomplete();
             }
         }

@@ -150,6 +150,27 @@ fn missing_first_segment_is_detected_after_a_power_loss() {
 }
 
 #[test]
+fn gap_below_the_log_start_does_not_hide_the_lost_end_of_another_segment() {
+    let (cluster, [leader, node, _]) = start(topic());
+    replica(&cluster, leader).delete_records(Some(Offset(1))).unwrap();
+    cluster.run_for(SECOND);
+    for id in 1..=3 {
+        cluster.kill(id);
+    }
+    // Only a scan of the segments finds this damage. The repair of the first one leaves out offset 0.
+    corrupt(&cluster, node, 0);
+    let storage = cluster.storage(node);
+    Damage::Halve.apply(&storage, segment_path(4));
+    Damage::Delete.apply(&storage, "/log/t-0/segments.taffrail");
+    Damage::Delete.apply(&storage, "/log/recovery-point-offset-checkpoint");
+    for id in 1..=3 {
+        cluster.restart(id);
+    }
+    cluster.run_for(10 * SECOND);
+    assert_eq!(cluster.values(node, "t", 0), values()[1..]);
+}
+
+#[test]
 fn loss_on_the_only_eligible_leader_does_not_spread() {
     for lost in sample([segment_path(0), segment_path(4), segment_path(8), "/log/t-0".to_owned()]) {
         let (cluster, [leader, second, third]) = start(topic().min_insync_replicas(1));
