@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod cli;
+mod cloud;
 mod cluster_metrics;
 mod examples;
 mod failing_voters;
@@ -12,6 +13,7 @@ mod serialization;
 #[path = "../support/mod.rs"]
 mod support;
 mod tcp;
+mod tiered_objects;
 mod tls;
 mod wire;
 

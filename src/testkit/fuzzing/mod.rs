@@ -4,6 +4,8 @@ mod groups;
 mod journal;
 mod protocol;
 mod segment;
+#[cfg(feature = "tiering")]
+mod tiering;
 #[cfg(feature = "wire")]
 mod wire;
 
@@ -14,6 +16,8 @@ pub use groups::group_state;
 pub use journal::journal;
 pub use protocol::messages;
 pub use segment::segment_recovery;
+#[cfg(feature = "tiering")]
+pub use tiering::{TieringReport, tiered_objects};
 #[cfg(feature = "wire")]
 pub use wire::{WireReport, wire};
 

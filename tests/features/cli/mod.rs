@@ -8,6 +8,7 @@ mod export;
 mod produce;
 mod runbook;
 mod serve;
+mod store_urls;
 mod tiering;
 
 use std::io::{BufRead as _, BufReader, Write as _};

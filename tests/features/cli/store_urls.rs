@@ -1,0 +1,62 @@
+//! Tests of the URLs and the credentials of `--store`.
+
+use super::{Run, Workspace};
+use crate::cloud::server::{FakeServer, error_response};
+
+/// Runs a restore that must fail without showing a credential, and returns its error.
+fn restore_error(url: &str, environment: &[(&str, &str)]) -> String {
+    let workspace = Workspace::new();
+    let mut command = workspace.command(&format!("restore restored --rehearse --store {url}"));
+    let run = Run::of(command.env_clear().envs(environment.iter().copied()), b"");
+    assert_eq!(run.code, Some(1), "{run:?}");
+    assert!(!format!("{run:?}").contains("secret"), "{run:?}");
+    run.stderr
+}
+
+#[test]
+fn rejected_urls_are_not_repeated() {
+    for (url, expected) in [
+        ("s3://id:secret@bucket/prefix", "must not have a user"),
+        ("s3://id:1/secret@bucket", "must not have a user"),
+        ("az://container?sig=secret", "must not have a user"),
+        ("s3://id:secret", "URL is invalid"),
+        ("https://host/secret", "URL is invalid"),
+        ("file://id:secret@host/path", "URL is invalid"),
+        ("s3:///prefix", "URL is invalid"),
+        ("file:///no/such%20bucket", "/no/such bucket"),
+        ("missing", "directory does not exist"),
+    ] {
+        let error = restore_error(url, &[]);
+        assert!(error.contains(expected), "{url}: {error}");
+    }
+}
+
+#[test]
+fn rejected_settings_are_not_repeated() {
+    assert!(restore_error("s3://bucket", &[("AWS_ACCESS_KEY_ID", "secret")]).contains("AWS_SECRET_ACCESS_KEY"));
+    assert!(restore_error("gs://bucket", &[("GOOGLE_SERVICE_ACCOUNT_KEY", "\"secret\"")]).contains("GOOGLE_*"));
+    assert!(restore_error("az://bucket", &[]).contains("AZURE_STORAGE_ACCOUNT_NAME"));
+}
+
+#[test]
+fn credentials_come_from_the_environment() {
+    let server = FakeServer::start(&[&error_response(403, "AccessDenied")]);
+    let endpoint = server.url();
+    let environment = [
+        ("AWS_ENDPOINT", endpoint.as_str()),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", "secret-id"),
+        ("AWS_SECRET_ACCESS_KEY", "secret-key"),
+        ("AZURE_STORAGE_ENDPOINT", &endpoint),
+        ("AZURE_ALLOW_HTTP", "true"),
+        ("AZURE_STORAGE_ACCOUNT_NAME", "account"),
+        ("AZURE_STORAGE_SAS_TOKEN", "sig=secret-id"),
+    ];
+    for url in ["s3://bucket/a/b", "az://bucket/a/b"] {
+        let error = restore_error(url, &environment);
+        assert!(error.contains(&format!("{url}/metadata")) && error.contains("403 (AccessDenied)"), "{error}");
+        let requests = server.requests();
+        assert_eq!(requests.len(), 1);
+        assert!(requests[0].starts_with("GET /bucket/a/b/metadata") && requests[0].contains("secret-id"));
+    }
+}
