@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use taffrail::admin::OffsetResetTarget;
+use taffrail::clock::Clock;
 use taffrail::error::{GroupError, TransactionError};
 use taffrail::producer::TransactionalProducer;
 use taffrail::{Consumer, Error, Offset, Record};
@@ -201,4 +202,29 @@ fn transaction_offsets_support_manual_assignment(mode: Mode) {
     fixture.log.reset_group_offsets("h", "orders", OffsetResetTarget::Offset(Offset(2))).unwrap();
     let mut consumer = fixture.log.consumer("h").assign([("orders", 0)]).open().unwrap();
     assert_eq!(fixture.drain(&mut consumer).len(), 3);
+}
+
+/// The marker of a timed-out transaction waits for the sync of an offset commit, and the group's timers wait behind it.
+#[test]
+fn timers_do_not_spin_while_a_marker_waits() {
+    let fixture = setup(Mode::Local);
+    let mut consumer = fixture.member("orders").open().unwrap();
+    fixture.join_and_drain(&mut consumer);
+    let builder = fixture.log.transactional_producer("t").transaction_timeout(Duration::from_secs(1));
+    let mut producer = builder.open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send_offsets(consumer.transaction_offsets()).unwrap();
+    let config = fixture.log.describe_topic("__consumer_offsets").unwrap().config;
+    let config = config.flush_interval(Duration::from_secs(60)).checkpoint_interval(Duration::from_secs(60));
+    fixture.log.set_topic_config("__consumer_offsets", config).unwrap();
+    for step in 0..30 {
+        fixture.clock.advance(Duration::from_millis(500));
+        consumer.seek(("orders", 0), Offset(step % 2)).unwrap();
+        consumer.commit_async(|_| {});
+        for _ in 0..10 {
+            fixture.log.tick();
+        }
+        assert!(fixture.log.next_tick().unwrap() > fixture.clock.monotonic(), "the log is busy in step {step}");
+    }
+    transaction.commit().unwrap_err();
 }
