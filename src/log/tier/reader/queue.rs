@@ -226,7 +226,11 @@ impl DownloadQueue {
             }
         }
         for position in &self.waiting_for_room {
-            if let Some(request) = self.requests.get(position) {
+            if let Some(request) = self.requests.get_mut(position) {
+                // A request makes no attempts while it waits for room, so its error would outlast its cause.
+                if let Stage::Located(_) = request.stage {
+                    request.error = None;
+                }
                 self.effects.partitions_to_wake.push(request.partition.clone());
             }
         }
