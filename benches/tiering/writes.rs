@@ -45,7 +45,7 @@ fn produce_rate(mode: Mode) -> BenchResult<f64> {
     create_topic(&log, TopicConfig::new().partitions(2).remote_storage(mode != Mode::Untiered))?;
     store.set_hung(mode == Mode::Hung);
     touch_free_memory(3 << 30)?;
-    // Start measuring when uploads are under way.
+    // Start measuring once uploads have begun.
     produce(&log, EVENTS / 3)?;
     let started = Instant::now();
     produce(&log, EVENTS)?;

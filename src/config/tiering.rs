@@ -196,7 +196,7 @@ pub(crate) struct PartitionTiering {
     pub(crate) settings: TopicTiering,
 }
 
-/// What a log does with its bucket.
+/// The way in which a log uses its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum BucketAccess {
     /// It uploads and deletes.

@@ -652,7 +652,7 @@ impl Log {
     ///
     /// The log also compacts automatically, starting with the dirtiest partition. The active segment is never
     /// compacted; call [`PartitionHandle::roll`] first to include its records. In a cluster, this compacts only this
-    /// node's replica.
+    /// node's replica. In a tiered topic, it compacts only uploaded records, and none while they are uploaded again.
     ///
     /// # Errors
     ///

@@ -113,7 +113,7 @@ pub(crate) use {
 #[cfg(feature = "tiering")]
 pub(crate) use self::tier::{
     remote_chunk::RemoteChunk,
-    remote_read::{ChunkSource, ReadMode, RemoteLog, RemoteRange},
+    remote_read::{ChunkSource, RemoteLog, RemoteRange, RemoteReadMode},
 };
 
 #[cfg(feature = "cluster")]

@@ -302,7 +302,7 @@ fn tiers_and_pending_deletions_survive_a_snapshot_and_a_crash() {
     let log = fixture.builder("/log").open().unwrap();
     fixture.run(&log, 2);
     assert_eq!(fixture.store.keys(), keys);
-    assert_eq!(read_all(&log), Vec::from_iter(0..60));
+    assert_eq!(read_all(&log), (0..60).collect::<Vec<_>>());
 }
 
 #[test]
@@ -492,7 +492,7 @@ fn converted_log_keeps_its_bucket() {
     fixture.builder("/log").convert_to_cluster(node, &config).unwrap();
     let log = fixture.builder("/log").cluster(node, config, InProcessNetwork::new().join(node)).open().unwrap();
     fixture.run(&log, 5);
-    assert_eq!(read_all(&log), Vec::from_iter(0..60));
+    assert_eq!(read_all(&log), (0..60).collect::<Vec<_>>());
     log.delete_topic(TOPIC).unwrap();
     fixture.run(&log, 2);
     assert_eq!(fixture.store.keys(), EMPTY_BUCKET);

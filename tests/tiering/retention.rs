@@ -161,7 +161,7 @@ fn quota_evicts_but_never_deletes() {
         append(&log, 0..count);
         fixture.run(&log, 3);
         assert_eq!(offsets(&log), [0, 0, 0]);
-        let sent = log.producer().open().unwrap().send(TOPIC, Record::new("0")).and_then(|sent| sent.wait());
+        let sent = log.producer().open().unwrap().send(TOPIC, Record::new("0")).and_then(taffrail::Delivery::wait);
         assert!(sent.unwrap_err().is_disk_full());
 
         set_outage(&fixture, None);

@@ -68,7 +68,7 @@ fn records_are_uploaded_evicted_and_read_back_after_a_restart() {
     fixture.run(&log, 5);
     assert_eq!(listed(&fixture).offsets, Offset(0)..Offset(110));
     assert_eq!(listed(&fixture).claim, 2);
-    assert_eq!(read_all(&log), Vec::from_iter(0..110));
+    assert_eq!(read_all(&log), (0..110).collect::<Vec<_>>());
     assert_no_orphans(&fixture);
 }
 
@@ -163,7 +163,7 @@ fn objects_are_deleted_only_after_the_new_start_is_committed() {
         fixture.store.intercept(|_| None);
         fixture.run(&log, 10);
         assert_eq!(listed(&fixture).offsets, Offset(start)..Offset(110));
-        assert_eq!(read_all(&log), Vec::from_iter(start..110));
+        assert_eq!(read_all(&log), (start..110).collect::<Vec<_>>());
         assert_no_orphans(&fixture);
     }
 }
@@ -189,7 +189,7 @@ fn fault_in_any_request_loses_nothing_and_leaves_no_orphan() {
             }
             fixture.clock.advance(DAY);
             fixture.run(&log, 2);
-            assert_eq!(read_all(&log), Vec::from_iter(30..40), "{fault:?} in request {faulty}");
+            assert_eq!(read_all(&log), (30..40).collect::<Vec<_>>(), "{fault:?} in request {faulty}");
             assert_eq!(listed(&fixture).offsets, Offset(30)..Offset(40));
             assert_no_orphans(&fixture);
             if count.load(Ordering::Relaxed) <= faulty {
@@ -222,7 +222,7 @@ fn lost_or_corrupt_manifest_stops_uploads_until_it_is_recovered() {
         fixture.store.put(&key, &[original], &PutCondition::Always).unwrap();
         fixture.run(&log, 15);
         assert_eq!(local_start(&log), Offset(30));
-        assert_eq!(read_all(&log), Vec::from_iter(0..30));
+        assert_eq!(read_all(&log), (0..30).collect::<Vec<_>>());
         assert_no_orphans(&fixture);
     }
 }
@@ -242,7 +242,7 @@ fn corrupt_batch_stops_uploads_until_it_is_acknowledged() {
     partition.acknowledge_corruption().unwrap();
     fixture.run(&log, 10);
     assert_eq!(local_start(&log), Offset(30));
-    assert_eq!(read_all(&log), Vec::from_iter(1..30));
+    assert_eq!(read_all(&log), (1..30).collect::<Vec<_>>());
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn copies_of_a_directory_never_mix_their_records() {
     assert_reports(&original, TierProblem::Diverged, "manifest");
     assert_eq!(listed(&fixture).claim, 2);
     assert_eq!(local_start(&original), Offset(10));
-    assert_eq!(read_all(&copy), Vec::from_iter(0..12));
+    assert_eq!(read_all(&copy), (0..12).collect::<Vec<_>>());
 }
 
 #[test]
@@ -285,22 +285,79 @@ fn old_copy_of_a_directory_keeps_new_records_at_deleted_offsets() {
     append(&log, 500..520);
     fixture.run(&log, 10);
     log.partition((TOPIC, 0)).unwrap().delete_records(Some(Offset(10))).unwrap();
-    assert_eq!(read_all(&log), Vec::from_iter(500..520));
+    assert_eq!(read_all(&log), (500..520).collect::<Vec<_>>());
     assert_reports(&log, TierProblem::Diverged, "manifest");
 }
 
 #[test]
-fn segments_stay_on_disk_after_the_bucket_is_emptied() {
-    let fixture = Fixture::new();
-    let log = fixture.open(tiered_topic().local_retention_bytes(Some(10_000)));
-    append(&log, 0..40);
-    log.upload(DAY).unwrap();
-    fixture.store.delete(&fixture.store.keys()).unwrap();
-    append(&log, 40..41);
+fn old_copy_of_a_directory_deletes_nothing_in_the_bucket() {
+    let deletions: [fn(&Log); 3] = [
+        |log| assert_eq!(log.partition((TOPIC, 0)).unwrap().delete_records(None).unwrap(), Offset(30)),
+        |log| log.delete_topic(TOPIC).unwrap(),
+        |log| {
+            let config = tiered_topic().remote_storage(false).set("remote.log.delete.on.disable", "true").unwrap();
+            log.set_topic_config(TOPIC, config).unwrap();
+        },
+    ];
+    for delete in deletions {
+        let fixture = Fixture::new();
+        let original = evicted_log(&fixture, 10);
+        let storage = Arc::new(fixture.storage.snapshot());
+        let copied = Fixture { storage, store: Arc::clone(&fixture.store), ..Fixture::new() };
+        append(&original, 10..20);
+        fixture.run(&original, 5);
+        let listing = fixture.listing();
+
+        let copy = copied.open(tiered_topic());
+        append(&copy, 500..520);
+        delete(&copy);
+        copied.run(&copy, 10);
+        assert_eq!(fixture.listing(), listing);
+        assert_reports(&copy, TierProblem::Diverged, "manifest");
+        assert_eq!(read_all(&original), (0..20).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn log_recognizes_its_own_unconfirmed_commit_after_a_power_loss() {
+    let mut fixture = Fixture::new();
+    let log = evicted_log(&fixture, 10);
+    fixture
+        .store
+        .intercept(|request| if request.key.ends_with("manifest") { Some(StoreFault::LoseReply) } else { None });
+    append(&log, 10..12);
     fixture.run(&log, 5);
-    append(&log, 41..120);
+    assert_eq!(listed(&fixture).offsets.end, Offset(12));
+    fixture.storage = Arc::new(fixture.storage.crash(1));
+    fixture.store.intercept(|_| None);
+
+    let log = fixture.open(tiered_topic());
+    log.partition((TOPIC, 0)).unwrap().delete_records(None).unwrap();
     fixture.run(&log, 5);
-    assert_eq!(local_start(&log), Offset(0));
+    assert_eq!(listed(&fixture).offsets, Offset(12)..Offset(12));
+    log.delete_topic(TOPIC).unwrap();
+    fixture.run(&log, 5);
+    assert!(!fixture.storage.paths().iter().any(|path| path.to_string_lossy().contains("upload-")));
+}
+
+#[test]
+fn segments_stay_on_disk_while_the_manifest_is_lost_or_corrupt() {
+    for is_lost in [true, false] {
+        let fixture = Fixture::new();
+        let log = fixture.open(tiered_topic().local_retention_bytes(Some(10_000)));
+        append(&log, 0..40);
+        log.upload(DAY).unwrap();
+        if is_lost {
+            fixture.store.delete(&fixture.store.keys()).unwrap();
+        } else {
+            fixture.store.put(&listed(&fixture).key, &[], &PutCondition::Always).unwrap();
+        }
+        append(&log, 40..41);
+        fixture.run(&log, 5);
+        append(&log, 41..120);
+        fixture.run(&log, 5);
+        assert_eq!(local_start(&log), Offset(0));
+    }
 }
 
 #[test]

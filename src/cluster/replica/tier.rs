@@ -1,4 +1,4 @@
-//! What a replica of a tiered partition knows about the tier, and how its log compares with a manifest.
+//! Tracks the tier of a replica, and compares its log with a manifest.
 
 use std::fmt;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use crate::tiering::format::PartitionPrefix;
 use crate::tiering::manifest_reader::ManifestReader;
 use crate::types::Offset;
 
-/// What the tier has of the start of a range.
+/// The result of looking for the start of a range in the tier.
 pub(super) enum Uploaded {
     Found(Patch),
     /// The tier has none of the range below this offset.

@@ -88,6 +88,11 @@ impl Environment {
         &self.directory
     }
 
+    #[cfg(feature = "tiering")]
+    pub(crate) fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }

@@ -37,9 +37,9 @@ impl LogBuilder {
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidLogDir`](crate::Error::InvalidLogDir) if the directory has other data.
-    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the builder has cluster options.
-    /// - [`Error::Tier`](crate::Error::Tier) if there is no store, the store has no log, an object is missing or
+    /// - [`Error::InvalidLogDir`] if the directory has other data.
+    /// - [`Error::InvalidConfig`] if the builder has cluster options.
+    /// - [`Error::Tier`] if there is no store, the store has no log, an object is missing or
     ///   corrupt, or a request keeps failing for 30 seconds.
     /// - The errors of [`Self::open`].
     ///
@@ -48,7 +48,7 @@ impl LogBuilder {
     pub fn restore(self, mode: RestoreMode) -> Result<(Log, RestoreReport)> {
         if self.opener.is_some() {
             let reason = "a restore creates a standalone log; convert that to a cluster afterwards".to_owned();
-            return Err(crate::error::Error::InvalidConfig { setting: "cluster", reason });
+            return Err(Error::InvalidConfig { setting: "cluster", reason });
         }
         let mut report = RestoreReport::default();
         let log = self.open_after(&mut |options| {

@@ -10,5 +10,6 @@ pub(crate) mod reader;
 pub(crate) mod remote;
 pub(crate) mod restart;
 pub(crate) mod restore;
+mod sequence_files;
 mod shared_request;
 pub(crate) mod upload;

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use super::sequence_files::SequenceFiles;
 use crate::config::TieringConfig;
 use crate::error::{Error, Result};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::Executor;
 use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduler::Scheduler;
-use crate::tiering::bucket::{Bucket, StoreBackoff};
-use crate::tiering::store::ObjectStore;
+use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff};
+use crate::tiering::format::{Manifest, PartitionPrefix};
+use crate::tiering::store::{ObjectStore, ObjectVersion};
 
 /// The options of a node that concern tiered storage.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +25,8 @@ pub(crate) struct Remote {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) bucket: Bucket,
     pub(crate) config: TieringConfig,
+    /// `None` in a cluster, where elections decide which copy of a partition is current.
+    pub(super) sequences: Option<Arc<SequenceFiles>>,
     /// Runs the small requests, so that they do not queue behind uploads or downloads.
     pool: Arc<RequestPool>,
 }
@@ -32,7 +36,9 @@ impl Remote {
     pub(crate) fn new(scheduler: &Arc<Scheduler>, options: &TierOptions) -> Option<Arc<Self>> {
         let bucket = Bucket::new(options.store.clone()?);
         let pool = RequestPool::new(scheduler, "taffrail-tier", options.config.copier_threads);
-        Some(Arc::new(Self { scheduler: Arc::clone(scheduler), bucket, config: options.config, pool }))
+        let env = scheduler.env();
+        let sequences = if env.has_failover() { None } else { Some(Arc::new(SequenceFiles::new(Arc::clone(env)))) };
+        Some(Arc::new(Self { scheduler: Arc::clone(scheduler), bucket, config: options.config, sequences, pool }))
     }
 
     pub(crate) fn env(&self) -> &Environment {
@@ -53,6 +59,23 @@ impl Remote {
     ) -> Result<T> {
         let bucket = self.bucket.clone();
         self.pool.call(move || requests(&bucket)).await
+    }
+
+    /// Makes one attempt to replace a manifest, like [`Bucket::replace`].
+    pub(crate) async fn replace_manifest(
+        &self,
+        prefix: PartitionPrefix,
+        manifest: Manifest,
+        expected: Option<ObjectVersion>,
+    ) -> Result<Replacement<Manifest>> {
+        let sequences = self.sequences.clone();
+        let write = move |bucket: &Bucket| {
+            if let Some(sequences) = sequences {
+                sequences.record(prefix, &manifest)?;
+            }
+            bucket.replace(&prefix.manifest_key(), &manifest, expected.as_ref())
+        };
+        self.call(write).await
     }
 
     /// Adds `error` to the background errors, and waits until the next attempt. `action` completes "failed to".

@@ -21,10 +21,15 @@ use crate::util::sync::Notify;
 pub(crate) trait ChunkSource: Send + Sync {
     /// Returns the chunk that contains the first offset of `range`. If it is not cached, returns `None`, and calls
     /// [`Partition::wake_remote_readers`] when it is time to ask again. Does not block.
-    fn chunk(&self, partition: &Partition, range: &RemoteRange, mode: ReadMode) -> Result<Option<Arc<RemoteChunk>>>;
+    fn chunk(
+        &self,
+        partition: &Partition,
+        range: &RemoteRange,
+        mode: RemoteReadMode,
+    ) -> Result<Option<Arc<RemoteChunk>>>;
 
     /// Reports that a reader no longer needs the chunk that [`Self::chunk`] has returned for `range`.
-    fn release(&self, range: &RemoteRange, mode: ReadMode);
+    fn release(&self, range: &RemoteRange, mode: RemoteReadMode);
 
     /// Returns an offset below which `range` has no record with a timestamp at or after `timestamp`. The offset is in
     /// the first chunk that may have one, or else it is the end of the range.
@@ -57,7 +62,7 @@ pub(crate) struct RemoteLog {
 
 /// The way in which a reader uses a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadMode {
+pub(crate) enum RemoteReadMode {
     /// It reads forwards, and does not wait for downloads.
     Poll,
     /// It reads forwards, and waits.
@@ -119,18 +124,18 @@ impl Partition {
 
     /// Implements [`Self::try_read`] for a remote offset.
     pub(in crate::partition) fn try_read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        let fetched = self.fetch_remote(offset, options, ReadMode::Poll)?;
+        let fetched = self.fetch_remote(offset, options, RemoteReadMode::Poll)?;
         self.decode_remote(fetched, offset, options)
     }
 
     /// Implements [`Self::read_raw`] for a remote offset.
     pub(in crate::partition) fn read_remote_raw(&self, offset: Offset, options: ReadOptions) -> Result<RawFetch> {
-        Ok(self.fetch_remote(offset, options, ReadMode::Poll)?.raw)
+        Ok(self.fetch_remote(offset, options, RemoteReadMode::Poll)?.raw)
     }
 
     /// Reads at a remote offset, and waits for the download. A read of a single batch counts as a lookup.
     pub(in crate::partition) fn read_remote(&self, offset: Offset, options: ReadOptions) -> Result<FetchData> {
-        let mode = if options.max_bytes == 0 { ReadMode::Lookup } else { ReadMode::Scan };
+        let mode = if options.max_bytes == 0 { RemoteReadMode::Lookup } else { RemoteReadMode::Scan };
         let fetched = self.fetch_remote(offset, options, mode)?;
         self.decode_remote(fetched, offset, options)
     }
@@ -143,8 +148,10 @@ impl Partition {
         max_bytes: usize,
     ) -> Result<Option<FetchData>> {
         let last = Offset(range.end.0 - 1);
-        let Availability::Cached(remote, chunk) = self.request_chunk(last, ReadMode::Lookup)? else { return Ok(None) };
-        self.chunk_source()?.release(&remote, ReadMode::Lookup);
+        let Availability::Cached(remote, chunk) = self.request_chunk(last, RemoteReadMode::Lookup)? else {
+            return Ok(None);
+        };
+        self.chunk_source()?.release(&remote, RemoteReadMode::Lookup);
         let mut from = chunk.offset_before(last, max_bytes).max(range.start).min(last);
         loop {
             let fetched = RemoteFetch { raw: chunk.read(from..range.end, usize::MAX), chunk: Some(Arc::clone(&chunk)) };
@@ -182,11 +189,11 @@ impl Partition {
             if from >= end {
                 return Ok(None);
             }
-            let Availability::Cached(range, chunk) = self.downloaded_chunk(from, ReadMode::Lookup).await? else {
+            let Availability::Cached(range, chunk) = self.downloaded_chunk(from, RemoteReadMode::Lookup).await? else {
                 continue;
             };
             let found = chunk.search(&range.offsets, target, self.inner.settings.max_decompressed_bytes());
-            source.release(&range, ReadMode::Lookup);
+            source.release(&range, RemoteReadMode::Lookup);
             if let Some(found) = found? {
                 return Ok(Some(found));
             }
@@ -195,7 +202,7 @@ impl Partition {
     }
 
     /// Reads the first batches at or after `offset`. After a gap in the offsets, they can be local.
-    fn fetch_remote(&self, offset: Offset, options: ReadOptions, mode: ReadMode) -> Result<RemoteFetch> {
+    fn fetch_remote(&self, offset: Offset, options: ReadOptions, mode: RemoteReadMode) -> Result<RemoteFetch> {
         let mut raw = RawFetch { next_offset: offset, ..RawFetch::default() };
         let mut last_chunk = None;
         let max_offset = options.max_offset(self.inner.published.offsets());
@@ -204,7 +211,7 @@ impl Partition {
                 Availability::Cached(range, chunk) => {
                     let end = range.offsets.end.min(max_offset).min(chunk.end());
                     raw = chunk.read(range.offsets.start..end, options.max_bytes);
-                    if raw.next_offset >= end || mode == ReadMode::Lookup {
+                    if raw.next_offset >= end || mode == RemoteReadMode::Lookup {
                         self.chunk_source()?.release(&range, mode);
                     }
                     last_chunk = Some(chunk);
@@ -244,17 +251,17 @@ impl Partition {
         }
     }
 
-    /// Asks for the chunk at `offset`, and waits for it unless the mode is [`ReadMode::Poll`].
-    fn request_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+    /// Asks for the chunk at `offset`, and waits for it unless the mode is [`RemoteReadMode::Poll`].
+    fn request_chunk(&self, offset: Offset, mode: RemoteReadMode) -> Result<Availability> {
         match self.poll_chunk(offset, mode)? {
-            Availability::Downloading if mode != ReadMode::Poll => {
+            Availability::Downloading if mode != RemoteReadMode::Poll => {
                 self.block_on_download(self.downloaded_chunk(offset, mode))
             }
             availability => Ok(availability),
         }
     }
 
-    async fn downloaded_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+    async fn downloaded_chunk(&self, offset: Offset, mode: RemoteReadMode) -> Result<Availability> {
         let check = || match self.poll_chunk(offset, mode) {
             Ok(Availability::Downloading) => None,
             result => Some(result),
@@ -262,7 +269,7 @@ impl Partition {
         self.inner.remote_reads.downloaded.until(check).await
     }
 
-    fn poll_chunk(&self, offset: Offset, mode: ReadMode) -> Result<Availability> {
+    fn poll_chunk(&self, offset: Offset, mode: RemoteReadMode) -> Result<Availability> {
         let Some(range) = self.remote_range(offset)? else { return Ok(Availability::NotRemote) };
         match self.chunk_source()?.chunk(self, &range, mode)? {
             Some(chunk) => Ok(Availability::Cached(range, chunk)),

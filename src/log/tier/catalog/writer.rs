@@ -1,15 +1,18 @@
 //! Assigns tier ids, and writes the catalog whenever the topics change.
 
+use std::sync::Arc;
+
 use super::CatalogClient;
 use super::sweeper::SweepTrigger;
-use crate::error::Result;
+use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::{BucketIdentity, Command, MetadataImage};
 use crate::log::runtime::environment::mix_seed;
 use crate::log::runtime::executor::race;
 use crate::log::tier::catalog_check::describe_topics;
-use crate::tiering::bucket::{StoreBackoff, Stored};
+use crate::log::tier::remote::Remote;
+use crate::tiering::bucket::{Bucket, StoreBackoff, Stored};
 use crate::tiering::format::{Catalog, DeletedTier};
-use crate::types::LeaderEpoch;
+use crate::types::{LeaderEpoch, TierId};
 
 /// Runs until the future is dropped. The two parts are separate, so that a topic gets its id even if the store hangs.
 pub(super) async fn run(client: CatalogClient<'_>, sweeper: &SweepTrigger) {
@@ -71,6 +74,7 @@ async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: Bucke
         };
         for &id in image.retired_tiers() {
             if deleted.iter().all(|tier| tier.id != id) {
+                check_last_writer(&client.gate.remote, id).await?;
                 deleted.push(DeletedTier { id, empty_since: None });
             }
         }
@@ -91,11 +95,31 @@ async fn write(client: CatalogClient<'_>, image: &MetadataImage, identity: Bucke
     }
 }
 
+/// Fails if another copy of a standalone log has written to a tier that this one wants to delete.
+async fn check_last_writer(remote: &Remote, tier: TierId) -> Result<()> {
+    let Some(sequences) = &remote.sequences else { return Ok(()) };
+    let files = Arc::clone(sequences);
+    for prefix in remote.call(move |_| files.partitions_of(tier)).await? {
+        let files = Arc::clone(sequences);
+        let check = move |bucket: &Bucket| match bucket.manifest(prefix) {
+            Ok(Some(stored)) => files.check(bucket, prefix, &stored.value),
+            // A topic can be deleted even if its manifests are unusable.
+            Ok(None) | Err(Error::Tier { problem: TierProblem::Corrupt, .. }) => Ok(()),
+            Err(error) => Err(error),
+        };
+        remote.call(check).await?;
+    }
+    Ok(())
+}
+
 /// Records in the metadata that the catalog exists and has the retired tiers of `image`.
 async fn confirm(client: CatalogClient<'_>, image: &MetadataImage, identity: BucketIdentity) -> Result<()> {
     let deleted = image.retired_tiers().to_vec();
     if !identity.is_published || !deleted.is_empty() {
         client.controller.execute(Command::ConfirmCatalog { deleted }).await?;
     }
-    Ok(())
+    let remote = &client.gate.remote;
+    let Some(sequences) = remote.sequences.clone() else { return Ok(()) };
+    let tiers: Vec<_> = image.topics().filter_map(|topic| topic.tier).collect();
+    remote.call(move |_| sequences.retain(&tiers)).await
 }

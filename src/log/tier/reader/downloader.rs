@@ -14,7 +14,7 @@ use crate::log::runtime::request_pool::RequestPool;
 use crate::log::runtime::scheduled_task::ScheduledTask;
 use crate::log::runtime::scheduler::Scheduler;
 use crate::log::tier::remote::Remote;
-use crate::partition::{ChunkSource, Partition, ReadMode, RemoteChunk, RemoteRange, WeakPartition};
+use crate::partition::{ChunkSource, Partition, RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
 use crate::types::{Offset, Timestamp};
 use crate::util::sync::{self, Mutex, Signal, signal_waker};
 
@@ -132,14 +132,19 @@ impl Downloader {
 }
 
 impl ChunkSource for Downloader {
-    fn chunk(&self, partition: &Partition, range: &RemoteRange, mode: ReadMode) -> Result<Option<Arc<RemoteChunk>>> {
+    fn chunk(
+        &self,
+        partition: &Partition,
+        range: &RemoteRange,
+        mode: RemoteReadMode,
+    ) -> Result<Option<Arc<RemoteChunk>>> {
         self.scheduler.env().check_open()?;
-        let is_inline = mode != ReadMode::Poll && !self.scheduler.has_background_threads();
+        let is_inline = mode != RemoteReadMode::Poll && !self.scheduler.has_background_threads();
         let read = Read { partition: partition.downgrade(), range, mode, is_inline };
         self.update(|queue, now| queue.read(read, now))
     }
 
-    fn release(&self, range: &RemoteRange, mode: ReadMode) {
+    fn release(&self, range: &RemoteRange, mode: RemoteReadMode) {
         self.update(|queue, now| queue.release(range, mode, now));
     }
 

@@ -23,7 +23,7 @@ use crate::config::TieringConfig;
 use crate::error::{Error, Result};
 use crate::log::runtime::next_deadline::earlier;
 use crate::log::tier::rate_limit::RateLimit;
-use crate::partition::{ReadMode, RemoteChunk, RemoteRange, WeakPartition};
+use crate::partition::{RemoteChunk, RemoteRange, RemoteReadMode, WeakPartition};
 use crate::tiering::format::Chunk;
 use crate::types::Offset;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -71,7 +71,7 @@ pub(super) enum Job {
 pub(super) struct Read<'a> {
     pub(super) partition: WeakPartition,
     pub(super) range: &'a RemoteRange,
-    pub(super) mode: ReadMode,
+    pub(super) mode: RemoteReadMode,
     /// See [`Retry::is_inline`].
     pub(super) is_inline: bool,
 }
@@ -139,7 +139,7 @@ impl DownloadQueue {
     /// Returns the chunk that `read` needs, or requests it.
     pub(super) fn read(&mut self, read: Read<'_>, now: MonotonicTime) -> Result<Option<Arc<RemoteChunk>>> {
         let position = Position { log: read.range.log, offset: read.range.offsets.start };
-        if read.mode != ReadMode::Lookup {
+        if read.mode != RemoteReadMode::Lookup {
             self.prefetch_if_sequential(position, &read, now);
         }
         if let Some(entry) = self.cache.get(position)
@@ -147,7 +147,7 @@ impl DownloadQueue {
         {
             let chunk = Arc::clone(chunk);
             entry.reserve_until(now.after(RESERVATION));
-            let window = if read.mode == ReadMode::Lookup { 0 } else { entry.window };
+            let window = if read.mode == RemoteReadMode::Lookup { 0 } else { entry.window };
             self.renew_prefetched_chunks(position, window, now);
             self.stall.record_progress();
             return Ok(Some(chunk));
@@ -156,10 +156,10 @@ impl DownloadQueue {
         Ok(None)
     }
 
-    pub(super) fn release(&mut self, range: &RemoteRange, mode: ReadMode, now: MonotonicTime) {
+    pub(super) fn release(&mut self, range: &RemoteRange, mode: RemoteReadMode, now: MonotonicTime) {
         if let Some(entry) = self.cache.get(Position { log: range.log, offset: range.offsets.start }) {
             entry.release();
-            entry.is_finished |= mode != ReadMode::Lookup;
+            entry.is_finished |= mode != RemoteReadMode::Lookup;
         }
         self.admit_requests(now);
     }

@@ -45,12 +45,10 @@ impl Claimable {
     /// After an error, start over. If the write has taken effect, the next claim supersedes it.
     pub(crate) async fn claim(self, remote: &Remote) -> Result<Option<Stored<Manifest>>> {
         let claimed = self.manifest.claimed_by(self.writer);
-        let key = self.prefix.manifest_key();
-        let write = move |bucket: &Bucket| match bucket.replace(&key, &claimed, self.version.as_ref())? {
+        match remote.replace_manifest(self.prefix, claimed.clone(), self.version).await? {
             Replacement::Written(version) => Ok(Some(Stored { value: claimed, version })),
             Replacement::Conflict(_) => Ok(None),
-        };
-        remote.call(write).await
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use super::objects::ClaimObjects;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
 use crate::tiering::ObjectVersion;
-use crate::tiering::bucket::{Bucket, Replacement, StoreBackoff, Stored};
+use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{Encoded, Manifest};
 use crate::types::Offset;
 use crate::util::mutants;
@@ -142,14 +142,14 @@ impl Committer {
         );
         self.draft.manifest.sequence += 1;
         let manifest = Arc::new(self.draft.manifest.clone());
-        let key = self.led.prefix.manifest_key();
-        let expected = self.version.clone();
-        let written = Arc::clone(&manifest);
-        let write = move |bucket: &Bucket| {
-            mutants::inject!(CLUSTER_TIER_UNCONDITIONAL_COMMIT, bucket.create(&key, &[written.encode(&key)])?);
-            bucket.replace(&key, &*written, Some(&expected))
-        };
-        match self.led.retry_request(Activity::Commit, write).await {
+        let led = &self.led;
+        mutants::inject!(CLUSTER_TIER_UNCONDITIONAL_COMMIT, {
+            let key = led.prefix.manifest_key();
+            let bytes = manifest.encode(&key);
+            led.retry_request(Activity::Commit, move |bucket| bucket.create(&key, &[bytes])).await;
+        });
+        let write = || led.remote.replace_manifest(led.prefix, self.draft.manifest.clone(), Some(self.version.clone()));
+        match led.retry(Activity::Commit, write).await {
             Replacement::Written(version) => self.version = version,
             Replacement::Conflict(current) => return Err(self.explain_conflict(current)),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::clock::MonotonicTime;
 use crate::config::TopicTiering;
-use crate::error::{Corruption, Error, Result};
+use crate::error::{Corruption, Error, Result, TierProblem};
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
 use crate::partition::{Partition, UploadStatus};
@@ -180,8 +180,14 @@ impl LedPartition {
         }
     }
 
-    /// Reports an error, and waits until the next attempt.
+    /// Reports an error, and waits until the next attempt. If the manifest is unusable, the local segments may be the
+    /// only readable copy, so they stay on the disk.
     pub(crate) async fn back_off(&self, activity: Activity, error: &Error, backoff: &mut StoreBackoff) {
+        if let Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt | TierProblem::Diverged, .. } = error
+            && matches!(activity, Activity::Claim | Activity::Commit)
+        {
+            self.partition().suspend_eviction(self.prefix.tier);
+        }
         let error = &self.with_remedy(error);
         let failure = Failure { error: error.clone(), time: self.remote.executor().now() };
         self.progress.lock().failures.insert(activity, failure);

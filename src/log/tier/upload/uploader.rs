@@ -46,12 +46,8 @@ impl Uploader {
             self.led.changed.until_true(|| self.led.is_leading()).await;
             let Err(error) = self.claim_and_upload().await else { continue };
             self.led.set_committed(None);
-            match error {
-                Error::Tier { problem: TierProblem::Fenced, .. } => break error,
-                Error::Tier { problem: TierProblem::Missing | TierProblem::Diverged, .. } => {
-                    self.led.partition().suspend_eviction(self.led.prefix.tier);
-                }
-                _ => {}
+            if matches!(error, Error::Tier { problem: TierProblem::Fenced, .. }) {
+                break error;
             }
             self.led.back_off(Activity::Claim, &error, &mut backoff).await;
         };
@@ -91,10 +87,25 @@ impl Uploader {
             let detail = format!("the manifest contradicts the log of {}: {contradiction}", led.partition().name());
             return Err(led.remote.bucket.error(&led.prefix.manifest_key(), TierProblem::Diverged, detail));
         }
+        self.check_deleted_records(manifest).await?;
         // Another replica may have uploaded records whose tombstones this one had removed before it was tiered.
         let may_lack_tombstones =
             led.is_compacted && !manifest.objects.is_empty() && manifest.end < led.partition().tombstone_horizon();
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
+    }
+
+    /// Fails if the log has deleted the records that it should compare with a manifest from another copy of the log.
+    async fn check_deleted_records(&self, manifest: &Arc<Manifest>) -> Result<()> {
+        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
+        let partition = self.led.partition();
+        let is_known = Some(manifest.end) <= partition.tiered_offset();
+        let was_compared = manifest.end > partition.local_log_start_offset();
+        if is_known || was_compared {
+            return Ok(());
+        }
+        let prefix = self.led.prefix;
+        let manifest = Arc::clone(manifest);
+        self.led.remote.call(move |bucket| sequences.check(bucket, prefix, &manifest)).await
     }
 
     /// Detects a manifest that would make the log delete records which it has never uploaded. Without objects, nothing
