@@ -1,11 +1,11 @@
 //! [`Cluster`], the handle for administering a cluster.
 
 use std::fmt;
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::description::{self, ClusterDescription, DataLoss};
+use super::operations::ClusterOperations;
 use super::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
 use crate::cluster::membership::ClusterMember;
 #[cfg(doc)]
@@ -13,8 +13,7 @@ use crate::config::ClusterConfig;
 #[cfg(doc)]
 use crate::error::{ClusterError, DataError};
 use crate::error::{Error, Result};
-use crate::log::metadata::controller_client::Membership;
-use crate::log::metadata::state_machine::{self, Command, MetadataImage, Reply, Targets};
+use crate::log::metadata::state_machine::Command;
 use crate::log::node::Node;
 use crate::types::{NodeId, TopicPartition};
 
@@ -105,8 +104,7 @@ impl Cluster {
     /// - [`ClusterError::RequestTimedOut`], [`Error::TimedOut`] or [`ClusterError::QuorumUnavailable`] if the
     ///   controller does not respond within [`ClusterConfig::api_timeout()`]. The call can be repeated.
     pub fn acknowledge_data_loss(&self, loss: &DataLoss) -> Result<()> {
-        self.node.check_open()?;
-        self.member.acknowledge_loss((loss.topic_id, loss.partition.partition), loss.leader_epoch)
+        self.block_on(self.operations().acknowledge_data_loss(loss))
     }
 
     /// Moves the leadership of each partition to its first replica, if that replica is in sync (KIP-183). Returns the
@@ -121,11 +119,7 @@ impl Cluster {
     ///   controller does not respond within [`ClusterConfig::api_timeout()`].
     #[doc(alias = "electLeaders")]
     pub fn elect_preferred_leaders(&self) -> Result<usize> {
-        self.node.check_open()?;
-        match self.member.execute_blocking(Command::ElectPreferredLeaders)? {
-            Reply::LeadersElected { count } => Ok(count),
-            _ => Ok(0),
-        }
+        self.block_on(self.operations().elect_preferred_leaders())
     }
 
     /// Makes a running node a voter (KIP-853). Does nothing if it already is one.
@@ -143,8 +137,7 @@ impl Cluster {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "addRaftVoter")]
     pub fn add_voter(&self, node: NodeId) -> Result<()> {
-        self.node.check_open()?;
-        self.member.add_voter(node)
+        self.block_on(self.operations().add_voter(node))
     }
 
     /// Removes a voter or learner from the quorum (KIP-853). Does nothing if the node is neither.
@@ -162,8 +155,7 @@ impl Cluster {
     /// - [`Error::Closed`] if the log is closed.
     #[doc(alias = "removeRaftVoter")]
     pub fn remove_voter(&self, node: NodeId) -> Result<()> {
-        self.node.check_open()?;
-        self.member.remove_voter(node)
+        self.block_on(self.operations().remove_voter(node))
     }
 
     /// Blocks until this node has joined the cluster and at least `count` nodes are unfenced. The count includes this
@@ -208,16 +200,7 @@ impl Cluster {
     /// - [`Error::InvalidConfig`] if the throttle is zero.
     #[doc(alias = "alterPartitionReassignments")]
     pub fn reassign(&self, plan: &ReassignmentPlan) -> Result<()> {
-        if plan.throttle == Some(0) {
-            return Err(Error::InvalidConfig { setting: "throttle", reason: "must not be zero".to_owned() });
-        }
-        let throttle = plan.throttle.and_then(NonZeroU64::new);
-        self.start_moves(plan.targets.clone(), throttle)?;
-        let Some(drained) = plan.drained_node else { return Ok(()) };
-        self.cordon_node(drained)?;
-        // The node may have received replicas since the plan was computed.
-        let remaining = state_machine::plan_drain(&self.node.metadata().image(), drained)?;
-        self.start_moves(remaining, throttle)
+        self.block_on(self.operations().reassign(plan))
     }
 
     /// Returns the running reassignments and their progress, sorted by partition. If the controller is unavailable, the
@@ -228,7 +211,7 @@ impl Cluster {
     /// Returns [`Error::Closed`] if the log is closed.
     #[doc(alias = "listPartitionReassignments")]
     pub fn reassignments(&self) -> Result<Vec<ReassignmentProgress>> {
-        reassignment::list(&self.node)
+        self.block_on(async { Ok(reassignment::list(&self.node).await) })
     }
 
     /// Blocks until no reassignment is running in the cluster.
@@ -265,8 +248,7 @@ impl Cluster {
     ///
     /// Fails if the log is closed, or if the controller does not respond.
     pub fn plan_rebalance(&self) -> Result<ReassignmentPlan> {
-        let image = self.latest_image()?;
-        Ok(ReassignmentPlan::computed(state_machine::plan_rebalance(&image), None))
+        self.block_on(self.operations().plan_rebalance())
     }
 
     /// Starts the plan of [`Self::plan_rebalance`] without a throttle, elects the preferred leaders, and returns the
@@ -290,8 +272,7 @@ impl Cluster {
     /// - [`ClusterError::InvalidReplicationFactor`] if too few nodes can receive replicas.
     /// - [`Error::UnknownTopic`] if the topic does not exist.
     pub fn plan_replication_factor(&self, topic: &str, replicas: u32) -> Result<ReassignmentPlan> {
-        let image = self.latest_image()?;
-        Ok(ReassignmentPlan::computed(state_machine::plan_replication_factor(&image, topic, replicas)?, None))
+        self.block_on(self.operations().plan_replication_factor(topic, replicas))
     }
 
     /// Starts the plan of [`Self::plan_replication_factor`] without a throttle, and returns it.
@@ -317,8 +298,7 @@ impl Cluster {
     /// Returns [`ClusterError::InvalidReassignment`] if the node is not registered, or if too few nodes would be left
     /// for the replication factor of a topic.
     pub fn plan_drain(&self, node: NodeId) -> Result<ReassignmentPlan> {
-        let image = self.latest_image()?;
-        Ok(ReassignmentPlan::computed(state_machine::plan_drain(&image, node)?, Some(node)))
+        self.block_on(self.operations().plan_drain(node))
     }
 
     /// Starts the plan of [`Self::plan_drain`] without a throttle, and returns it. The node receives no new replicas
@@ -363,21 +343,17 @@ impl Cluster {
         self.execute(Command::UnregisterNode { node })
     }
 
-    fn start_moves(&self, targets: Targets, throttle: Option<NonZeroU64>) -> Result<()> {
-        let targets = targets.into_iter().map(|(name, target)| (name, Some(target))).collect();
-        self.execute(Command::AlterReassignments { targets, throttle })
+    fn operations(&self) -> ClusterOperations {
+        ClusterOperations::new(Arc::clone(&self.member), self.node.env().api_deadline())
     }
 
-    /// Returns metadata that includes everything committed before the call.
-    fn latest_image(&self) -> Result<crate::util::sync::Arc<MetadataImage>> {
+    fn block_on<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
         self.node.check_open()?;
-        self.member.latest_image()
+        self.node.scheduler().block_on(operation)?
     }
 
     fn execute(&self, command: Command) -> Result<()> {
-        self.node.check_open()?;
-        self.member.execute_blocking(command)?;
-        Ok(())
+        self.block_on(self.operations().execute(command))
     }
 }
 

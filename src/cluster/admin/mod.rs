@@ -2,5 +2,6 @@
 
 pub(crate) mod description;
 pub(crate) mod handle;
+pub(crate) mod operations;
 pub(crate) mod quorum;
 pub(crate) mod reassignment;

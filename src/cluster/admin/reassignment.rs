@@ -3,7 +3,6 @@
 use std::fmt;
 use std::num::NonZeroU64;
 
-use crate::error::Result;
 use crate::log::fetch::partition_client::RetryPolicy;
 use crate::log::fetch::read_service::{LocateSpec, PartitionQuery};
 use crate::log::metadata::state_machine::Targets;
@@ -110,9 +109,9 @@ pub struct ReassignmentProgress {
 }
 
 /// Lists the running reassignments, and asks their leaders for the progress.
-pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
-    node.check_open()?;
-    node.sync_metadata();
+pub(crate) async fn list(node: &Node) -> Vec<ReassignmentProgress> {
+    // After a failure, the list reflects the metadata that this node already has.
+    let _ = node.sync_metadata_async().await;
     let mut listed = Vec::new();
     let mut queries = Vec::new();
     for topic in node.metadata().image().topics() {
@@ -129,21 +128,19 @@ pub(super) fn list(node: &Node) -> Result<Vec<ReassignmentProgress>> {
             });
         }
     }
-    add_progress(node, &mut listed, &queries)?;
-    Ok(listed)
+    add_progress(node, &mut listed, &queries).await;
+    listed
 }
 
 /// Fills in the remaining offsets and bytes of each reassignment. `queries` names their partitions, in the same order.
 ///
 /// The leaders are asked twice: for the offset that the new replicas have reached, and then for the bytes after it.
-fn add_progress(
+async fn add_progress(
     node: &Node,
     listed: &mut [ReassignmentProgress],
     queries: &[PartitionQuery<Option<LocateSpec>>],
-) -> Result<()> {
-    let fetch_stats =
-        |queries: &[_]| node.scheduler().block_on(node.partitions().stats(queries, RetryPolicy::BestEffort));
-    let results = fetch_stats(queries)?;
+) {
+    let results = node.partitions().stats(queries, RetryPolicy::BestEffort).await;
     // The reassignments whose progress is known, and a query for the remaining bytes of each.
     let mut with_progress = Vec::new();
     let mut size_queries = Vec::new();
@@ -156,9 +153,8 @@ fn add_progress(
         let spec = Some(LocateSpec { offset, last_epoch: None, cached_offset: Some(offset) });
         size_queries.push(PartitionQuery { spec, ..*query });
     }
-    let size_results = fetch_stats(&size_queries)?;
+    let size_results = node.partitions().stats(&size_queries, RetryPolicy::BestEffort).await;
     for (progress, result) in with_progress.into_iter().zip(size_results) {
         progress.remaining_bytes = result.ok().map(|leader| leader.location.lag_bytes);
     }
-    Ok(())
 }

@@ -278,24 +278,19 @@ impl ClusterMember {
         self.connection.locator().quorum()
     }
 
-    /// Blocks until `node_id` is a voter.
-    pub(crate) fn add_voter(&self, node_id: NodeId) -> Result<()> {
-        self.change_voters(&ChangeVotersRequest { node_id, ..Default::default() })
+    /// Makes `node_id` a voter, and waits until it is one.
+    pub(crate) async fn add_voter(&self, node_id: NodeId, deadline: MonotonicTime) -> Result<()> {
+        self.wait_until_active(deadline).await?;
+        let request = ChangeVotersRequest { node_id, ..Default::default() };
+        voter_changes::request(&self.connection, &request, deadline).await
     }
 
-    /// Blocks until `node_id` is neither a voter nor a learner.
-    pub(crate) fn remove_voter(&self, node_id: NodeId) -> Result<()> {
-        self.change_voters(&ChangeVotersRequest { node_id, is_removal: true, ..Default::default() })
-    }
-
-    fn change_voters(&self, request: &ChangeVotersRequest) -> Result<()> {
-        self.block_on(|deadline| async move {
-            self.wait_until_active(deadline).await?;
-            if request.is_removal {
-                self.check_known_node(request.node_id, deadline).await?;
-            }
-            voter_changes::request(&self.connection, request, deadline).await
-        })
+    /// Removes `node_id` from the quorum, and waits until it is neither a voter nor a learner.
+    pub(crate) async fn remove_voter(&self, node_id: NodeId, deadline: MonotonicTime) -> Result<()> {
+        self.wait_until_active(deadline).await?;
+        self.check_known_node(node_id, deadline).await?;
+        let request = ChangeVotersRequest { node_id, is_removal: true, ..Default::default() };
+        voter_changes::request(&self.connection, &request, deadline).await
     }
 
     /// Fails if no node with this id has ever joined the cluster. An initial voter is known even if it has never
@@ -368,9 +363,9 @@ impl ClusterMember {
         })?
     }
 
-    /// Blocks until this node has applied the committed metadata, and returns it.
-    pub(crate) fn latest_image(&self) -> Result<crate::util::sync::Arc<MetadataImage>> {
-        self.block_on(|deadline| self.publisher.sync(deadline, deadline))?;
+    /// Waits until this node has applied the committed metadata, and returns it.
+    pub(crate) async fn latest_image(&self, deadline: MonotonicTime) -> Result<crate::util::sync::Arc<MetadataImage>> {
+        self.publisher.sync(deadline, deadline).await?;
         Ok(self.publisher.image())
     }
 
@@ -410,8 +405,13 @@ impl ClusterMember {
 
     /// Clears a partition's report of possible data loss. Does nothing unless `epoch` is the leader epoch of the
     /// partition's latest loss.
-    pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
-        self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))
+    pub(crate) async fn acknowledge_loss(
+        &self,
+        partition: (TopicId, u32),
+        epoch: LeaderEpoch,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.elections.acknowledge(partition, epoch, deadline).await
     }
 }
 
