@@ -123,8 +123,8 @@ pub enum ClusterError {
         /// The number of nodes that can hold replicas.
         nodes: u32,
     },
-    /// The node id is already in use by a running node that has a different log directory.
-    #[error("another running node has the id {node}; give each node its own id")]
+    /// The node id is already in use by a running node that has a different log directory, or a copy of this one.
+    #[error("another running node has the id {node}; give each node its own id, and never run a copy of its directory")]
     #[doc(alias = "DUPLICATE_BROKER_REGISTRATION")]
     #[non_exhaustive]
     DuplicateNodeId {

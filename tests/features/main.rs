@@ -1,6 +1,7 @@
 //! Tests of the optional features. Run them with `cargo test --all-features --test features`.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod addresses;
 mod cli;
 mod cluster_metrics;
 mod examples;

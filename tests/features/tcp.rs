@@ -120,7 +120,7 @@ fn connect_raw(transport: &TcpTransport, priority: u8) -> TcpStream {
 fn accept_raw(listener: &TcpListener) -> [TcpStream; 2] {
     let mut sockets = [(); 2].map(|()| {
         let mut socket = listener.accept().unwrap().0;
-        let mut request = [0; 18];
+        let mut request = [0; 27];
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.read_exact(&mut request).unwrap();
         socket.write_all(ACCEPTED).unwrap();

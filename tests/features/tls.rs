@@ -26,7 +26,7 @@ fn config(name: &str) -> TlsConfig {
 
 /// Returns a builder with node `id`'s certificate. It also sets `allow_plaintext`, which must not weaken a node that
 /// has TLS.
-fn secure(id: u32) -> TcpTransportBuilder {
+pub(crate) fn secure(id: u32) -> TcpTransportBuilder {
     builder(id).tls(config(&format!("node-{id}"))).allow_plaintext(true)
 }
 

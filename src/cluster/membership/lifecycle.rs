@@ -118,8 +118,16 @@ impl Lifecycle {
         metadata_log_id: Option<[u8; 16]>,
         previous_run: PreviousRun,
     ) -> BrokerRegistrationRequest {
-        let Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address } =
-            self.registration.clone();
+        let Registration {
+            id,
+            incarnation_id,
+            directory_id,
+            rack,
+            client_only,
+            session_timeout,
+            client_address,
+            peer_address,
+        } = self.registration.clone();
         let listeners = match client_address {
             Some((host, port)) => vec![Listener { host, port, ..Listener::default() }],
             None => Vec::new(),
@@ -137,6 +145,7 @@ impl Lifecycle {
             may_have_lost_data: previous_run.may_have_lost_unsynced_writes,
             metadata_version: previous_run.metadata_version,
             log_id: metadata_log_id,
+            peer_address,
             ..Default::default()
         }
     }

@@ -13,10 +13,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::address_book::AddressBook;
 use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
+use crate::error::{ClusterError, Error};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
@@ -39,6 +41,7 @@ pub(super) struct ControllerLocator {
     stored_log_id: Option<[u8; 16]>,
     /// The nodes that were registered when this node last ran.
     stored_nodes: Vec<NodeId>,
+    addresses: AddressBook,
     state: Mutex<LocatorState>,
     changed: Notify,
 }
@@ -86,6 +89,7 @@ impl ControllerLocator {
         env: Arc<Environment>,
         config: ClusterConfig,
         feed: Arc<MetadataFeed>,
+        router: &Router,
         stored: &NodeState,
     ) -> Self {
         let voters = stored.known_voters(&config);
@@ -100,9 +104,14 @@ impl ControllerLocator {
             feed,
             stored_log_id: stored.log_id,
             stored_nodes: stored.nodes.clone(),
+            addresses: AddressBook::new(Arc::clone(router.transport()), stored.addresses.clone()),
             state,
             changed: Notify::default(),
         }
+    }
+
+    pub(super) const fn addresses(&self) -> &AddressBook {
+        &self.addresses
     }
 
     /// Returns the last known controller.
@@ -289,13 +298,23 @@ impl ControllerLocator {
         loop {
             // Search until a controller is active, and then watch it until it is not.
             race(self.until(&|quorum| quorum.is_active), self.search(executor, router)).await;
-            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(executor)).await;
+            race(self.until(&|quorum| !quorum.is_active), self.detect_silence(executor, router)).await;
+        }
+    }
+
+    /// Stops the node if the other nodes are connected to another process with its id.
+    fn fail_if_duplicate(&self, router: &Router) {
+        if router.transport().is_duplicate() {
+            let error = Error::Cluster(ClusterError::DuplicateNodeId { node: self.env.node_id() });
+            trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+            self.env.fail(error);
         }
     }
 
     /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
-    async fn detect_silence(&self, executor: &Executor) {
+    async fn detect_silence(&self, executor: &Executor, router: &Router) {
         loop {
+            self.fail_if_duplicate(router);
             self.report_metrics();
             let now = executor.now();
             let controller = self.controller();
@@ -313,6 +332,7 @@ impl ControllerLocator {
     async fn search(&self, executor: &Executor, router: &Router) {
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
+            self.fail_if_duplicate(router);
             let deadline = executor.now().after(timeout);
             let voters = self.voters();
             // Warn once, when the search has taken longer than a normal election.
@@ -328,6 +348,9 @@ impl ControllerLocator {
             let ask_repeatedly = |node: NodeId, interval: Duration| async move {
                 loop {
                     if let Ok(response) = router.call(node, &FindControllerRequest::default(), deadline).await {
+                        if !self.is_unrelated(&response.quorum) {
+                            self.addresses.merge(response.addresses);
+                        }
                         self.observe(node, response.quorum);
                     }
                     executor.sleep(interval).await;

@@ -15,6 +15,7 @@
 //! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
 //! does not matter, and all nodes share one code path.
 
+mod address_book;
 #[cfg(feature = "tiering")]
 mod catalog_host;
 mod connection;
@@ -152,11 +153,12 @@ impl ClusterMember {
             client_only,
             session_timeout: config.session_timeout,
             client_address,
+            peer_address: router.transport().advertised_address(),
         };
 
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
-        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), &state);
+        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
         let host = QuorumHost::start(
             Arc::clone(env),

@@ -13,10 +13,12 @@
 //!   4  count of incomplete replicas; for each: 16 topic id, 4 partition index
 //!   4  count of voters; for each: 4 node id
 //!   4  count of registered nodes; for each: 4 node id
+//!   4  count of addresses; for each: 4 node id, 8 node epoch, string address
 //! ```
 //!
-//! Files from earlier releases end before the count of voters.
+//! Files from earlier releases end before the count of voters or of addresses.
 
+use super::address_book::{Addresses, RegisteredAddress};
 use crate::cluster::replica::PartitionId;
 use crate::config::ClusterConfig;
 use crate::error::{Corruption, Error, LogDirProblem, Result};
@@ -51,6 +53,7 @@ pub(crate) struct NodeState {
     pub(super) voters: Vec<NodeId>,
     /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
     pub(super) nodes: Vec<NodeId>,
+    pub(super) addresses: Addresses,
 }
 
 impl NodeState {
@@ -133,6 +136,7 @@ impl NodeState {
         }
         put_node_ids(&self.voters, &mut bytes);
         put_node_ids(&self.nodes, &mut bytes);
+        put_addresses(&self.addresses, &mut bytes);
         write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
     }
 
@@ -159,9 +163,32 @@ impl NodeState {
             state.voters = read_node_ids(&mut reader)?;
             state.nodes = read_node_ids(&mut reader)?;
         }
+        if !reader.remaining().is_empty() {
+            state.addresses = read_addresses(&mut reader)?;
+        }
         reader.finish()?;
         Ok(state)
     }
+}
+
+fn put_addresses(addresses: &Addresses, into: &mut Vec<u8>) {
+    into.extend_from_slice(&u32::try_from(addresses.len()).unwrap_or(u32::MAX).to_be_bytes());
+    for (node, known) in addresses {
+        into.extend_from_slice(&node.0.to_be_bytes());
+        into.extend_from_slice(&known.node_epoch.to_be_bytes());
+        put_string(&known.address, into);
+    }
+}
+
+fn read_addresses(reader: &mut FieldReader<'_>) -> std::result::Result<Addresses, String> {
+    let mut addresses = Addresses::new();
+    for _ in 0..reader.u32("the address count")? {
+        let node = NodeId(reader.u32("the node id")?);
+        let node_epoch = reader.u64("the node epoch")?;
+        let address = reader.string("the address")?.to_owned();
+        addresses.insert(node, RegisteredAddress { node_epoch, address });
+    }
+    Ok(addresses)
 }
 
 pub(super) fn put_node_ids(ids: &[NodeId], into: &mut Vec<u8>) {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::address_book::registered_addresses;
 use super::connection::ControllerConnection;
 use super::replica_loader::ReplicaLoader;
 use crate::clock::MonotonicTime;
@@ -157,6 +158,7 @@ impl MetadataPublisher {
         let mut recorded = Vec::new();
         loop {
             let image = self.feed.image();
+            self.connection.locator().addresses().replace(registered_addresses(&image));
             let voters = self.connection.locator().voters();
             let version = image.version();
             let node_epoch = self.node_epoch(&image);

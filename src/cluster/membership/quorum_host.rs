@@ -142,8 +142,9 @@ impl QuorumHost {
     /// Responds to a node that is looking for the controller, or to a leader that is confirming its epoch.
     pub(crate) fn describe(&self) -> FindControllerResponse {
         let quorum = self.connection.locator().quorum();
+        let addresses = self.connection.locator().addresses().describe();
         let state = self.state.lock();
-        FindControllerResponse { quorum, directory_id: state.directory_id, member_epoch: state.epoch }
+        FindControllerResponse { quorum, directory_id: state.directory_id, member_epoch: state.epoch, addresses }
     }
 
     /// Checks that no other node had been elected when this call started, like Raft's `ReadIndex`. A leader that was

@@ -17,6 +17,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::address_book::registered_addresses;
 use super::events::report_changes;
 use super::node_state::NodeState;
 use crate::cluster::replica::PartitionId;
@@ -100,6 +101,7 @@ impl ReplicaLoader {
             }
             state.applied = image.position();
             state.voters = voters;
+            state.addresses = registered_addresses(image);
             state.nodes = image.nodes().map(|node| node.registration.id).collect();
         });
         if self.state.log_id.is_none() {

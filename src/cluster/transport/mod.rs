@@ -108,6 +108,26 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     ///
     /// The default implementation does nothing, so shutdown waits for the current call to time out.
     fn close(&self) {}
+
+    /// Returns the address at which other nodes reach this one, in any format and up to 512 bytes long. The node reads
+    /// it when it starts, and publishes it in the cluster metadata. The default is `None`.
+    fn advertised_address(&self) -> Option<String> {
+        None
+    }
+
+    /// Receives the last known [addresses](Self::advertised_address) of all nodes, whenever they change. The node
+    /// stores them, and repeats the call after a restart. The default implementation ignores them.
+    ///
+    /// An address may be outdated, and does not entitle a node to connect. The implementation must not block, or call
+    /// back into the [`Log`](crate::Log).
+    fn learn_addresses(&self, _addresses: &[(NodeId, String)]) {}
+
+    /// Returns `true` if the transport has given up because another process is connected to the cluster with this
+    /// node's id. The node then stops with [`DuplicateNodeId`](crate::error::ClusterError::DuplicateNodeId). The default
+    /// is `false`.
+    fn is_duplicate(&self) -> bool {
+        false
+    }
 }
 
 impl<T: Transport + ?Sized> Transport for Arc<T> {
@@ -121,5 +141,17 @@ impl<T: Transport + ?Sized> Transport for Arc<T> {
 
     fn close(&self) {
         (**self).close();
+    }
+
+    fn advertised_address(&self) -> Option<String> {
+        (**self).advertised_address()
+    }
+
+    fn learn_addresses(&self, addresses: &[(NodeId, String)]) {
+        (**self).learn_addresses(addresses);
+    }
+
+    fn is_duplicate(&self) -> bool {
+        (**self).is_duplicate()
     }
 }

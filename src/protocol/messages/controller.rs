@@ -34,6 +34,8 @@ structs! {
         metadata_version: u64 [tag 10003],
         /// The id of the metadata log that the node has followed so far, if any.
         log_id: Option<[u8; 16]> [tag 10030],
+        /// The address that the node's transport advertises.
+        peer_address: Option<String> [tag 10031],
     }
 
     struct Listener {

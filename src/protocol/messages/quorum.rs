@@ -46,6 +46,15 @@ structs! {
         directory_id: Option<[u8; 16]>,
         /// The latest quorum epoch in the responding node's metadata log.
         member_epoch: Option<LeaderEpoch>,
+        /// The addresses that the responding node knows. The sender may need them to reach the controller.
+        addresses: Vec<NodeAddress> [tag 10000],
+    }
+
+    struct NodeAddress {
+        node_id: NodeId,
+        /// The node epoch of the registration that has this address.
+        node_epoch: u64,
+        address: String,
     }
 
     /// Prepares a node for joining the quorum: asks it to create its own copy of the metadata log, unless it has one.

@@ -1,7 +1,8 @@
 //! Opens the log that is served, either standalone or as a node of a cluster.
 
 use std::collections::BTreeSet;
-use std::net::ToSocketAddrs as _;
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,9 +26,14 @@ pub(super) struct ClusterArguments {
     /// Run as this node of a cluster
     #[arg(long, value_name = "ID", requires = "peers")]
     node_id: Option<u32>,
-    /// The address at which each node, including this one, listens for the others
+    /// The address at which each node, including this one, listens for the others; to join a cluster, list this node
+    /// and a running one
     #[arg(long, value_name = "ID=HOST:PORT,...", value_delimiter = ',', value_parser = parse_peer, requires = "node_id")]
     peers: Vec<(NodeId, String)>,
+    /// The nodes that may connect although they are not in --peers, such as 1-9,20 [default: none with --peer-tls,
+    /// otherwise all]
+    #[arg(long, value_name = "ID[-ID],...", value_delimiter = ',', value_parser = parse_ids, requires = "node_id")]
+    allow_nodes: Vec<RangeInclusive<NodeId>>,
     /// The nodes that elect the controller [default: all peers]
     #[arg(long, value_name = "ID,...", value_delimiter = ',', requires = "node_id")]
     voters: Vec<u32>,
@@ -50,7 +56,11 @@ pub(super) struct ClusterArguments {
 }
 
 impl ClusterArguments {
+    /// Returns the most replicas that a topic can have. Only a node that creates its cluster knows all other nodes.
     pub(super) fn node_count(&self) -> usize {
+        if self.node_id.is_some() && !self.format {
+            return usize::MAX;
+        }
         self.peers.len().max(1)
     }
 
@@ -124,6 +134,16 @@ impl ClusterArguments {
         };
         let peers = self.peers.iter().map(|(id, address)| (*id, address.as_str()));
         let mut builder = TcpTransport::builder(id).peers(peers);
+        if is_reachable(address) {
+            builder = builder.advertise(address);
+        }
+        for ids in &self.allow_nodes {
+            builder = builder.allow_nodes(ids.clone());
+        }
+        // Without TLS, anyone who reaches the port can act as a listed node anyway.
+        if self.allow_nodes.is_empty() && self.peer_tls.is_none() {
+            builder = builder.allow_nodes(NodeId(0)..=NodeId(u32::MAX));
+        }
         if let Some(dir) = &self.peer_tls {
             builder = with_tls(builder, dir, id)?;
         } else if is_insecure {
@@ -190,6 +210,23 @@ fn with_tls(builder: TcpTransportBuilder, dir: &Path, id: NodeId) -> Result<TcpT
 #[cfg(not(feature = "tls"))]
 fn with_tls(_: TcpTransportBuilder, _: &Path, _: NodeId) -> Result<TcpTransportBuilder> {
     Err("--peer-tls needs a build with the tls feature".into())
+}
+
+/// Returns `false` for an address such as `0.0.0.0:7400`, which does not tell other nodes where to connect.
+fn is_reachable(address: &str) -> bool {
+    match address.parse::<SocketAddr>() {
+        Ok(address) => !address.ip().is_unspecified() && address.port() != 0,
+        Err(_) => true,
+    }
+}
+
+fn parse_ids(text: &str) -> Result<RangeInclusive<NodeId>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let ids = NodeId(first.parse()?)..=NodeId(last.parse()?);
+    if ids.is_empty() {
+        return Err("the lower id must come first".into());
+    }
+    Ok(ids)
 }
 
 fn parse_peer(text: &str) -> Result<(NodeId, String)> {

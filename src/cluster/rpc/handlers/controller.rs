@@ -78,7 +78,8 @@ struct Handler {
 
 impl Handler {
     async fn register_node(self, request: BrokerRegistrationRequest) -> Result<BrokerRegistrationResponse> {
-        let BrokerRegistrationRequest { incarnation_id, rack, client_only, session_timeout, .. } = request;
+        let BrokerRegistrationRequest { incarnation_id, rack, client_only, session_timeout, peer_address, .. } =
+            request;
         let previous_run = PreviousRun {
             clean_node_epoch: request.previous_broker_epoch,
             metadata_version: request.metadata_version,
@@ -95,8 +96,16 @@ impl Handler {
             return Err(Error::Protocol(ProtocolError::NodeUnavailable { node: id }));
         }
         let client_address = request.listeners.into_iter().next().map(|listener| (listener.host, listener.port));
-        let registration =
-            Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address };
+        let registration = Registration {
+            id,
+            incarnation_id,
+            directory_id,
+            rack,
+            client_only,
+            session_timeout,
+            client_address,
+            peer_address,
+        };
         let reply = self.service.execute(Command::RegisterNode { registration, previous_run }).await?;
         let Reply::Registered { node_epoch } = reply else { return Err(UNEXPECTED_REPLY) };
         Ok(BrokerRegistrationResponse { broker_epoch: Some(node_epoch), ..Default::default() })

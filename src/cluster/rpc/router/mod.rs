@@ -177,6 +177,10 @@ impl Router {
         call.run(self.backoff(), attempt)
     }
 
+    pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
+        &self.transport
+    }
+
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
     pub(crate) fn backoff(&self) -> Backoff {
         self.env.backoff()

@@ -2,11 +2,12 @@
 
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
 use super::connection::{Connection, FrameWriter};
-use super::handshake;
+use super::handshake::{self, DUPLICATE_REASON, Response};
 use super::queue::{FrameQueue, Priority};
 use super::settings::{Settings, with_context};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
@@ -25,7 +26,10 @@ pub(super) struct Link(Arc<Shared>);
 struct Shared {
     settings: Arc<Settings>,
     to: NodeId,
-    address: String,
+    /// The addresses to try, in order.
+    addresses: Vec<String>,
+    /// Shared by all links, which stop once it is set.
+    is_duplicate: Arc<AtomicBool>,
     priority: Priority,
     state: Mutex<State>,
     changed: Condvar,
@@ -38,6 +42,8 @@ struct State {
     socket: Option<Arc<TcpStream>>,
     /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
+    /// The time at which the peer first rejected this process in favour of another, since it last accepted it.
+    duplicate_since: Option<MonotonicTime>,
     is_writing: bool,
     should_skip_backoff: bool,
     is_closed: bool,
@@ -54,9 +60,16 @@ impl State {
 }
 
 impl Link {
-    pub(super) fn start(settings: Arc<Settings>, to: NodeId, address: String, priority: Priority) -> io::Result<Self> {
+    pub(super) fn start(
+        settings: Arc<Settings>,
+        to: NodeId,
+        addresses: Vec<String>,
+        priority: Priority,
+        is_duplicate: Arc<AtomicBool>,
+    ) -> io::Result<Self> {
         let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
-        let shared = Arc::new(Shared { settings, to, address, priority, state, changed: Condvar::new() });
+        let shared =
+            Arc::new(Shared { settings, to, addresses, is_duplicate, priority, state, changed: Condvar::new() });
         let link = Self(Arc::clone(&shared));
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
         thread::Builder::new()
@@ -105,7 +118,7 @@ impl Shared {
         let Settings { initial_backoff, max_backoff, .. } = *self.settings;
         let mut backoff = initial_backoff;
         let mut random = Random::from_system();
-        while !self.state.lock().is_closed {
+        while !self.state.lock().is_closed && !self.is_duplicate.load(Ordering::Relaxed) {
             let error = match self.connect() {
                 Ok(writer) => {
                     backoff = initial_backoff;
@@ -150,14 +163,23 @@ impl Shared {
         state.should_skip_backoff = false;
     }
 
-    /// Tries each address that the peer's host name resolves to. If all fail, the error lists the reason for each.
+    /// Tries each address that the peer's host names resolve to. If all fail, the error lists the reason for each.
     fn connect(&self) -> io::Result<FrameWriter> {
         let mut errors = Vec::new();
-        for address in self.address.to_socket_addrs().map_err(with_context("cannot resolve the host name"))? {
-            match self.connect_to(address) {
-                Ok(writer) => return Ok(writer),
-                Err(error) if self.state.lock().is_closed => return Err(error),
-                Err(error) => errors.push(format!("connecting to {address} failed: {error}")),
+        for name in &self.addresses {
+            let resolved = match name.to_socket_addrs() {
+                Ok(resolved) => resolved,
+                Err(error) => {
+                    errors.push(format!("cannot resolve the host name: {error}"));
+                    continue;
+                }
+            };
+            for address in resolved {
+                match self.connect_to(address) {
+                    Ok(writer) => return Ok(writer),
+                    Err(error) if self.state.lock().is_closed => return Err(error),
+                    Err(error) => errors.push(format!("connecting to {address} failed: {error}")),
+                }
             }
         }
         errors.sort();
@@ -177,7 +199,28 @@ impl Shared {
         state.socket = Some(Arc::clone(&socket));
         drop(state);
         let connection = Connection::new(socket, &self.settings, Some(self.to))?;
-        handshake::initiate(connection, &self.settings, self.to, self.priority)
+        let sent_at = SystemClock.monotonic();
+        match handshake::initiate(connection, &self.settings, self.to, self.priority)? {
+            Response::Accepted(writer) => {
+                self.state.lock().duplicate_since = None;
+                Ok(*writer)
+            }
+            Response::Rejected { reason, peer_timeout } => {
+                if reason.starts_with(DUPLICATE_REASON) {
+                    self.record_duplicate(sent_at, peer_timeout);
+                }
+                Err(io::Error::other(format!("the peer rejected the connection: {reason}")))
+            }
+        }
+    }
+
+    /// Stops all links once the other process is known to be alive. The connections of a machine that has lost power
+    /// would have ended within `peer_timeout`.
+    fn record_duplicate(&self, sent_at: MonotonicTime, peer_timeout: Duration) {
+        let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
+        if sent_at.since(since) > peer_timeout.saturating_mul(2) {
+            self.is_duplicate.store(true, Ordering::Relaxed);
+        }
     }
 
     fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {
@@ -186,6 +229,9 @@ impl Shared {
             let mut state = self.wait_and_lock(writer.keep_alive_interval(), |state| !state.queue.is_empty());
             if state.is_closed {
                 return Ok(());
+            }
+            if self.is_duplicate.load(Ordering::Relaxed) {
+                return Err(io::Error::other(format!("{DUPLICATE_REASON} node {}", self.settings.node)));
             }
             let frames = state.queue.pop_many(WRITE_BYTES);
             state.is_writing = true;
@@ -202,9 +248,9 @@ impl Shared {
             previous.as_deref() != error && !state.is_closed
         });
         if has_changed {
-            let Self { to, address, priority, .. } = self;
+            let Self { to, addresses, priority, .. } = self;
             trace::connection(self.settings.node, error, || {
-                format!("{priority:?} connection to node {to} at {address}")
+                format!("{priority:?} connection to node {to} at {}", addresses.join(" or "))
             });
         }
     }

@@ -199,7 +199,7 @@ impl Shared {
     /// Reads the handshake request, and registers `socket` as a connection from the peer that the request names.
     fn register(&self, connection: &mut Connection, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<Request> {
         let request = handshake::read_request(connection, &self.settings)?;
-        self.peers.attach(request.from, request.priority, connection_id, socket)?;
+        self.peers.attach(&request, connection_id, socket)?;
         Ok(request)
     }
 

@@ -23,6 +23,7 @@ mod status;
 mod tls;
 
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -35,6 +36,7 @@ use self::settings::{Settings, with_context};
 use super::{Frame, Transport};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
+use crate::util::random::Random;
 use crate::util::sync::ProcessLocal;
 
 pub use status::{PeerStatus, TcpStatus};
@@ -91,7 +93,8 @@ impl TcpTransport {
         self.peers.set(node, &address.to_string())
     }
 
-    /// Closes the connections to and from a peer, and rejects new ones. Does nothing if `node` is not a peer.
+    /// Closes the connections to and from a node. Rejects new ones until [`Self::set_peer`] adds the node again, even
+    /// if it is [allowed](TcpTransportBuilder::allow_nodes).
     pub fn remove_peer(&self, node: NodeId) {
         self.peers.remove(node);
     }
@@ -119,6 +122,19 @@ impl Transport for TcpTransport {
         self.inbox.close();
         self.peers.close();
         self.listener.close();
+    }
+
+    fn advertised_address(&self) -> Option<String> {
+        self.peers.advertised_address()
+    }
+
+    fn learn_addresses(&self, addresses: &[(NodeId, String)]) {
+        self.peers.learn(addresses);
+    }
+
+    /// Returns `true` once a peer has preferred another process with this node's id for two connection timeouts.
+    fn is_duplicate(&self) -> bool {
+        self.peers.is_duplicate()
     }
 }
 
@@ -149,7 +165,7 @@ impl TcpTransportBuilder {
     /// Adds a peer that listens on `address`, given as `host:port`. A host name is resolved on every connection
     /// attempt.
     ///
-    /// Every node needs every other node as a peer, and rejects connections from nodes that are not its peers. A peer
+    /// A node rejects connections from nodes that are neither its peers nor [allowed](Self::allow_nodes). A peer
     /// with the node's own id is ignored, so all nodes can use the same list.
     pub fn peer(mut self, node: NodeId, address: impl fmt::Display) -> Self {
         self.peers.insert(node, address.to_string());
@@ -161,6 +177,23 @@ impl TcpTransportBuilder {
         for (node, address) in peers {
             self = self.peer(node, address);
         }
+        self
+    }
+
+    /// Tells the other nodes that they reach this one at `address`, given as `host:port` in up to 255 bytes (Kafka:
+    /// `advertised.listeners`). They then follow this node when it moves. By default they use only the address that
+    /// they have configured.
+    pub fn advertise(mut self, address: impl fmt::Display) -> Self {
+        self.settings.advertised_address = Some(address.to_string());
+        self
+    }
+
+    /// Accepts the nodes in `ids` as peers at the addresses that they [advertise](Self::advertise), up to a total of
+    /// 256 peers. Each call adds a range. With TLS, each node still needs the certificate for its id. Default: none.
+    ///
+    /// If all nodes use both settings, a new node needs only one running node as its [peer](Self::peer).
+    pub fn allow_nodes(mut self, ids: RangeInclusive<NodeId>) -> Self {
+        self.settings.allowed_nodes.push(ids);
         self
     }
 
@@ -233,7 +266,8 @@ impl TcpTransportBuilder {
     pub fn listen(self, listener: TcpListener) -> io::Result<TcpTransport> {
         self.settings.validate()?;
         self.settings.check_security(listener.local_addr()?)?;
-        let settings = Arc::new(self.settings);
+        let incarnation = Random::from_system().below(u64::MAX);
+        let settings = Arc::new(Settings { incarnation, ..self.settings });
         let peers = Arc::new(Peers::new(Arc::clone(&settings)));
         for (node, address) in &self.peers {
             peers.set(*node, address)?;

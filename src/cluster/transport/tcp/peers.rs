@@ -1,12 +1,15 @@
-//! The configured peers and their connections.
+//! The peers, their addresses and their connections.
+//!
+//! Only the application decides which node ids may be peers. The network supplies nothing but their addresses.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::handshake::{DUPLICATE_REASON, Request};
 use super::link::Link;
 use super::queue::Priority;
 use super::settings::Settings;
@@ -14,33 +17,64 @@ use super::status::PeerStatus;
 use crate::clock::{Clock, SystemClock};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
-use crate::util::collections::SortedMap;
+use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::RwLock;
+use crate::util::trace;
 
 /// The time that a closing node has to send its last responses.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
+/// The number of peers beyond which only the application can add more. Each peer takes four threads.
+const MAX_PEERS: usize = 256;
 
 pub(super) struct Peers {
     settings: Arc<Settings>,
     state: RwLock<State>,
+    is_duplicate: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
 struct State {
     peers: SortedMap<NodeId, Peer>,
+    /// The nodes that may not connect, even if they are among the allowed ones.
+    removed: SortedSet<NodeId>,
     is_closed: bool,
 }
 
 /// Dropping a peer closes its connections. The arrays are indexed by [`Priority`].
 struct Peer {
-    address: String,
+    addresses: Addresses,
     outgoing: [Link; 2],
     /// The current connection, or the reason why there is none.
     incoming: [Result<Incoming, String>; 2],
     dropped_frames: AtomicU64,
 }
 
+/// The places at which a peer may be listening.
+#[derive(Clone, Default)]
+struct Addresses {
+    /// From the peer's latest handshake.
+    announced: Option<String>,
+    /// From the application.
+    configured: Option<String>,
+    /// From the cluster metadata.
+    learned: Option<String>,
+}
+
+impl Addresses {
+    /// Returns the distinct addresses in the order in which they are tried. Any of them may be outdated.
+    fn candidates(&self) -> Vec<String> {
+        let mut candidates = Vec::new();
+        for address in [&self.announced, &self.configured, &self.learned].into_iter().flatten() {
+            if !candidates.contains(address) {
+                candidates.push(address.clone());
+            }
+        }
+        candidates
+    }
+}
+
 struct Incoming {
+    incarnation: u64,
     /// Increases in the order in which connections are accepted.
     connection_id: u64,
     socket: Arc<TcpStream>,
@@ -54,7 +88,7 @@ impl Drop for Incoming {
 
 impl Peers {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
-        Self { settings, state: RwLock::default() }
+        Self { settings, state: RwLock::default(), is_duplicate: Arc::default() }
     }
 
     pub(super) fn set(&self, node: NodeId, address: &str) -> io::Result<()> {
@@ -62,26 +96,89 @@ impl Peers {
         if state.is_closed {
             return Err(io::Error::other(format!("cannot set the address of node {node}: the transport is closed")));
         }
-        if node == self.settings.node || state.peers.get(&node).is_some_and(|peer| peer.address == address) {
+        if node == self.settings.node {
             return Ok(());
         }
-        self.settings.check_peer_address(node, address)?;
-        let start = |priority| Link::start(Arc::clone(&self.settings), node, address.to_owned(), priority);
+        let mut addresses = state.addresses(node);
+        if addresses.configured.as_deref() != Some(address) {
+            addresses.configured = Some(address.to_owned());
+            addresses.announced = None;
+        }
+        self.set_addresses(&mut state, node, addresses)
+    }
+
+    /// Adopts the addresses in the cluster metadata, and forgets the nodes that have left the cluster.
+    pub(super) fn learn(&self, learned: &[(NodeId, String)]) {
+        let mut state = self.state.write();
+        if state.is_closed {
+            return;
+        }
+        state.peers.retain(|node, peer| {
+            peer.addresses.configured.is_some() || peer.has_incoming() || learned.iter().any(|(id, _)| id == node)
+        });
+        for (node, address) in learned {
+            if !self.is_allowed(&state, *node) {
+                continue;
+            }
+            let addresses = Addresses { learned: Some(address.clone()), ..state.addresses(*node) };
+            if let Err(error) = self.set_addresses(&mut state, *node, addresses) {
+                trace::connection(self.settings.node, Some(&error.to_string()), || {
+                    format!("Connection to node {node}")
+                });
+            }
+        }
+    }
+
+    /// Returns `true` if `node` is a peer, or may become one.
+    fn is_allowed(&self, state: &State, node: NodeId) -> bool {
+        if state.peers.contains_key(&node) {
+            return true;
+        }
+        if node == self.settings.node || state.removed.contains(&node) || state.peers.len() >= MAX_PEERS {
+            return false;
+        }
+        self.settings.allowed_nodes.iter().any(|range| range.contains(&node))
+    }
+
+    /// Adds or updates a peer. Its outgoing connections are replaced if there are other addresses to try.
+    fn set_addresses(&self, state: &mut State, node: NodeId, addresses: Addresses) -> io::Result<()> {
+        let candidates = addresses.candidates();
+        if let Some(peer) = state.peers.get_mut(&node)
+            && peer.addresses.candidates() == candidates
+        {
+            peer.addresses = addresses;
+            return Ok(());
+        }
+        for address in &candidates {
+            self.settings.check_peer_address(node, address)?;
+        }
+        let start = |priority| {
+            Link::start(Arc::clone(&self.settings), node, candidates.clone(), priority, Arc::clone(&self.is_duplicate))
+        };
         let outgoing = [start(Priority::Control)?, start(Priority::Bulk)?];
-        let address = address.to_owned();
-        let peer = if let Some(previous) = state.peers.remove(&node) {
-            // Only the outgoing connections depend on the address.
-            Peer { address, outgoing, incoming: previous.incoming, dropped_frames: previous.dropped_frames }
+        if let Some(peer) = state.peers.get_mut(&node) {
+            peer.addresses = addresses;
+            peer.outgoing = outgoing;
         } else {
             let incoming = Priority::ALL.map(|_| Err("the peer has not connected".to_owned()));
-            Peer { address, outgoing, incoming, dropped_frames: AtomicU64::new(0) }
-        };
-        state.peers.insert(node, peer);
+            state.peers.insert(node, Peer { addresses, outgoing, incoming, dropped_frames: AtomicU64::new(0) });
+        }
         Ok(())
     }
 
     pub(super) fn remove(&self, node: NodeId) {
-        let _dropped_after_unlock = self.state.write().peers.remove(&node);
+        let mut state = self.state.write();
+        state.removed.insert(node);
+        let _dropped_after_unlock = state.peers.remove(&node);
+        drop(state);
+    }
+
+    pub(super) fn is_duplicate(&self) -> bool {
+        self.is_duplicate.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn advertised_address(&self) -> Option<String> {
+        self.settings.advertised_address.clone()
     }
 
     pub(super) fn send(&self, to: NodeId, priority: Priority, frame: Frame) {
@@ -103,20 +200,24 @@ impl Peers {
     }
 
     /// Registers an incoming connection, and closes the one that it replaces.
-    pub(super) fn attach(
-        &self,
-        from: NodeId,
-        priority: Priority,
-        connection_id: u64,
-        socket: Arc<TcpStream>,
-    ) -> io::Result<()> {
+    pub(super) fn attach(&self, request: &Request, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<()> {
         let mut state = self.state.write();
         let node = self.settings.node;
-        if state.is_closed {
+        let Request { from, priority, ref origin, .. } = *request;
+        if state.is_closed || self.is_duplicate() {
             return Err(io::Error::other(format!("node {node} is shutting down")));
         }
+        if let Some(peer) = state.peers.get(&from) {
+            peer.check_same_process(request)?;
+        }
+        if origin.address.is_some() && self.is_allowed(&state, from) {
+            let addresses = Addresses { announced: origin.address.clone(), ..state.addresses(from) };
+            self.set_addresses(&mut state, from, addresses)?;
+        }
         let Some(peer) = state.peers.get_mut(&from) else {
-            return Err(io::Error::other(format!("node {from} is not a peer of node {node}; add it with set_peer")));
+            return Err(io::Error::other(format!(
+                "node {from} is not a peer of node {node}; add it to the peers, or allow it and advertise its address"
+            )));
         };
         let incoming = &mut peer.incoming[priority as usize];
         // Keep the newest connection. If this node stalls, the peer times out and reconnects. The listener later
@@ -125,7 +226,7 @@ impl Peers {
         if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
             return Err(io::Error::other(format!("node {from} has a newer connection")));
         }
-        *incoming = Ok(Incoming { connection_id, socket });
+        *incoming = Ok(Incoming { incarnation: origin.incarnation, connection_id, socket });
         peer.outgoing[priority as usize].skip_backoff();
         Ok(())
     }
@@ -157,10 +258,36 @@ impl Peers {
     }
 }
 
+impl State {
+    fn addresses(&self, node: NodeId) -> Addresses {
+        match self.peers.get(&node) {
+            Some(peer) => peer.addresses.clone(),
+            None => Addresses::default(),
+        }
+    }
+}
+
 impl Peer {
+    fn has_incoming(&self) -> bool {
+        self.incoming.iter().any(Result::is_ok)
+    }
+
+    /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
+    /// connections.
+    fn check_same_process(&self, request: &Request) -> io::Result<()> {
+        for current in self.incoming.iter().flatten() {
+            if current.incarnation != request.origin.incarnation {
+                let node = request.from;
+                let host = current.socket.peer_addr()?.ip();
+                return Err(io::Error::other(format!("{DUPLICATE_REASON} node {node}, from {host}")));
+            }
+        }
+        Ok(())
+    }
+
     fn status(&self) -> PeerStatus {
         PeerStatus {
-            address: self.address.clone(),
+            address: self.addresses.candidates().into_iter().next().unwrap_or_default(),
             outgoing_error: self.outgoing.iter().find_map(Link::error),
             incoming_error: self.incoming.iter().find_map(|incoming| incoming.as_ref().err().cloned()),
             queued_bytes: self.outgoing.iter().map(Link::queued_bytes).sum(),

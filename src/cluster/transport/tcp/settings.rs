@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::types::NodeId;
@@ -13,6 +14,10 @@ pub(super) const MIN_CONNECTION_TIMEOUT: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) node: NodeId,
+    /// A random id that distinguishes this transport from others with the same node id. It is set when it starts.
+    pub(super) incarnation: u64,
+    pub(super) advertised_address: Option<String>,
+    pub(super) allowed_nodes: Vec<RangeInclusive<NodeId>>,
     #[cfg(feature = "tls")]
     pub(super) tls: Option<super::tls::TlsConfig>,
     pub(super) allow_plaintext: bool,
@@ -26,6 +31,9 @@ impl Settings {
     pub(super) const fn new(node: NodeId) -> Self {
         Self {
             node,
+            incarnation: 0,
+            advertised_address: None,
+            allowed_nodes: Vec::new(),
             #[cfg(feature = "tls")]
             tls: None,
             allow_plaintext: false,
@@ -46,6 +54,12 @@ impl Settings {
         if self.max_queued_bytes == 0 {
             return Err(invalid_input("max_queued_bytes must be positive"));
         }
+        if let Some(address) = &self.advertised_address {
+            self.check_peer_address(self.node, address)?;
+            if address.len() > u8::MAX.into() {
+                return Err(invalid_input("the advertised address must be at most 255 bytes long"));
+            }
+        }
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             tls.check_own_certificate(self.node)?;
@@ -59,7 +73,11 @@ impl Settings {
             return self.check_security(address);
         }
         match address.split_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
+            Some((host, port))
+                if !host.is_empty() && !host.contains(char::is_control) && port.parse::<u16>().is_ok() =>
+            {
+                Ok(())
+            }
             _ => Err(invalid_input(format!("invalid address {address:?} for node {node}: expected host:port"))),
         }
     }

@@ -21,7 +21,7 @@ pub struct TcpStatus {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PeerStatus {
-    /// The configured address.
+    /// The address that is tried first: the one that the peer has announced, or else a configured or learned one.
     pub address: String,
     /// The reason why this node is not connected to the peer, or `None` if it is.
     pub outgoing_error: Option<String>,

@@ -33,9 +33,10 @@
 //!                 16 incarnation id
 //!                 16 directory id
 //!                 1  1 if a string with the rack follows, otherwise 0
-//!                 1  flags: 1 client only, 2 has a client address
+//!                 1  flags: 1 client only, 2 has a client address, 4 has a peer address
 //!                 8  session timeout in nanoseconds
 //!                 .. string host, 2 port, if it has a client address
+//!                 .. string peer address, if it has one
 //!
 //!  partition   4  leader epoch
 //!              4  partition epoch
@@ -101,6 +102,7 @@ const NEEDS_TIERING: &str = "the log uses tiered storage, but this build lacks t
 
 const CLIENT_ONLY: u8 = 1;
 const HAS_CLIENT_ADDRESS: u8 = 2;
+const HAS_PEER_ADDRESS: u8 = 4;
 
 const OUT_OF_SYNC: u8 = 0;
 const IN_SYNC: u8 = 1;
@@ -400,12 +402,18 @@ pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) 
     if registration.client_address.is_some() {
         flags |= HAS_CLIENT_ADDRESS;
     }
+    if registration.peer_address.is_some() {
+        flags |= HAS_PEER_ADDRESS;
+    }
     into.push(flags);
     let timeout_nanos = u64::try_from(registration.session_timeout.as_nanos()).unwrap_or(u64::MAX);
     into.extend_from_slice(&timeout_nanos.to_be_bytes());
     if let Some((host, port)) = &registration.client_address {
         put_string(host, into);
         into.extend_from_slice(&port.to_be_bytes());
+    }
+    if let Some(address) = &registration.peer_address {
+        put_string(address, into);
     }
 }
 
@@ -416,7 +424,7 @@ pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Re
     let has_rack = reader.flag("the rack flag")?;
     let rack = if has_rack { Some(reader.string("the rack")?.to_owned()) } else { None };
     let flags = reader.u8("the registration flags")?;
-    if flags & !(CLIENT_ONLY | HAS_CLIENT_ADDRESS) != 0 {
+    if flags & !(CLIENT_ONLY | HAS_CLIENT_ADDRESS | HAS_PEER_ADDRESS) != 0 {
         return Err(format!("unknown registration flags {flags}"));
     }
     let session_timeout = Duration::from_nanos(reader.u64("the session timeout")?);
@@ -428,8 +436,19 @@ pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Re
     } else {
         None
     };
+    let has_peer_address = flags & HAS_PEER_ADDRESS != 0;
+    let peer_address = if has_peer_address { Some(reader.string("the peer address")?.to_owned()) } else { None };
     let client_only = flags & CLIENT_ONLY != 0;
-    Ok(Registration { id, incarnation_id, directory_id, rack, client_only, session_timeout, client_address })
+    Ok(Registration {
+        id,
+        incarnation_id,
+        directory_id,
+        rack,
+        client_only,
+        session_timeout,
+        client_address,
+        peer_address,
+    })
 }
 
 pub(super) fn decode_node_status(code: u8) -> DecodeResult<NodeStatus> {

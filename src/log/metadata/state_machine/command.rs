@@ -155,6 +155,8 @@ pub(crate) struct Registration {
     pub(crate) session_timeout: Duration,
     /// The host and port at which Kafka clients reach the node.
     pub(crate) client_address: Option<(String, u16)>,
+    /// The address at which the other nodes' transports reach the node.
+    pub(crate) peer_address: Option<String>,
 }
 
 /// The information in a node's directory about the last run that used it.

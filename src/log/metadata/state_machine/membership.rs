@@ -31,6 +31,7 @@ use crate::util::sort::sort_by;
 const MAX_NODES: usize = 10_000;
 const MAX_RACK_BYTES: usize = 255;
 const MAX_HOST_BYTES: usize = 255;
+const MAX_PEER_ADDRESS_BYTES: usize = 512;
 /// The longest session timeout that the metadata log can encode.
 const MAX_SESSION_TIMEOUT: Duration = Duration::from_nanos(u64::MAX);
 
@@ -123,6 +124,10 @@ fn check_registration(image: &MetadataImage, registration: &Registration) -> Res
     if registration.client_address.as_ref().is_some_and(|(host, _)| host.len() > MAX_HOST_BYTES) {
         let reason = format!("the host must be at most {MAX_HOST_BYTES} bytes long");
         return Err(Error::InvalidConfig { setting: "advertised_address", reason });
+    }
+    if registration.peer_address.as_ref().is_some_and(|address| address.len() > MAX_PEER_ADDRESS_BYTES) {
+        let reason = format!("its address must be at most {MAX_PEER_ADDRESS_BYTES} bytes long");
+        return Err(Error::InvalidConfig { setting: "transport", reason });
     }
     if registration.session_timeout.is_zero() {
         let reason = "must not be zero".to_owned();

@@ -18,6 +18,7 @@ pub(super) struct Cluster {
 pub(super) fn registration(node: u32) -> Registration {
     Registration {
         client_address: None,
+        peer_address: None,
         id: NodeId(node),
         incarnation_id: [0; 16],
         directory_id: [0; 16],

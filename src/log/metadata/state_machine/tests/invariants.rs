@@ -166,6 +166,7 @@ fn corrupt_cluster_metadata_never_panics() {
     cluster.join(Registration {
         rack: Some("a".to_owned()),
         client_address: Some(("host".to_owned(), 9092)),
+        peer_address: Some("host:7400".to_owned()),
         ..registration(4)
     });
     cluster.reassign(Some([4, 2, 3].map(NodeId).to_vec())).unwrap();

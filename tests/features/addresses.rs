@@ -1,0 +1,142 @@
+//! Nodes that learn each other's addresses, over TCP with mutual TLS.
+
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::cluster::transport::{TcpTransport, TcpTransportBuilder};
+use taffrail::error::ClusterError;
+use taffrail::storage::MemoryStorage;
+use taffrail::{ClusterConfig, Error, Log, NodeId, Record, TopicConfig, Transport};
+
+use crate::tcp::{ANY_PORT, TIMEOUT, assert_connected, expect_outgoing_error, expect_rejection, wait_until};
+use crate::tls::secure;
+
+/// Listens on `address`, and advertises it.
+fn listen(builder: TcpTransportBuilder, address: impl std::net::ToSocketAddrs) -> TcpTransport {
+    let listener = TcpListener::bind(address).unwrap();
+    builder.advertise(listener.local_addr().unwrap()).listen(listener).unwrap()
+}
+
+fn member(id: u32) -> TcpTransportBuilder {
+    secure(id).allow_nodes(NodeId(0)..=NodeId(2))
+}
+
+fn config() -> ClusterConfig {
+    ClusterConfig::new("test", [NodeId(0)])
+}
+
+struct Node {
+    log: Log,
+    transport: Arc<TcpTransport>,
+}
+
+impl Node {
+    fn open(id: u32, disk: &MemoryStorage, transport: TcpTransport) -> Self {
+        let transport = Arc::new(transport);
+        let builder = Log::builder("/log").storage(disk.shared());
+        let log = builder.cluster(NodeId(id), config(), Arc::clone(&transport)).open().unwrap();
+        Self { log, transport }
+    }
+
+    fn found(builder: TcpTransportBuilder) -> Self {
+        let disk = MemoryStorage::new(0);
+        Log::builder("/log").storage(disk.shared()).format(NodeId(0), &config()).unwrap();
+        Self::open(0, &disk, listen(builder, ANY_PORT))
+    }
+
+    /// Starts a node at a new address, with node 0 as its only peer.
+    fn join(id: u32, disk: &MemoryStorage, founder: SocketAddr) -> Self {
+        Self::open(id, disk, listen(member(id).peer(NodeId(0), founder), ANY_PORT))
+    }
+
+    fn wait_for_nodes(&self, count: usize) -> taffrail::Result<()> {
+        self.log.cluster()?.wait_for_nodes(count, TIMEOUT)
+    }
+
+    fn send(&self) -> u64 {
+        let producer = self.log.producer().open().unwrap();
+        producer.send("orders", Record::new("value")).unwrap().wait().unwrap().offset.0
+    }
+}
+
+#[test]
+fn nodes_join_move_and_restart_with_outdated_peer_lists() {
+    let founder = Node::found(member(0));
+    let seed = founder.transport.local_addr();
+    let disks = [MemoryStorage::new(1), MemoryStorage::new(2)];
+    let first = Node::join(1, &disks[0], seed);
+    first.wait_for_nodes(2).unwrap();
+    first.log.cluster().unwrap().add_voter(NodeId(1)).unwrap();
+    first.log.cluster().unwrap().remove_voter(NodeId(0)).unwrap();
+
+    // The only peer of this node is no longer the controller.
+    let second = Node::join(2, &disks[1], seed);
+    second.wait_for_nodes(3).unwrap();
+    second.log.create_topic("orders", TopicConfig::new().replication_factor(3)).unwrap();
+    assert_eq!(second.send(), 0);
+
+    // Node 0 never returns, and the controller moves. Only its stored addresses can bring the two together.
+    let address = second.transport.local_addr();
+    for node in [founder, second, first] {
+        node.log.close().unwrap();
+    }
+    let second = Node::open(2, &disks[1], listen(member(2).peer(NodeId(0), seed), address));
+    let _first = Node::join(1, &disks[0], seed);
+    second.wait_for_nodes(2).unwrap();
+    assert_eq!(second.send(), 1);
+    second.log.close().unwrap();
+}
+
+#[test]
+fn known_address_and_valid_certificate_do_not_admit_a_node() {
+    let first = listen(secure(0).allow_nodes(NodeId(1)..=NodeId(1)), ANY_PORT);
+    let [second, third] = [1, 2].map(|id| listen(secure(id).peer(NodeId(0), first.local_addr()), ANY_PORT));
+    assert_connected(&first, &second);
+    first.remove_peer(NodeId(1));
+    first.learn_addresses(&[(NodeId(1), second.local_addr().to_string()), (NodeId(2), third.local_addr().to_string())]);
+    wait_until(&second, |status| {
+        second.send(NodeId(0), vec![1].into());
+        status.to_string().contains("node 1 is not a peer")
+    });
+    expect_outgoing_error(&third, 0, "node 2 is not a peer");
+    assert!(first.status().peers.is_empty());
+}
+
+#[test]
+fn configured_and_learned_addresses_are_both_tried() {
+    for is_configured_one_right in [false, true] {
+        let first = member(0).bind(ANY_PORT).unwrap();
+        let second = secure(1).peer(NodeId(0), first.local_addr()).bind(ANY_PORT).unwrap();
+        let mut addresses = ["127.0.0.1:1".to_owned(), second.local_addr().to_string()];
+        if is_configured_one_right {
+            addresses.reverse();
+        }
+        let [configured, learned] = addresses;
+        first.set_peer(NodeId(1), &configured).unwrap();
+        first.learn_addresses(&[(NodeId(1), learned), (NodeId(2), configured)]);
+        assert_connected(&first, &second);
+
+        first.learn_addresses(&[]);
+        assert_eq!(first.status().peers.into_keys().collect::<Vec<_>>(), [NodeId(1)]);
+    }
+}
+
+#[test]
+fn second_process_on_a_copy_stops_without_disturbing_the_first() {
+    let founder = Node::found(member(0).connection_timeout(Duration::from_secs(2)));
+    let seed = founder.transport.local_addr();
+    let disk = MemoryStorage::new(1);
+    let original = Node::join(1, &disk, seed);
+    original.wait_for_nodes(2).unwrap();
+    founder.log.create_topic("orders", TopicConfig::new().replication_factor(2)).unwrap();
+    assert_eq!(founder.send(), 0);
+    let before = founder.log.partition_states("orders").unwrap();
+
+    let copy = Node::join(1, &disk.snapshot(), seed);
+    let result = copy.wait_for_nodes(1);
+    assert!(matches!(result, Err(Error::Cluster(ClusterError::DuplicateNodeId { node: NodeId(1), .. }))), "{result:?}");
+    expect_rejection(&founder.transport, "another process is connected as node 1, from 127.0.0.1");
+    assert_eq!(original.send(), 1);
+    assert_eq!(founder.log.partition_states("orders").unwrap(), before);
+}
