@@ -25,3 +25,5 @@ pub use admin::description::{ClusterDescription, DataLoss, NodeDescription};
 pub use admin::handle::Cluster;
 pub use admin::quorum::{QuorumDescription, QuorumMember};
 pub use admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
+#[cfg(feature = "tools")]
+pub use admin::recovery::{ClusterRecovery, PartitionRecovery, RecoveryPlan, SurvivingData};

@@ -351,6 +351,18 @@ pub enum LogDirProblem {
     /// A restore from an object store is running or has failed, so records are missing.
     #[error("it contains an unfinished restore; wait for the restore, or run it again if it has failed")]
     UnfinishedRestore,
+    /// `LogBuilder::plan_recovery` found no directory that has joined a cluster.
+    #[error("it is not the directory of a node that has joined a cluster; check the path")]
+    NothingToRecover,
+    /// The recovery from a lost majority was interrupted.
+    #[error("its recovery into a new cluster was interrupted; run the recovery again")]
+    UnfinishedRecovery,
+    /// The node's cluster has lost its majority, and was recovered into a new cluster without this directory.
+    #[error(
+        "its cluster was recovered into a new one without it; start the node on a new directory with the new cluster \
+         id, and keep this one, which may hold the last copy of its records"
+    )]
+    Superseded,
 }
 
 /// The reason for an [`Error::Closed`].

@@ -209,6 +209,9 @@ variants! {
         NothingToRestore = 139,
         InvalidRestoreTarget = 140,
         UnfinishedRestore = 141,
+        NothingToRecover = 142,
+        UnfinishedRecovery = 143,
+        Superseded = 144,
     }
 }
 

@@ -287,7 +287,7 @@ fn variant_codes_are_stable() {
          NodeNotExportable IncompletePartition NotALog NotABackup UnfinishedBackup PendingBackup UnreplayedJournal
          UnfinishedRepair NoPartitions IsLog DanglingLink ExportTargetNotEmpty BackupInsideLog NoTopicConfigs
          IdsTooHighToExport NoReplica IsBackup NoMetadataLog PartitionOfLog NothingToRestore InvalidRestoreTarget
-         UnfinishedRestore",
+         UnfinishedRestore NothingToRecover UnfinishedRecovery Superseded",
     );
     assert_variant_codes(
         MembershipProblem::VARIANT_CODES,

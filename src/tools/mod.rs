@@ -15,7 +15,7 @@ mod kafka_import;
 mod kafka_metadata;
 mod metadata_files;
 mod progress;
-mod read_only;
+pub(crate) mod read_only;
 mod restore;
 pub mod verify;
 

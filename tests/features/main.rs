@@ -17,5 +17,6 @@ mod tls;
 mod wire;
 
 mod raft_quorum;
+mod recovery;
 mod scaling;
 mod voters;

@@ -182,6 +182,9 @@ impl ClusterDirectory {
         let seed = Random::seeded(mix_seed(seed, node_id.0.into())).below(u64::MAX);
         let mut random = Random::seeded(mix_seed(seed, clock.wall().0.cast_unsigned()));
         let state = NodeState::read_or_create(log_dir, random.uuid())?;
+        if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {
+            return Err(log_dir.error(LogDirProblem::UnfinishedRecovery));
+        }
         let is_claimed = match log_dir.read_meta_properties()? {
             Some(meta) if meta.node_id != node_id => {
                 return Err(log_dir.error(LogDirProblem::WrongNodeId { found: meta.node_id, expected: node_id }));

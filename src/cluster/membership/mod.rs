@@ -31,6 +31,8 @@ mod quorum_host;
 mod replica_loader;
 mod service;
 mod shutdown;
+#[cfg(feature = "tools")]
+mod survivor;
 mod topic_admin;
 mod voter_changes;
 mod voter_storage;
@@ -57,7 +59,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, ClusterError, Error, Result};
+use crate::error::{CloseReason, ClusterError, Error, LogDirProblem, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -79,6 +81,8 @@ pub(crate) use connection::is_unavailable;
 pub(crate) use directory::ClusterDirectory;
 pub(crate) use node_state::NodeState;
 pub(crate) use service::ControllerService;
+#[cfg(feature = "tools")]
+pub(crate) use survivor::Survivor;
 pub(crate) use topic_admin::TOPIC_RESOURCE;
 pub(crate) use voter_storage::QuorumProtocol;
 
@@ -156,6 +160,9 @@ impl ClusterMember {
             peer_address: router.transport().advertised_address(),
         };
 
+        if let Some(recovery) = &state.recovery {
+            router.supersede(recovery.former_log_id);
+        }
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
         let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
@@ -237,7 +244,11 @@ impl ClusterMember {
             pending().await
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
-        let error = race(fetcher.run(), race(lifecycle, publish)).await;
+        let superseded = async {
+            self.connection.until_superseded().await;
+            Error::InvalidLogDir { path: self.env.directory().to_owned(), reason: LogDirProblem::Superseded }
+        };
+        let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
     }

@@ -14,6 +14,7 @@
 //!   4  count of voters; for each: 4 node id
 //!   4  count of registered nodes; for each: 4 node id
 //!   4  count of addresses; for each: 4 node id, 8 node epoch, string address
+//!  ..  only after a recovery: string former cluster id, 16 former metadata log id, 1 unfinished (0 or 1)
 //! ```
 //!
 //! Files from earlier releases end before the count of voters or of addresses.
@@ -54,6 +55,15 @@ pub(crate) struct NodeState {
     /// The last known nodes. If all of `voters` have been replaced, this node asks these nodes for the controller.
     pub(super) nodes: Vec<NodeId>,
     pub(super) addresses: Addresses,
+    pub(super) recovery: Option<Recovery>,
+}
+
+/// The directory's latest move to a new cluster, after the former one had lost its majority.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Recovery {
+    pub(super) former_cluster_id: String,
+    pub(super) former_log_id: [u8; 16],
+    pub(super) is_unfinished: bool,
 }
 
 impl NodeState {
@@ -122,7 +132,7 @@ impl NodeState {
         Ok(())
     }
 
-    fn write(&self, log_dir: &LogDir) -> Result<()> {
+    pub(super) fn write(&self, log_dir: &LogDir) -> Result<()> {
         let mut bytes = [self.directory_id, self.log_id.unwrap_or_default()].concat();
         bytes.extend_from_slice(&self.applied.version.to_be_bytes());
         bytes.extend_from_slice(&self.applied.incarnation_id);
@@ -137,6 +147,11 @@ impl NodeState {
         put_node_ids(&self.voters, &mut bytes);
         put_node_ids(&self.nodes, &mut bytes);
         put_addresses(&self.addresses, &mut bytes);
+        if let Some(recovery) = &self.recovery {
+            put_string(&recovery.former_cluster_id, &mut bytes);
+            bytes.extend_from_slice(&recovery.former_log_id);
+            bytes.push(recovery.is_unfinished.into());
+        }
         write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
     }
 
@@ -165,6 +180,13 @@ impl NodeState {
         }
         if !reader.remaining().is_empty() {
             state.addresses = read_addresses(&mut reader)?;
+        }
+        if !reader.remaining().is_empty() {
+            state.recovery = Some(Recovery {
+                former_cluster_id: reader.string("the former cluster id")?.to_owned(),
+                former_log_id: reader.array("the former metadata log id")?,
+                is_unfinished: reader.flag("the unfinished flag")?,
+            });
         }
         reader.finish()?;
         Ok(state)

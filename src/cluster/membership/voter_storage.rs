@@ -99,6 +99,11 @@ impl VoterIdentity {
         write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &bytes)
     }
 
+    /// Empties the file. The next start then treats the metadata log as corrupt, and sets it aside.
+    pub(super) fn invalidate(log_dir: &LogDir) -> Result<()> {
+        write_framed(&*log_dir.storage, &log_dir.path(METADATA_DIR).join(VOTER_FILE), VERSION, &[])
+    }
+
     fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
         let mut reader = FieldReader::new(bytes);
         let directory_id = reader.array("the directory id")?;
@@ -225,7 +230,7 @@ impl VoterStorage {
         let _ = storage.link(&identity, &target.join(VOTER_FILE));
         // Corrupt the identity on purpose by emptying it. After a crash, the next start then calls this method again,
         // instead of using a log that lacks some of its files.
-        write_framed(storage, &identity, VERSION, &[])?;
+        VoterIdentity::invalidate(log_dir)?;
         for entry in list(storage, &source)?.iter().filter(|entry| is_own_file(entry) && entry.name != VOTER_FILE) {
             let path = source.join(&entry.name);
             storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;

@@ -123,8 +123,8 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     fn learn_addresses(&self, _addresses: &[(NodeId, String)]) {}
 
     /// Returns `true` if the transport has given up because another process is connected to the cluster with this
-    /// node's id. The node then stops with [`DuplicateNodeId`](crate::error::ClusterError::DuplicateNodeId). The default
-    /// is `false`.
+    /// node's id. The node then stops with [`DuplicateNodeId`](crate::error::ClusterError::DuplicateNodeId). The
+    /// default is `false`.
     fn is_duplicate(&self) -> bool {
         false
     }

@@ -216,6 +216,27 @@ fn errors_about_the_kind_of_directory_name_options() {
 }
 
 #[test]
+fn recovered_node_serves_its_records_under_the_new_cluster_id() {
+    let workspace = Workspace::new();
+    let node = "--node-id 1 --peers 1=127.0.0.1:0 --auto-create-topics";
+    let recover = "recover data --cluster-id new --survivors 1";
+    let (server, address) = serve(&workspace, &format!("{node} --format"));
+    round_trip(&mut connect(&address));
+    workspace.fails(recover, "is in use");
+    drop(server);
+
+    assert!(workspace.ok(recover).contains("in-sync, 1 partition: complete"));
+    let plan = workspace.run(&format!("{recover} --write --json")).success().json();
+    let expected = serde_json::json!([{
+        "topic": "orders", "partition": 0, "data": "in-sync", "log_end_offset": 1, "replicas": [1],
+        "former_replicas": 1, "former_min_isr": 1,
+    }]);
+    assert_eq!(plan["partitions"], expected);
+    let (_server, address) = serve(&workspace, &format!("{node} --cluster-id new"));
+    assert!(call(&mut connect(&address), &fetch_request("orders", 0, 30_000)).0.len() > 900_000);
+}
+
+#[test]
 fn backup_is_not_changed_by_an_attempt_to_serve_it() {
     let workspace = Workspace::with_orders(1);
     workspace.ok("backup data copy");

@@ -5,6 +5,7 @@
 
 mod client;
 mod cluster;
+pub(crate) mod recover;
 mod reporter;
 mod security;
 mod socket;

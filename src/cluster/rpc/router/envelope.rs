@@ -6,11 +6,13 @@
 //! ```text
 //! u32  CRC-32C of the rest of the frame
 //! u16  protocol version
-//! u8   kind; 0 is a rejection, which ends after these fields; the high bit marks a call that transfers records
+//! u8   kind; 0 is a rejection; the high bit marks a call that transfers records
 //! u64  incarnation of the caller: a random id that changes each time it starts
 //! u64  correlation id
 //! u32  length of the cluster id, then the cluster id
 //! ```
+//!
+//! A rejection ends here, or after the 16-byte id of the metadata log from whose cluster the sender was recovered.
 //!
 //! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
 //! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
@@ -156,6 +158,7 @@ pub(super) enum Decoded {
         call: CallId,
         version: u16,
         cluster_id: String,
+        former_log_id: Option<[u8; 16]>,
     },
 }
 
@@ -209,8 +212,12 @@ impl Envelope {
 }
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
-pub(super) fn encode_rejection(call: CallId, cluster_id: &str) -> Frame {
-    seal(start_header(REJECTION, call, cluster_id), Vec::new())
+pub(super) fn encode_rejection(call: CallId, cluster_id: &str, former_log_id: Option<[u8; 16]>) -> Frame {
+    let mut header = start_header(REJECTION, call, cluster_id);
+    if let Some(log_id) = former_log_id {
+        header.put_slice(&log_id);
+    }
+    seal(header, Vec::new())
 }
 
 fn start_header(kind: u8, call: CallId, cluster_id: &str) -> Vec<u8> {
@@ -270,7 +277,12 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     let mut call = CallId { incarnation, correlation_id, session: NO_SESSION, is_bulk };
     let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
     if kind == REJECTION {
-        return Some(Decoded::Rejection { call, version, cluster_id: String::from_utf8(cluster_id).ok()? });
+        return Some(Decoded::Rejection {
+            call,
+            version,
+            cluster_id: String::from_utf8(cluster_id).ok()?,
+            former_log_id: reader.array(),
+        });
     }
     if version != VERSION || cluster_id != own_cluster_id.as_bytes() {
         return Some(Decoded::Incompatible(call));

@@ -83,6 +83,11 @@ pub(crate) struct Router {
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
+    /// The metadata log of the cluster from which this node was recovered. Rejections name it.
+    former_log_id: Mutex<Option<[u8; 16]>>,
+    /// The metadata log that the latest such rejection from another node has named.
+    superseded_log_id: Mutex<Option<[u8; 16]>>,
+    superseded: Notify,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,
     rejected_frames: AtomicU64,
@@ -116,6 +121,9 @@ impl Router {
             inbound: Mutex::new(Inbound::new(incarnation)),
             outbound: Mutex::default(),
             call_ended: Notify::default(),
+            former_log_id: Mutex::default(),
+            superseded_log_id: Mutex::default(),
+            superseded: Notify::default(),
             is_closed: AtomicBool::new(false),
             malformed_frames: AtomicU64::new(0),
             rejected_frames: AtomicU64::new(0),
@@ -179,6 +187,20 @@ impl Router {
 
     pub(crate) fn transport(&self) -> &Arc<dyn Transport> {
         &self.transport
+    }
+
+    /// Tells the nodes that still follow `former_log_id`, whenever they call, that their cluster was superseded.
+    pub(crate) fn supersede(&self, former_log_id: [u8; 16]) {
+        *self.former_log_id.lock() = Some(former_log_id);
+    }
+
+    /// Waits until another node claims to [supersede](Self::supersede) this node's metadata log.
+    pub(crate) async fn until_superseded(&self, is_own_log: &(dyn Fn([u8; 16]) -> bool + Sync)) {
+        let is_superseded = || {
+            let log_id = *self.superseded_log_id.lock();
+            log_id.is_some_and(is_own_log)
+        };
+        self.superseded.until_true(is_superseded).await;
     }
 
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
@@ -286,9 +308,14 @@ impl Router {
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-                self.transport.send(from, envelope::encode_rejection(call, self.cluster_id()));
+                let rejection = envelope::encode_rejection(call, self.cluster_id(), *self.former_log_id.lock());
+                self.transport.send(from, rejection);
             }
-            Some(Decoded::Rejection { call, version, cluster_id }) => {
+            Some(Decoded::Rejection { call, version, cluster_id, former_log_id }) => {
+                if former_log_id.is_some() {
+                    *self.superseded_log_id.lock() = former_log_id;
+                    self.superseded.notify();
+                }
                 self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });
             }
             None => {

@@ -387,6 +387,11 @@ impl MetadataImage {
         image
     }
 
+    #[cfg(all(feature = "cluster", feature = "tools"))]
+    pub(super) const fn set_log_id(&mut self, log_id: [u8; 16]) {
+        self.log_id = Some(log_id);
+    }
+
     /// Applies an event. Changes to unknown topics and nodes are ignored.
     pub(super) fn apply_event(&mut self, event: &Event) {
         self.version = self.version.saturating_add(1);

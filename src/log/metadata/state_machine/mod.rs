@@ -44,6 +44,8 @@ mod partition;
 mod placement;
 mod planner;
 mod reassignment;
+#[cfg(all(feature = "cluster", feature = "tools"))]
+mod recovery;
 mod replicated_topics;
 mod snapshot;
 #[cfg(feature = "tiering")]

@@ -1,0 +1,263 @@
+//! Makes a new cluster from the survivors of one that has lost the majority of its voters.
+
+use std::fmt;
+use std::sync::Arc;
+
+#[cfg(feature = "tiering")]
+use super::takeover::Takeover;
+use crate::clock::Clock;
+use crate::cluster::membership::Survivor;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::handle::LogBuilder;
+use crate::log::manager::backup_dir;
+use crate::log::manager::log_dir::LogDir;
+use crate::log::metadata::state_machine::{MetadataImage, PartitionImage};
+use crate::log::startup::{NodeOptions, validate_cluster_id};
+use crate::storage::directory::list;
+use crate::tools::read_only::stored_log::StoredLog;
+use crate::types::{NodeId, Offset, TopicPartition};
+
+/// A recovery from [`LogBuilder::plan_recovery`]. It keeps the directory locked. Dropping it changes nothing.
+#[must_use]
+pub struct ClusterRecovery {
+    plan: RecoveryPlan,
+    survivor: Survivor,
+    /// The new cluster's metadata, if this node becomes its voter.
+    image: Option<MetadataImage>,
+    #[cfg(feature = "tiering")]
+    takeover: Option<Takeover>,
+    clock: Arc<dyn Clock>,
+}
+
+/// The data that a [`ClusterRecovery`] keeps and may lose.
+///
+/// Only the new voter fills in the lists, and only if no earlier attempt has already replaced its metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecoveryPlan {
+    /// The node that owns the directory.
+    pub node: NodeId,
+    /// The number of metadata changes that the new voter has stored, or 0 on another node. Later changes are lost, such
+    /// as new topics, settings and reassignments.
+    pub metadata_version: u64,
+    /// The number of metadata changes that this node has seen. If it exceeds the new voter's `metadata_version`, some
+    /// changes are certainly lost.
+    pub seen_metadata_version: u64,
+    /// Whether an earlier attempt has already replaced the metadata.
+    pub is_repeated: bool,
+    /// The nodes that are unregistered. Their directories cannot join the new cluster.
+    pub lost_nodes: Vec<NodeId>,
+    /// All partitions, including internal ones, sorted.
+    pub partitions: Vec<PartitionRecovery>,
+    /// The replicas in this directory that the metadata does not assign to the node. It may delete them when it starts.
+    pub unassigned_replicas: Vec<TopicPartition>,
+}
+
+/// The effect of a [`ClusterRecovery`] on one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionRecovery {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The state of its best surviving replica.
+    pub data: SurvivingData,
+    /// The log end offset of this node's replica, or `None` if it has none or cannot read it.
+    pub log_end_offset: Option<Offset>,
+    /// The replicas after the recovery.
+    pub replicas: Vec<NodeId>,
+    /// The topic's replication factor before the recovery.
+    pub former_replication_factor: u32,
+    /// The topic's `min.insync.replicas` before the recovery, which lowers it to the new replication factor.
+    pub former_min_insync_replicas: u32,
+}
+
+/// The state of a partition on the survivors, according to the new voter. A tiered topic that is not compacted
+/// also keeps its uploaded records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SurvivingData {
+    /// A survivor was in sync. No committed record is lost, unless the cluster kept running without that node, or the
+    /// node lost unsynced writes.
+    InSync,
+    /// The survivors were not in sync. The records after the end of the best replica are lost.
+    OutOfSync,
+    /// No survivor has a readable replica. All records are lost, and offsets start over.
+    NoReplica,
+}
+
+impl fmt::Display for SurvivingData {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::InSync => "in-sync",
+            Self::OutOfSync => "out-of-sync",
+            Self::NoReplica => "no-replica",
+        })
+    }
+}
+
+impl LogBuilder {
+    /// Plans to move this stopped node to a new cluster, because the majority of the voters is lost for good. Requires
+    /// the `tools` feature. See the [runbook](crate::guide::runbook#losing-the-majority).
+    ///
+    /// `cluster_id` must never have been used. The first of `survivors` must have been a voter, and becomes the only
+    /// one. Recover each survivor with the same arguments. Only this builder's storage, clock and object store apply.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use taffrail::{Log, NodeId};
+    ///
+    /// let recovery = Log::builder("/var/lib/shop").plan_recovery("shop-2", &[NodeId(1)])?;
+    /// println!("{:#?}", recovery.plan());
+    /// recovery.apply()?;
+    /// # Ok::<(), taffrail::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidLogDir`] if the directory has not joined a cluster.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if the arguments do not fit the directory, or a tiered
+    ///   cluster has no object store.
+    /// - [`Error::Tier`] if the store fails, or its bucket belongs to another log.
+    /// - [`Error::Locked`] if the node is running.
+    /// - [`Error::Io`] or an error of kind [`Corruption`](crate::ErrorKind::Corruption) if the metadata is unreadable.
+    pub fn plan_recovery(self, cluster_id: &str, survivors: &[NodeId]) -> Result<ClusterRecovery> {
+        validate_cluster_id(cluster_id)?;
+        let options = self.into_options();
+        let (stored, log_dir) = open_directory(&options)?;
+        let survivor = Survivor::open(log_dir, cluster_id, survivors)?;
+        let node = survivor.node_id;
+        let log_id = survivor.log_id;
+        let mut recovery = ClusterRecovery {
+            plan: RecoveryPlan { node, seen_metadata_version: survivor.applied_version(), ..RecoveryPlan::default() },
+            survivor,
+            image: None,
+            #[cfg(feature = "tiering")]
+            takeover: None,
+            clock: Arc::clone(&options.clock),
+        };
+        if survivors.first() != Some(&node) {
+            return Ok(recovery);
+        }
+
+        let former = MetadataImage::clone(&*stored.image()?);
+        if !former.is_cluster() {
+            let reason = format!("the first one must have been a voter, but node {node} stores no metadata");
+            return Err(Error::InvalidConfig { setting: "survivors", reason });
+        }
+        recovery.plan.metadata_version = former.version();
+        if former.log_id() == Some(log_id) {
+            recovery.plan.is_repeated = true;
+            recovery.image = Some(former);
+            return Ok(recovery);
+        }
+        #[cfg(feature = "tiering")]
+        let former = recovery.plan_takeover(former, &options)?;
+        let image = former.recovered(cluster_id, log_id, survivors)?;
+        recovery.describe(&stored, &former, &image)?;
+        recovery.image = Some(image);
+        Ok(recovery)
+    }
+}
+
+impl ClusterRecovery {
+    /// Returns what the recovery keeps and may lose.
+    #[must_use]
+    pub const fn plan(&self) -> &RecoveryPlan {
+        &self.plan
+    }
+
+    /// Moves the directory to the new cluster, and takes over the bucket of a tiered log. This cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory or the store cannot be written. After an error or a crash, repeat the recovery.
+    pub fn apply(self) -> Result<()> {
+        #[cfg(feature = "tiering")]
+        if let Some(takeover) = &self.takeover {
+            takeover.apply()?;
+        }
+        self.survivor.recover(self.image.as_ref(), &self.clock)
+    }
+
+    /// Returns `image` with the bucket's next generation, and with any changes to topics that only the bucket knows.
+    #[cfg(feature = "tiering")]
+    fn plan_takeover(&mut self, mut image: MetadataImage, options: &NodeOptions) -> Result<MetadataImage> {
+        self.takeover = Takeover::plan(&image, &options.tier, self.survivor.recovery_id())?;
+        if let Some(takeover) = &self.takeover {
+            image.adopt_catalog(&takeover.catalog.value);
+        }
+        Ok(image)
+    }
+
+    /// Fills in the lists of the plan.
+    fn describe(&mut self, stored: &StoredLog, former: &MetadataImage, image: &MetadataImage) -> Result<()> {
+        let plan = &mut self.plan;
+        let former_nodes = former.nodes().map(|node| node.registration.id);
+        plan.lost_nodes = former_nodes.filter(|node| image.node(*node).is_none()).collect();
+        let local_topics = stored.topics(None)?;
+        for topic in local_topics.values() {
+            for &index in &topic.partitions {
+                let name = TopicPartition::from((topic.name.as_str(), index));
+                // The node restores a missing or corrupt topic id by itself.
+                let id = self.survivor.log_dir.read_topic_id(&name).ok().flatten().unwrap_or(topic.id);
+                if !image.partition(id, index).is_some_and(|partition| partition.state.replicas.contains(&plan.node)) {
+                    plan.unassigned_replicas.push(name);
+                }
+            }
+        }
+        for topic in former.topics() {
+            let Some(recovered) = image.topic_by_id(topic.id) else { continue };
+            for (index, partition) in (0..).zip(&recovered.partitions) {
+                let name = TopicPartition::from((topic.name.as_str(), index));
+                let mut log_end_offset = None;
+                if !plan.unassigned_replicas.contains(&name)
+                    && let Some(local) = local_topics.get(&topic.name)
+                    && let Ok(mut replica) = stored.partition(local, index)
+                    && let Ok(status) = replica.status()
+                {
+                    log_end_offset = Some(status.log_end_offset);
+                }
+                let mut readable = partition.state.replicas.clone();
+                readable.retain(|node| *node != plan.node || log_end_offset.is_some());
+                plan.partitions.push(PartitionRecovery {
+                    partition: name,
+                    data: surviving_data(former.partition(topic.id, index), &readable),
+                    log_end_offset,
+                    replicas: partition.state.replicas.clone(),
+                    former_replication_factor: topic.replication_factor(),
+                    former_min_insync_replicas: topic.min_insync_replicas(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for ClusterRecovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterRecovery").field("plan", &self.plan).finish_non_exhaustive()
+    }
+}
+
+/// Checks the directory before locking it, because that would create a missing one, and turn a backup into a log.
+fn open_directory(options: &NodeOptions) -> Result<(StoredLog, LogDir)> {
+    let NodeOptions { storage, directory, .. } = options;
+    let stored = StoredLog::open(Arc::clone(storage), directory)?;
+    if !stored.is_cluster_node || backup_dir::is_backup(&list(&**storage, directory)?) {
+        return Err(Error::InvalidLogDir { path: directory.clone(), reason: LogDirProblem::NothingToRecover });
+    }
+    let log_dir = LogDir::open(Arc::clone(storage), directory, None)?;
+    Ok((stored, log_dir))
+}
+
+fn surviving_data(former: Option<&PartitionImage>, survivors: &[NodeId]) -> SurvivingData {
+    let Some(former) = former else { return SurvivingData::NoReplica };
+    if survivors.iter().any(|node| former.is_trusted(*node)) {
+        SurvivingData::InSync
+    } else if survivors.iter().any(|node| former.state.replicas.contains(node)) {
+        SurvivingData::OutOfSync
+    } else {
+        SurvivingData::NoReplica
+    }
+}

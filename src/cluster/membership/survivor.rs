@@ -1,0 +1,143 @@
+//! Moves the directory of a stopped node to a new cluster, after its cluster has lost the majority of its voters.
+//!
+//! 1. `node.taffrail` gets the new metadata log id and voter, and marks the recovery as unfinished. From then on, the
+//!    node does not start.
+//! 2. The new voter replaces its metadata log with one snapshot. Any other survivor gives up its metadata log.
+//! 3. `meta.properties` gets the new cluster id, and the mark is cleared.
+//!
+//! Each write is atomic. Until the node has joined the new cluster, all steps can be repeated.
+
+use std::sync::Arc;
+
+use super::node_state::{NodeState, Recovery};
+use super::voter_storage::VoterIdentity;
+use crate::clock::Clock;
+use crate::error::{CloseReason, Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::LogDir;
+use crate::log::metadata::metadata_log::MetadataLog;
+use crate::log::metadata::quorum::record::RaftRecord;
+use crate::log::metadata::quorum::{EntryId, ReplicaKey, VoterSet};
+use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
+use crate::log::startup::check_no_unfinished_repair;
+use crate::log::state_machine::RaftStateMachine;
+use crate::partition::OffsetCheckpoints;
+use crate::types::{NodeId, TopicId};
+
+/// The locked directory of a surviving node.
+pub(crate) struct Survivor {
+    pub(crate) log_dir: LogDir,
+    pub(crate) node_id: NodeId,
+    /// The metadata log id of the new cluster.
+    pub(crate) log_id: [u8; 16],
+    cluster_id: String,
+    survivors: Vec<NodeId>,
+    recovery: Recovery,
+    state: NodeState,
+}
+
+impl Survivor {
+    /// Checks the arguments against the directory, and changes nothing.
+    pub(crate) fn open(log_dir: LogDir, cluster_id: &str, survivors: &[NodeId]) -> Result<Self> {
+        check_no_unfinished_repair(&log_dir)?;
+        let not_a_member = || log_dir.error(LogDirProblem::NothingToRecover);
+        let state = NodeState::read(&log_dir)?.ok_or_else(not_a_member)?;
+        let meta = log_dir.read_meta_properties()?.ok_or_else(not_a_member)?;
+        let recovery = match &state.recovery {
+            Some(earlier_attempt) if state.applied.version == 0 => earlier_attempt.clone(),
+            _ => Recovery {
+                former_cluster_id: meta.cluster_id.ok_or_else(not_a_member)?,
+                former_log_id: state.log_id.ok_or_else(not_a_member)?,
+                is_unfinished: true,
+            },
+        };
+        if cluster_id == recovery.former_cluster_id {
+            let reason = format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes");
+            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
+        }
+        let node_id = meta.node_id;
+        let has_repeats = (0..survivors.len()).any(|index| survivors[..index].contains(&survivors[index]));
+        if has_repeats || !survivors.contains(&node_id) {
+            let reason = format!("must list each node once, including node {node_id}, which owns this directory");
+            return Err(Error::InvalidConfig { setting: "survivors", reason });
+        }
+        let log_id = derive_log_id(recovery.former_log_id, cluster_id, survivors);
+        Ok(Self {
+            log_dir,
+            node_id,
+            log_id,
+            cluster_id: cluster_id.to_owned(),
+            survivors: survivors.to_vec(),
+            recovery,
+            state,
+        })
+    }
+
+    /// Returns the version of the latest metadata that the node has seen.
+    pub(crate) const fn applied_version(&self) -> u64 {
+        self.state.applied.version
+    }
+
+    /// Returns a number that is the same for all attempts to recover this node from its former cluster.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn recovery_id(&self) -> u64 {
+        u64::from(crc32fast::hash(&self.recovery.former_log_id)) << 32 | u64::from(self.node_id.0)
+    }
+
+    /// Runs the steps. `image` is the new cluster's metadata if this node becomes its voter.
+    pub(crate) fn recover(mut self, image: Option<&MetadataImage>, clock: &Arc<dyn Clock>) -> Result<()> {
+        self.state.log_id = Some(self.log_id);
+        self.state.applied = MetadataPosition::default();
+        self.state.voters = self.survivors.iter().copied().take(1).collect();
+        self.state.nodes.clone_from(&self.survivors);
+        self.state.addresses.retain(|node, _| self.survivors.contains(node));
+        self.state.recovery = Some(Recovery { is_unfinished: true, ..self.recovery.clone() });
+        self.state.write(&self.log_dir)?;
+
+        if let Some(image) = image {
+            self.replace_metadata_log(image, clock)?;
+        } else if self.log_dir.has_metadata_log {
+            VoterIdentity::invalidate(&self.log_dir)?;
+        }
+
+        let directory_id = TopicId(self.state.directory_id).to_string();
+        self.log_dir.write_meta_properties(&self.cluster_id, self.node_id, &directory_id)?;
+        self.state.recovery = Some(Recovery { is_unfinished: false, ..self.recovery });
+        self.state.write(&self.log_dir)
+    }
+
+    fn replace_metadata_log(&self, image: &MetadataImage, clock: &Arc<dyn Clock>) -> Result<()> {
+        let log_dir = &self.log_dir;
+        let was_clean = log_dir.remove_clean_shutdown_file()?;
+        let checkpoints =
+            Arc::new(OffsetCheckpoints::open(Arc::clone(&log_dir.storage), &log_dir.directory, was_clean)?);
+        let mut log = MetadataLog::open(log_dir, &checkpoints, clock)?;
+        let (mut raft_log, _) = log.load()?;
+
+        // The voter's identity is replaced too, so that it does not matter whether the old one is intact.
+        let local = ReplicaKey { node_id: self.node_id, directory_id: self.log_id };
+        VoterIdentity { directory_id: local.directory_id, initial_voters: vec![self.node_id] }.write(log_dir)?;
+        // A log that was never part of a Raft quorum records no voters.
+        let is_raft_log = raft_log.hard_state().quorum_id.is_some();
+        let voter_set = if is_raft_log { Some(VoterSet { voters: vec![local], learners: Vec::new() }) } else { None };
+        let last_included = EntryId { index: raft_log.end_index(), epoch: raft_log.hard_state().epoch };
+        let marker = RaftRecord::Snapshot(last_included, voter_set);
+        raft_log.apply(marker).map_err(|reason| log.corruption_error(last_included.index, reason))?;
+        log.install_snapshot(&raft_log, last_included, &image.snapshot())?;
+
+        log.partition().close_with_reason(CloseReason::LogClosed)?;
+        checkpoints.save()?;
+        log_dir.restore_clean_shutdown_file(was_clean);
+        Ok(())
+    }
+}
+
+/// Returns a new id on which the survivors agree without communicating, provided that they got the same arguments.
+fn derive_log_id(former: [u8; 16], cluster_id: &str, survivors: &[NodeId]) -> [u8; 16] {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(cluster_id.as_bytes());
+    for node in survivors {
+        hasher.update(&node.0.to_be_bytes());
+    }
+    let step = u128::from(hasher.finalize()) + 1;
+    u128::from_be_bytes(former).wrapping_add(step).to_be_bytes()
+}

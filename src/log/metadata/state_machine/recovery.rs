@@ -1,0 +1,120 @@
+//! Turns a surviving voter's metadata into that of a new cluster, after the majority of the voters was lost.
+//!
+//! The survivor cannot know what the majority did without it. Every remaining replica therefore becomes *suspect*, so
+//! that the usual unclean election picks the best log and reports the possible loss. Counters skip ahead.
+
+use super::{Event, MetadataImage, NodeStatus, PartitionImage, TopicImage};
+use crate::error::{Error, Result, TransactionError};
+use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
+
+/// Allows for a billion blocks of ids that the survivor has not seen.
+const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
+/// Allows for this many elections per partition that the survivor has not seen.
+const SKIPPED_LEADER_EPOCHS: i32 = 1_000_000;
+
+impl MetadataImage {
+    /// Returns the metadata of a new cluster that has only the nodes `survivors`.
+    pub(crate) fn recovered(&self, cluster_id: &str, log_id: [u8; 16], survivors: &[NodeId]) -> Result<Self> {
+        let mut data_nodes = Vec::new();
+        for &id in survivors {
+            let node = self.node(id).ok_or_else(|| invalid(format!("node {id} is not in this voter's metadata")))?;
+            if !node.registration.client_only {
+                data_nodes.push(id);
+            }
+        }
+        let Some(next_producer_id) = self.next_producer_id().0.checked_add(SKIPPED_PRODUCER_IDS) else {
+            return Err(Error::Transaction(TransactionError::ProducerIdsExhausted));
+        };
+
+        let mut image = self.clone();
+        image.set_log_id(log_id);
+        image.apply_event(&Event::Formatted { cluster_id: cluster_id.to_owned() });
+        image.apply_event(&Event::ProducerIdsAllocated { next: ProducerId(next_producer_id) });
+        for registered in self.nodes() {
+            let node = registered.registration.id;
+            if survivors.contains(&node) {
+                image.apply_event(&Event::NodeStatusChanged { node, status: NodeStatus::Fenced });
+            } else {
+                image
+                    .apply_event(&Event::NodeUnregistered { node, directory_id: registered.registration.directory_id });
+            }
+        }
+        for topic in self.topics() {
+            let mut partitions = Vec::new();
+            let mut factor = u32::MAX;
+            for index in 0..topic.config.partitions {
+                let partition = recover_partition(topic, index, &data_nodes)?;
+                factor = factor.min(u32::try_from(partition.state.replicas.len()).unwrap_or(u32::MAX));
+                partitions.push((index, partition));
+            }
+            let min_isr = topic.min_insync_replicas().min(factor);
+            let config = topic.config.clone().replication_factor(factor).min_insync_replicas(min_isr);
+            image.apply_event(&Event::ConfigChanged { id: topic.id, config });
+            image.apply_event(&Event::PartitionsChanged { id: topic.id, partitions });
+        }
+        Ok(image)
+    }
+
+    /// Makes this log the bucket's owner in the generation of `catalog`. If the catalog is at least as recent as this
+    /// image, adopts its topics too. New partitions have no state until [`Self::recovered`] is called.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn adopt_catalog(&mut self, catalog: &crate::tiering::format::Catalog) {
+        let Some(mut bucket) = self.bucket.clone() else { return };
+        if catalog.metadata_version >= bucket.catalog_version {
+            let previous = self.clone();
+            for topic in previous.topics().filter(|topic| topic.belongs_in_catalog()) {
+                if !catalog.topics.iter().any(|listed| listed.id == topic.id) {
+                    self.apply_event(&Event::TopicDeleted { id: topic.id });
+                }
+            }
+            for listed in &catalog.topics {
+                let id = listed.id;
+                let config = listed.config.clone();
+                if self.topic_by_id(id).is_some() {
+                    self.apply_event(&Event::ConfigChanged { id, config });
+                } else {
+                    self.apply_event(&Event::TopicCreated { name: listed.name.clone(), id, config, imported: false });
+                }
+            }
+            // The events above may have retired tiers. Only the catalog knows which ones were really deleted.
+            for listed in &catalog.topics {
+                self.update(listed.id, |topic| topic.tier = listed.tier);
+            }
+            bucket.retired.clear();
+            bucket.catalog_version = catalog.metadata_version;
+        }
+        bucket.identity.generation = catalog.generation;
+        self.apply_event(&Event::Tier(super::TierEvent::BucketChanged(bucket)));
+    }
+}
+
+/// Keeps the replicas on `data_nodes`. A partition without any gets new, empty ones.
+fn recover_partition(topic: &TopicImage, index: u32, data_nodes: &[NodeId]) -> Result<PartitionImage> {
+    let previous = match topic.partitions.get(index as usize) {
+        Some(partition) => partition.state.clone(),
+        None => PartitionState::default(),
+    };
+    let mut replicas = previous.replicas;
+    replicas.retain(|node| data_nodes.contains(node));
+    if replicas.is_empty() {
+        replicas.extend(data_nodes.iter().take(topic.replication_factor() as usize));
+    }
+    let Some((&first, others)) = replicas.split_first() else {
+        return Err(invalid("all are client-only, but one must be able to hold replicas".to_owned()));
+    };
+    let Some(epoch) = previous.leader_epoch.0.checked_add(SKIPPED_LEADER_EPOCHS) else {
+        return Err(invalid(format!("the leader epochs of {}-{index} are exhausted", topic.name)));
+    };
+    let mut partition = PartitionImage::new(first, others, LeaderEpoch(epoch));
+    partition.state.leader = None;
+    partition.state.isr.clear();
+    // Keep the last unclean election, so that logs from before it rank lower.
+    partition.unclean_leader_epoch = topic.partitions.get(index as usize).and_then(|old| old.unclean_leader_epoch);
+    partition.untrusted_replicas.clone_from(&replicas);
+    partition.suspect_replicas = replicas;
+    Ok(partition)
+}
+
+const fn invalid(reason: String) -> Error {
+    Error::InvalidConfig { setting: "survivors", reason }
+}
