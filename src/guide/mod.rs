@@ -72,6 +72,7 @@ pub mod transports {}
 
 /// [durability]: durability
 /// [deployment]: deployment
+/// [scaling]: scaling
 #[doc = include_str!("kafka_clients.md")]
 pub mod kafka_clients {}
 

@@ -7,7 +7,7 @@
 use std::sync::Weak;
 
 use super::health::Status;
-use super::producers::state::OpenTransaction;
+use super::producers::state::{OpenTransaction, ProducerStateEntry};
 use super::replica::role::LeadershipId;
 use super::write::append::AppendInfo;
 use super::{Components, Partition};
@@ -140,9 +140,18 @@ impl Partition {
 
     /// Returns the first offset of the producer's open transaction, if any.
     pub(crate) fn open_transaction_offset(&self, id: ProducerId) -> Option<Offset> {
+        self.producer_state(id)?.txn_first_offset
+    }
+
+    pub(crate) fn producer_state(&self, id: ProducerId) -> Option<ProducerStateEntry> {
         let producers = self.inner.producers.lock();
         let (_, entry) = producers.iter().find(|(other, _)| *other == id)?;
-        entry.txn_first_offset
+        Some(entry.clone())
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) fn producer_states(&self) -> Vec<(ProducerId, ProducerStateEntry)> {
+        self.inner.producers.lock().iter().map(|(id, entry)| (id, entry.clone())).collect()
     }
 
     /// Returns a handle that does not keep the partition open.

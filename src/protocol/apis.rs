@@ -97,6 +97,25 @@ apis! {
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
     10315: ReportDivergenceRequest => ReportDivergenceResponse, 0..=0, flexible 0;
 
+    // Only for Kafka's tools
+    #[cfg(feature = "wire")] 29: DescribeAclsRequest => DescribeAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 30: CreateAclsRequest => CreateAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 31: DeleteAclsRequest => DeleteAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 34: AlterReplicaLogDirsRequest => AlterReplicaLogDirsResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 35: DescribeLogDirsRequest => DescribeLogDirsResponse, 1..=4, flexible 2;
+    #[cfg(feature = "wire")] 38: CreateDelegationTokenRequest => CreateDelegationTokenResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 39: RenewDelegationTokenRequest => RenewDelegationTokenResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 40: ExpireDelegationTokenRequest => ExpireDelegationTokenResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 41: DescribeDelegationTokenRequest => DescribeDelegationTokenResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")]
+    46: ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 55: DescribeQuorumRequest => DescribeQuorumResponse, 0..=2, flexible 0;
+    #[cfg(feature = "wire")] 61: DescribeProducersRequest => DescribeProducersResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 65: DescribeTransactionsRequest => DescribeTransactionsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 66: ListTransactionsRequest => ListTransactionsResponse, 0..=2, flexible 0;
+    #[cfg(feature = "wire")] 80: AddRaftVoterRequest => AddRaftVoterResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 81: RemoveRaftVoterRequest => RemoveRaftVoterResponse, 0..=0, flexible 0;
+
     // Topic administration
     19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;
     20: DeleteTopicsRequest => DeleteTopicsResponse, 1..=6, flexible 4;

@@ -10,7 +10,7 @@ use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
-use crate::util::collections::SortedSet;
+use crate::util::collections::{SortedMap, SortedSet};
 
 /// The number of a request's entries that are handled at once.
 const MAX_CONCURRENT_ENTRIES: usize = 32;
@@ -84,6 +84,17 @@ pub(super) fn topic_config(context: &RequestContext, operation: Operation, name:
     let image = context.node().metadata().image();
     let topic = image.topic(name).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)?;
     Ok(topic.config.clone())
+}
+
+/// Merges the entries of a request by topic and removes duplicates, so that it cannot cause a huge response.
+pub(super) fn distinct_partitions(
+    topics: impl Iterator<Item = (String, Vec<u32>)>,
+) -> SortedMap<String, SortedSet<u32>> {
+    let mut distinct: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+    for (name, indexes) in topics {
+        distinct.entry(name).or_default().extend(indexes);
+    }
+    distinct
 }
 
 /// Returns the keys that occur more than once.

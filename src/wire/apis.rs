@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::cluster::{disabled, log_dirs, nodes, reassignments};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::outcome::Outcome;
@@ -33,6 +34,10 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(transactions::add_partitions).up_to(3),
         Api::new(transactions::add_offsets),
         Api::new(transactions::end_txn),
+        Api::new(transactions::admin::describe_producers),
+        Api::new(transactions::admin::describe_transactions),
+        Api::new(transactions::admin::list_transactions),
+        Api::new(transactions::admin::write_txn_markers),
         Api::new(groups::join_group),
         Api::new(groups::sync_group),
         Api::new(groups::heartbeat),
@@ -50,6 +55,21 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(topics::delete_topics),
         Api::new(topics::create_partitions),
         Api::new(topics::elect_leaders),
+        Api::new(reassignments::alter),
+        Api::new(reassignments::list),
+        Api::new(log_dirs::describe),
+        Api::new(log_dirs::alter),
+        Api::new(nodes::describe_quorum),
+        Api::new(nodes::add_raft_voter),
+        Api::new(nodes::remove_raft_voter),
+        Api::new(nodes::unregister_broker),
+        Api::new(disabled::describe_acls),
+        Api::new(disabled::create_acls),
+        Api::new(disabled::delete_acls),
+        Api::new(disabled::create_token),
+        Api::new(disabled::renew_token),
+        Api::new(disabled::expire_token),
+        Api::new(disabled::describe_tokens),
         Api::new(configs::describe_configs),
         Api::new(configs::alter_configs),
         Api::new(configs::incremental_alter_configs),

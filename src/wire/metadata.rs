@@ -307,7 +307,7 @@ fn controller(context: &RequestContext, brokers: &[DescribeClusterBroker]) -> No
     context.node().env().node_id()
 }
 
-fn cluster_id(context: &RequestContext) -> String {
+pub(super) fn cluster_id(context: &RequestContext) -> String {
     match context.node().env().cluster() {
         Some(cluster) => cluster.id.clone(),
         None => context.node().metadata().image().cluster_id().unwrap_or_default().to_owned(),

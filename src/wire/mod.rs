@@ -30,6 +30,7 @@
 
 mod admin;
 mod apis;
+mod cluster;
 mod codes;
 mod configs;
 mod connection;

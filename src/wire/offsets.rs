@@ -258,7 +258,7 @@ fn delete_before(topic: &str, partition: &Partition, offset: i64) -> Result<Offs
 }
 
 /// Calls `operation` if this node leads the partition. An error is reduced to the code that clients expect.
-fn with_leader<T>(
+pub(super) fn with_leader<T>(
     topic: &Result<Arc<Topic>>,
     index: u32,
     epoch: Option<LeaderEpoch>,

@@ -20,8 +20,8 @@ impl<F: Fn(&str, &str) -> bool + Send + Sync + 'static> Authenticator for F {
 /// Decides what clients may do. It is implemented for closures.
 ///
 /// It is asked about each resource in every request, with the operation that Kafka's ACLs require. Only the requests
-/// that negotiate versions, authenticate or list the nodes need no permission. Unlike in Kafka's ACLs, no operation
-/// implies another, so clients that read or write a resource also need [`Operation::Describe`].
+/// that negotiate versions, authenticate or list the nodes succeed without permission. Unlike in Kafka's ACLs, no
+/// operation implies another, so clients that read or write a resource also need [`Operation::Describe`].
 ///
 /// ```
 /// use taffrail::wire::{Access, Operation, Resource};
@@ -72,11 +72,12 @@ pub enum Operation {
     Create = 5,
     /// Delete a topic, its records, a group or its offsets.
     Delete = 6,
-    /// Add partitions to a topic, or elect the cluster's leaders.
+    /// Add partitions to a topic, or change the cluster's leaders, replicas, voters or nodes. On the cluster, it also
+    /// allows aborting any transaction.
     Alter = 7,
     /// Read metadata and offsets, or find a coordinator.
     Describe = 8,
-    /// Act as another broker. No request needs this, but clients can ask whether they have it.
+    /// Act as another broker. This only allows aborting any transaction.
     ClusterAction = 9,
     /// Read the settings of a topic or the cluster.
     DescribeConfigs = 10,

@@ -20,11 +20,12 @@ use crate::log::metadata::state_machine::MetadataImage;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{Executor, join_all};
 use crate::log::state_machine::ProducerIdentity;
+use crate::log::transaction::coordinator::Resolution;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::partition::{OpenTransaction, Partition};
 use crate::protocol::ResolveTransactionRequest;
 use crate::record::control::{TransactionResult, TransactionVersion};
-use crate::types::{LeaderEpoch, ProducerEpoch, TopicId};
+use crate::types::{LeaderEpoch, ProducerEpoch, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::trace;
 
@@ -133,7 +134,8 @@ impl HangingTransactions {
         if !is_open() {
             return Ok(());
         }
-        let Some(result) = self.ask_coordinators(&partition, transaction).await? else { return Ok(()) };
+        let resolution = self.ask_coordinators(ProducerIdentity { id: producer_id, epoch }, partition.name()).await?;
+        let Resolution::Hanging(result) = resolution else { return Ok(()) };
         // The transaction may have ended while the coordinators were asked.
         if !is_open() {
             return Ok(());
@@ -159,23 +161,23 @@ impl HangingTransactions {
         Ok(())
     }
 
-    /// Returns whether to commit or abort the transaction, or `None` if a coordinator will end it. A partition does not
-    /// know the transactional id, so all coordinators are asked.
-    async fn ask_coordinators(
+    /// Asks about the transaction that `producer` has open in `partition`. A partition does not know the transactional
+    /// id, so all coordinators are asked.
+    pub(super) async fn ask_coordinators(
         &self,
-        partition: &Partition,
-        transaction: OpenTransaction,
-    ) -> Result<Option<TransactionResult>> {
+        producer: ProducerIdentity,
+        partition: &TopicPartition,
+    ) -> Result<Resolution> {
         let state_topic = self.topics.get(STATE_TOPIC)?;
         let deadline = self.env.request_deadline();
         let ask = |state_partition| {
             self.router.call_leader(&self.topics, state_topic.id, state_partition, deadline, move |leader| async move {
                 let request = ResolveTransactionRequest {
                     state_partition,
-                    producer_id: transaction.producer_id,
-                    producer_epoch: transaction.epoch,
-                    topic: partition.name().topic.clone(),
-                    partition: partition.name().partition,
+                    producer_id: producer.id,
+                    producer_epoch: producer.epoch,
+                    topic: partition.topic.clone(),
+                    partition: partition.partition,
                 };
                 self.router.call(leader.node, &request, deadline).await
             })
@@ -186,18 +188,18 @@ impl HangingTransactions {
             if let Ok(response) = response
                 && response.is_committed
             {
-                return Ok(Some(TransactionResult::Committed));
+                return Ok(Resolution::Hanging(TransactionResult::Committed));
             }
         }
         // An abort is safe only if every coordinator has responded, and none is still handling the transaction.
-        let mut is_pending = false;
+        let mut resolution = Resolution::Hanging(TransactionResult::Aborted);
         for response in responses {
-            is_pending |= response?.is_pending;
+            let response = response?;
+            if response.is_pending {
+                resolution = Resolution::Pending { id: response.transactional_id };
+            }
         }
-        if is_pending {
-            return Ok(None);
-        }
-        Ok(Some(TransactionResult::Aborted))
+        Ok(resolution)
     }
 
     async fn write(&self, marker: TxnMarkerEntry, topic_id: TopicId, partition: &Partition) -> Result<()> {

@@ -24,6 +24,8 @@ use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Executor, Task};
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::context::{PendingMarkers, TransactionContext};
+#[cfg(feature = "wire")]
+use crate::log::transaction::coordinator::Resolution;
 use crate::log::transaction::coordinator::{TransactionCoordinator, TransactionMode};
 use crate::log::transaction::marker_write::MarkerWrite;
 use crate::log::transaction::request::TxnRequest;
@@ -64,6 +66,17 @@ impl ClusterTransactions {
             groups,
         );
         Self { env, executor, router, metadata, topics, markers }
+    }
+
+    fn hanging_transactions(&self) -> HangingTransactions {
+        HangingTransactions {
+            env: Arc::clone(&self.env),
+            executor: Arc::clone(&self.executor),
+            router: Arc::clone(&self.router),
+            metadata: Arc::clone(&self.metadata),
+            topics: Arc::clone(&self.topics),
+            markers: Arc::clone(&self.markers),
+        }
     }
 
     /// Sends `request` to the coordinator of the transactional id `id`. Retries until `deadline` if the coordinator
@@ -172,14 +185,7 @@ impl ClusterTransactions {
 
 impl TransactionMode for ClusterTransactions {
     fn start(&self, coordinator: &Arc<TransactionCoordinator>) {
-        let hanging = HangingTransactions {
-            env: Arc::clone(&self.env),
-            executor: Arc::clone(&self.executor),
-            router: Arc::clone(&self.router),
-            metadata: Arc::clone(&self.metadata),
-            topics: Arc::clone(&self.topics),
-            markers: Arc::clone(&self.markers),
-        };
+        let hanging = self.hanging_transactions();
         self.executor.spawn(hanging.run()).detach();
         let listener = Arc::clone(coordinator);
         coordinator.runtime().start_shards(move |context| listener.advance(context));
@@ -199,6 +205,16 @@ impl TransactionMode for ClusterTransactions {
         attempts: &'a mut u64,
     ) -> BoxFuture<'a, Result<Reply>> {
         Box::pin(self.call_with_retries(coordinator, id, request, deadline, attempts))
+    }
+
+    #[cfg(feature = "wire")]
+    fn resolve<'a>(
+        &'a self,
+        _coordinator: &'a TransactionCoordinator,
+        producer: ProducerIdentity,
+        partition: &'a TopicPartition,
+    ) -> BoxFuture<'a, Result<Resolution>> {
+        Box::pin(async move { self.hanging_transactions().ask_coordinators(producer, partition).await })
     }
 
     fn prepare_context<'a>(

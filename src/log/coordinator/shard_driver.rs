@@ -198,6 +198,11 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
         Some(self.active.as_mut()?.runner.state_machine_mut())
     }
 
+    /// Returns `true` for the shard of an empty partition in a standalone log, which only its first command loads.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.is_standalone() && !self.is_loaded() && !self.needs_load()
+    }
+
     pub(crate) const fn is_loaded(&self) -> bool {
         self.active.is_some()
     }

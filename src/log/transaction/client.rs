@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+#[cfg(feature = "wire")]
+use super::admin::TransactionAdmin;
 use super::coordinator::TransactionCoordinator;
 use super::request::TxnRequest;
 use super::verification::VerificationGuard;
@@ -156,6 +158,11 @@ impl TransactionClient {
     #[cfg(feature = "wire")]
     pub(crate) async fn call_local(&self, id: &str, request: TxnRequest<'_>, deadline: MonotonicTime) -> Result<Reply> {
         self.coordinator.handle(id, request, None, deadline).await
+    }
+
+    #[cfg(feature = "wire")]
+    pub(crate) fn admin(&self) -> TransactionAdmin<'_> {
+        TransactionAdmin { env: &self.env, coordinator: &self.coordinator }
     }
 
     /// Returns `__transaction_state`, which is created if necessary, and the index of the partition that stores `id`.

@@ -138,13 +138,13 @@ impl TransactionCoordinator {
     }
 
     /// Decides how to end a transaction that `producer` has left open in `partition`, according to shard `index`.
-    /// Returns `None` if the shard still tracks the transaction and will end it. An unknown transaction is aborted.
+    /// An unknown transaction is aborted.
     pub(crate) async fn resolve(
         &self,
         index: u32,
         producer: ProducerIdentity,
         partition: &TopicPartition,
-    ) -> Result<Option<TransactionResult>> {
+    ) -> Result<Resolution> {
         let context = self.runtime.context_at(index)?;
         // Confirm the leadership, because a replaced coordinator would not know the transactions that its successor has
         // begun.
@@ -152,13 +152,16 @@ impl TransactionCoordinator {
         let driver = &context.lock().inner.driver;
         // Uncommitted state is safe to use, because a transaction completes only after its result is committed.
         let shard = driver.shard().ok_or_else(|| driver.unavailable_error())?;
-        for (_, transaction) in shard.transactions() {
+        for (id, transaction) in shard.transactions() {
             let metadata = &transaction.metadata;
             if metadata.producer_id == producer.id || metadata.previous_producer_id == Some(producer.id) {
-                return Ok(metadata.resolve_hanging_txn(producer, partition));
+                return match metadata.resolve_hanging_txn(producer, partition) {
+                    Some(result) => Ok(Resolution::Hanging(result)),
+                    None => Ok(Resolution::Pending { id: id.clone() }),
+                };
             }
         }
-        Ok(Some(TransactionResult::Aborted))
+        Ok(Resolution::Hanging(TransactionResult::Aborted))
     }
 
     /// Advances every context if the earliest deadline has passed.
@@ -184,6 +187,15 @@ impl TransactionCoordinator {
     }
 }
 
+/// What the coordinators know about a transaction that is open in a partition.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Resolution {
+    /// The coordinator of this transactional id tracks the transaction, and will end it.
+    Pending { id: String },
+    /// No coordinator will write the marker, which must have this result.
+    Hanging(TransactionResult),
+}
+
 /// Carries requests to their coordinator, and markers to their partitions. In each method, `coordinator` is this
 /// node's coordinator, and `id` is a transactional id. A standalone log and a cluster each have an implementation.
 pub(crate) trait TransactionMode: Send + Sync {
@@ -202,6 +214,15 @@ pub(crate) trait TransactionMode: Send + Sync {
         deadline: MonotonicTime,
         attempts: &'a mut u64,
     ) -> BoxFuture<'a, Result<Reply>>;
+
+    /// Asks all shards about the transaction that `producer` has open in `partition`. The state topic must exist.
+    #[cfg(feature = "wire")]
+    fn resolve<'a>(
+        &'a self,
+        coordinator: &'a TransactionCoordinator,
+        producer: ProducerIdentity,
+        partition: &'a TopicPartition,
+    ) -> BoxFuture<'a, Result<Resolution>>;
 
     /// Returns the context that owns `id`, ready for a command.
     fn prepare_context<'a>(

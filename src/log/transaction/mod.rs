@@ -8,6 +8,8 @@
 //! A standalone log and a cluster node run the same coordinator. Its *mode*, a `TransactionMode`, carries requests to
 //! it and markers from it: on the calling thread in a standalone log, and over the network in a cluster.
 
+#[cfg(feature = "wire")]
+pub(crate) mod admin;
 pub(crate) mod client;
 pub(crate) mod context;
 pub(crate) mod coordinator;

@@ -14,7 +14,11 @@ mod groups;
 mod produce;
 mod quorum;
 mod reassignment;
+#[cfg(feature = "wire")]
+mod security;
 mod stats;
+#[cfg(feature = "wire")]
+mod tools;
 mod transactions;
 mod unclean;
 
@@ -30,6 +34,10 @@ pub(crate) use groups::*;
 pub(crate) use produce::*;
 pub(crate) use quorum::*;
 pub(crate) use reassignment::*;
+#[cfg(feature = "wire")]
+pub(crate) use security::*;
 pub(crate) use stats::*;
+#[cfg(feature = "wire")]
+pub(crate) use tools::*;
 pub(crate) use transactions::*;
 pub(crate) use unclean::*;

@@ -97,5 +97,7 @@ structs! {
         is_pending: bool,
         /// Whether the coordinator knows that the transaction was committed.
         is_committed: bool,
+        /// The transactional id of a pending transaction.
+        transactional_id: String [tag 0],
     }
 }

@@ -20,6 +20,31 @@ impl Request {
         Self(Vec::new()).i16(api_key).i16(version).i32(7).string("test")
     }
 
+    /// Like [`Self::new`], for a flexible version.
+    pub(crate) fn flexible(api_key: i16, version: i16) -> Self {
+        Self::new(api_key, version).end(1)
+    }
+
+    /// Starts the bytes to pass to [`Response::assert_rest`].
+    pub(crate) const fn expected() -> Self {
+        Self(Vec::new())
+    }
+
+    /// Starts a short array in a flexible version.
+    pub(crate) fn count(self, count: usize) -> Self {
+        self.i8((count + 1).try_into().unwrap())
+    }
+
+    /// Appends a short array in a flexible version.
+    pub(crate) fn numbers(self, numbers: &[i32]) -> Self {
+        numbers.iter().copied().fold(self.count(numbers.len()), Self::i32)
+    }
+
+    /// Ends `count` nested structs in a flexible version.
+    pub(crate) fn end(self, count: usize) -> Self {
+        self.raw(&vec![0; count])
+    }
+
     pub(crate) fn raw(mut self, bytes: &[u8]) -> Self {
         self.0.extend_from_slice(bytes);
         self
@@ -77,6 +102,11 @@ impl Request {
 pub(crate) struct Response(pub(crate) Bytes);
 
 impl Response {
+    #[track_caller]
+    pub(crate) fn assert_rest(&self, expected: &Request) {
+        assert_eq!(self.0[..], expected.0);
+    }
+
     pub(crate) fn skip(&mut self, count: usize) -> &mut Self {
         self.0.advance(count);
         self

@@ -10,6 +10,7 @@ mod records;
 mod security;
 mod settings;
 mod tiering;
+mod tools;
 mod transactions;
 
 use std::sync::Arc;

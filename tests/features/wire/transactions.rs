@@ -5,11 +5,12 @@ use std::time::Duration;
 use taffrail::config::Durability;
 use taffrail::storage::MemoryStorage;
 use taffrail::types::{NodeId, ProducerEpoch, ProducerId, Sequence};
-use taffrail::{BatchBuilder, Offset, TopicConfig};
+use taffrail::wire::{Access, Operation, Resource, Server};
+use taffrail::{BatchBuilder, Offset, Partition, TopicConfig};
 
 use super::client::{Client, Request};
 use super::{
-    Broker, Cluster, Fetched, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
+    Broker, Cluster, Fetched, NOW, batch, batch_with, create_topic_request, fetch, metadata, produce, produce_request,
     produce_result, topic_error,
 };
 use crate::support::wait_until;
@@ -47,6 +48,20 @@ impl Producer {
 
     fn produce(self, leader: &mut Client, sequence: i32, value: &str) -> Result<i64, i16> {
         produce_result(leader.call(&produce_request(Some("id"), -1, "orders", &self.batch(sequence, value))))
+    }
+
+    /// Sends `WriteTxnMarkers`, as an operator's tool does.
+    fn write_marker(self, leader: &mut Client, commits: bool) -> i16 {
+        let marker = Request::flexible(27, 1).count(1).i64(self.id).i16(self.epoch).i8(commits.into());
+        leader.call(&marker.count(1).compact("orders").numbers(&[0]).end(1).i32(0).end(2)).skip(23).i16()
+    }
+
+    /// Starts a transaction with one record.
+    fn begin(client: &mut Client) -> Self {
+        let producer = Self::init(client).unwrap();
+        assert_eq!(producer.add_partition(client), 0);
+        assert_eq!(producer.produce(client, 0, "open"), Ok(0));
+        producer
     }
 
     fn end(self, coordinator: &mut Client, commits: bool) -> i16 {
@@ -220,4 +235,118 @@ fn an_isolated_coordinator_does_not_verify_a_transaction() {
     let log = &cluster.logs[usize::try_from(node).unwrap()];
     assert_eq!(log.partition(("orders", 0)).unwrap().log_end_offset(), Offset::ZERO);
     cluster.network.reconnect(NodeId(node.cast_unsigned()));
+}
+
+fn describe_producers_request() -> Request {
+    Request::flexible(61, 0).count(1).compact("orders").numbers(&[0, 0]).end(2)
+}
+
+fn describe_request(id: &str) -> Request {
+    Request::flexible(65, 0).count(1).compact(id).end(1)
+}
+
+fn assert_first_transaction_aborts(leader: &mut Client) {
+    wait_until("the marker is committed", || fetch(leader, "orders", 0).last_stable_offset == 2);
+    assert_eq!(fetch(leader, "orders", 0).aborted, [0]);
+}
+
+#[test]
+fn open_transaction_and_its_producer_are_described() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let Producer { id, epoch } = Producer::begin(&mut client);
+    let producer = Request::expected().count(1).i64(id).i32(epoch.into()).i32(0).i64(NOW.0).i32(-1).i64(0);
+    client.call(&describe_producers_request()).skip(21).assert_rest(&producer.end(4));
+    let state = Request::expected().i16(0).compact("id").compact("Ongoing").i32(60_000).i64(NOW.0).i64(id).i16(epoch);
+    client.call(&describe_request("id")).skip(6).assert_rest(&state.count(1).compact("orders").numbers(&[0]).end(3));
+    assert_eq!(client.call(&describe_request("unknown")).skip(6).i16(), 105);
+}
+
+#[test]
+fn transaction_is_listed_if_every_filter_matches() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let id = Producer::begin(&mut client).id;
+    broker.clock.advance(Duration::from_millis(10));
+    let mut list = |state: &str, producer, duration, pattern: &str| {
+        let states = Request::flexible(66, 2).count(2).compact(state).compact("Odd");
+        client.call(&states.count(1).i64(producer).i64(duration).compact(pattern).end(1))
+    };
+    let start = Request::expected().i16(0).count(1).compact("Odd");
+    let found = start.clone().count(1).compact("id").i64(id).compact("Ongoing").end(2);
+    list("Ongoing", id, 9, "i.").skip(5).assert_rest(&found);
+    let nothing = start.count(0).end(1);
+    list("Empty", id, 9, "i.").skip(5).assert_rest(&nothing);
+    list("Ongoing", id + 1, 9, "i.").skip(5).assert_rest(&nothing);
+    list("Ongoing", id, 10, "i.").skip(5).assert_rest(&nothing);
+    list("Ongoing", id, 9, "i").skip(5).assert_rest(&nothing);
+    assert_eq!(list("Ongoing", id, 9, "(").skip(5).i16(), 128);
+}
+
+#[test]
+fn transactions_are_hidden_and_unchanged_without_permission() {
+    let broker = Broker::new();
+    let producer = Producer::begin(&mut broker.connect());
+    let authorize = |access: &Access<'_>| {
+        access.operation == Operation::Describe && access.resource != Resource::TransactionalId("id")
+    };
+    let server = Server::builder(&broker.log).authorizer(authorize).build().unwrap();
+    let mut client = Client::connect(&server);
+    assert_eq!(client.call(&describe_producers_request()).skip(18).i16(), 29);
+    assert_eq!(client.call(&describe_request("id")).skip(6).i16(), 53);
+    let nothing = Request::expected().i16(0).count(0).count(0).end(1);
+    client.call(&Request::flexible(66, 0).count(0).count(0).end(1)).skip(5).assert_rest(&nothing);
+    assert_eq!(producer.write_marker(&mut client, false), 31);
+    assert_eq!(producer.end(&mut broker.connect(), true), 0);
+}
+
+#[test]
+fn producer_cannot_commit_after_an_operator_aborts() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let producer = Producer::begin(&mut client);
+    assert_eq!(producer.write_marker(&mut client, true), 42);
+    assert_eq!(Producer { epoch: 7, ..producer }.write_marker(&mut client, false), 47);
+    assert_eq!(broker.log_end_offset(), 1);
+    assert_eq!([(); 2].map(|()| producer.write_marker(&mut client, false)), [0, 0]);
+    assert_eq!(producer.end(&mut client, true), 90);
+    broker.log.partition(("orders", 0)).unwrap().sync().unwrap();
+    assert_first_transaction_aborts(&mut client);
+}
+
+#[test]
+fn operator_aborts_through_the_coordinator_on_another_node() {
+    let cluster = Cluster::start(1);
+    let (node, producer) = cluster.init_producer();
+    cluster.create_topic([(node + 1) % 3, (node + 2) % 3, node]);
+    let mut coordinator = cluster.connect(node);
+    let mut leader = cluster.connect((node + 1) % 3);
+    assert_eq!(producer.add_partition(&mut coordinator), 0);
+    assert_eq!(producer.produce(&mut leader, 0, "open"), Ok(0));
+    assert_eq!(leader.call(&describe_request("id")).skip(6).i16(), 16);
+    assert_eq!(producer.write_marker(&mut coordinator, false), 6);
+    assert_eq!(producer.write_marker(&mut leader, false), 0);
+    assert_eq!(retry(|| producer.end(&mut coordinator, true)), 90);
+    assert_first_transaction_aborts(&mut leader);
+}
+
+#[test]
+fn operator_aborts_a_transaction_that_no_coordinator_knows() {
+    let broker = Broker::new();
+    broker.log.clone().close().unwrap();
+    let producer = Producer { id: 1 << 40, epoch: 3 };
+    let partition = Partition::builder("/log/orders-0").storage(broker.storage.shared()).open().unwrap();
+    let mut builder = BatchBuilder::new();
+    builder.producer(ProducerId(producer.id), ProducerEpoch(producer.epoch), Sequence(0));
+    builder.transactional(true);
+    builder.push(&taffrail::Record::new("hanging").timestamp(NOW)).unwrap();
+    partition.append(&mut builder).unwrap().wait().unwrap();
+    partition.close().unwrap();
+
+    let broker = broker.crash();
+    let mut client = broker.connect();
+    Producer::init(&mut client).unwrap();
+    assert_eq!(fetch(&mut client, "orders", 0).last_stable_offset, 0);
+    assert_eq!(producer.write_marker(&mut client, false), 0);
+    assert_first_transaction_aborts(&mut broker.crash().connect());
 }

@@ -318,7 +318,7 @@ fn invalid_requests_change_nothing() {
     assert_rejected(log.cluster().unwrap().drain_node(NodeId(1)), "too few nodes");
     assert_rejected(log.cluster().unwrap().drain_node(NodeId(9)), "not registered");
     assert_rejected(log.cluster().unwrap().unregister_node(NodeId(9)), "not registered");
-    assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain_node");
+    assert_rejected(log.cluster().unwrap().unregister_node(NodeId(2)), "drain it and wait");
     assert!(matches!(
         log.cluster().unwrap().set_replication_factor("t", 4),
         Err(Error::Cluster(ClusterError::InvalidReplicationFactor { .. }))

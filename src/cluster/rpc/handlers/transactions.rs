@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::log::coordinator::txn_marker::TxnMarkerEntry;
 use crate::log::state_machine::ProducerIdentity;
 use crate::log::transaction::client::expect_identity;
-use crate::log::transaction::coordinator::TransactionCoordinator;
+use crate::log::transaction::coordinator::{Resolution, TransactionCoordinator};
 use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::STATE_TOPIC;
 use crate::protocol::{
@@ -128,11 +128,15 @@ async fn resolve(
 ) -> Result<ResolveTransactionResponse> {
     let producer = ProducerIdentity { id: message.producer_id, epoch: message.producer_epoch };
     let partition = TopicPartition { topic: message.topic, partition: message.partition };
-    let result = coordinator.resolve(message.state_partition, producer, &partition).await?;
-    Ok(ResolveTransactionResponse {
-        is_pending: result.is_none(),
-        is_committed: result == Some(TransactionResult::Committed),
-    })
+    let mut response = ResolveTransactionResponse::default();
+    match coordinator.resolve(message.state_partition, producer, &partition).await? {
+        Resolution::Pending { id } => {
+            response.is_pending = true;
+            response.transactional_id = id;
+        }
+        Resolution::Hanging(result) => response.is_committed = result == TransactionResult::Committed,
+    }
+    Ok(response)
 }
 
 /// Validates one topic of a request, and appends its partitions to `partitions`.

@@ -212,11 +212,7 @@ impl GroupCoordinator {
     pub(crate) async fn list(&self, partition: u32) -> Result<Vec<GroupSummary>> {
         let context = self.runtime.context_at(partition)?;
         // A standalone log does not load the shard of an empty partition just to list it.
-        let is_unused = {
-            let driver = &context.lock().inner.driver;
-            driver.is_standalone() && !driver.is_loaded() && !driver.needs_load()
-        };
-        if is_unused {
+        if context.lock().inner.driver.is_unused() {
             return Ok(Vec::new());
         }
         let (responder, _) = self.submit_to_shard(context, Command::List.into())?;

@@ -125,6 +125,8 @@ pub(crate) use protocol::{
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
+#[cfg(feature = "wire")]
+pub(crate) use topics::compile_pattern;
 pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
 pub(crate) use validation::{check_details, check_group_id, check_timeout};
 

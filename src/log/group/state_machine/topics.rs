@@ -110,7 +110,7 @@ impl TopicResolver {
 }
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
-pub(super) fn compile_pattern(pattern: &str) -> Result<Regex> {
+pub(crate) fn compile_pattern(pattern: &str) -> Result<Regex> {
     let invalid = |error: regex_lite::Error| {
         Error::Request(RequestError::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() })
     };

@@ -84,7 +84,7 @@ fn check_target(
             return Err(format!("node {id} is listed twice"));
         }
         if image.is_cordoned(id) && !partition.state.replicas.contains(&id) {
-            return Err(format!("node {id} is cordoned; call `uncordon_node` first"));
+            return Err(format!("node {id} is cordoned; uncordon it first"));
         }
     }
 
@@ -220,7 +220,7 @@ pub(super) fn unregister(image: &MetadataImage, node: NodeId) -> ControllerResul
     if replicas > 0 {
         return Err(invalid(format!(
             "cannot unregister node {node}: it holds {replicas} replicas; \
-             call `drain_node` and `wait_for_reassignments` first"
+             drain it and wait for the reassignments first"
         )));
     }
     if registered.is_active() {

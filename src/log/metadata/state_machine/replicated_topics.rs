@@ -120,7 +120,7 @@ pub(super) fn create_partitions(
     Ok(Some(Event::PartitionsChanged { id, partitions }))
 }
 
-pub(super) fn default_replication_factor(image: &MetadataImage) -> u32 {
+pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {
     assignable_node_count(image).min(DEFAULT_REPLICATION_FACTOR)
 }
 

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use self::local_markers::{LocalMarkers, MarkerTargets};
 use self::startup_check::{StartupCheck, wait_for_hanging_markers};
 use super::context::{PendingMarkers, TransactionContext};
+#[cfg(feature = "wire")]
+use super::coordinator::Resolution;
 use super::coordinator::{TransactionCoordinator, TransactionMode};
 use super::marker_write::WriteState;
 use super::request::TxnRequest;
@@ -26,6 +28,10 @@ use crate::log::manager::local_topics::LocalTopics;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::BoxFuture;
+#[cfg(feature = "wire")]
+use crate::log::state_machine::ProducerIdentity;
+#[cfg(feature = "wire")]
+use crate::record::control::TransactionResult;
 use crate::types::{ProducerId, TopicPartition};
 use crate::util::sync::Mutex;
 
@@ -125,6 +131,28 @@ impl TransactionMode for StandaloneTransactions {
     ) -> BoxFuture<'a, Result<Reply>> {
         *attempts += 1;
         Box::pin(coordinator.handle(id, request, None, deadline))
+    }
+
+    #[cfg(feature = "wire")]
+    fn resolve<'a>(
+        &'a self,
+        coordinator: &'a TransactionCoordinator,
+        producer: ProducerIdentity,
+        partition: &'a TopicPartition,
+    ) -> BoxFuture<'a, Result<Resolution>> {
+        Box::pin(async move {
+            let unknown = Resolution::Hanging(TransactionResult::Aborted);
+            for (index, context) in (0..).zip(coordinator.runtime().contexts_if_topic_exists()) {
+                if context.lock().inner.driver.is_unused() {
+                    continue;
+                }
+                let resolution = coordinator.resolve(index, producer, partition).await?;
+                if resolution != unknown {
+                    return Ok(resolution);
+                }
+            }
+            Ok(unknown)
+        })
     }
 
     fn prepare_context<'a>(

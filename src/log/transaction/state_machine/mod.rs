@@ -51,7 +51,7 @@ use crate::types::{ProducerId, TopicPartition};
 pub(crate) use decide::{validate_id, validate_timeout};
 #[cfg(test)]
 use state::PartitionsByTopic;
-#[cfg(any(test, feature = "tools"))]
+#[cfg(any(test, feature = "tools", feature = "wire"))]
 pub(crate) use state::TransactionState;
 pub(crate) use state::{BumpReason, TransactionCoordinatorShard, TransactionMetadata};
 
@@ -68,7 +68,7 @@ pub(crate) const MAX_STATE_BATCH_BYTES: u32 = 16 << 20;
 pub(crate) const MAX_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The time after which an unused id is removed (Kafka: `transactional.id.expiration.ms`).
-const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
+pub(crate) const ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The interval between scans for expired ids (Kafka: `transaction.remove.expired.transaction.cleanup.interval.ms`).
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);

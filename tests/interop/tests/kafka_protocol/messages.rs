@@ -33,6 +33,10 @@ fn messages_match_kafka_field_by_field() {
         SaslHandshakeRequest SaslAuthenticateRequest OffsetForLeaderEpochRequest AddOffsetsToTxnRequest
         DeleteRecordsRequest DescribeConfigsRequest IncrementalAlterConfigsRequest
         JoinGroupRequest SyncGroupRequest HeartbeatRequest LeaveGroupRequest DescribeGroupsRequest
+        DescribeAclsRequest CreateAclsRequest DeleteAclsRequest AlterReplicaLogDirsRequest DescribeLogDirsRequest
+        CreateDelegationTokenRequest RenewDelegationTokenRequest ExpireDelegationTokenRequest
+        DescribeDelegationTokenRequest ListPartitionReassignmentsRequest DescribeQuorumRequest DescribeProducersRequest
+        DescribeTransactionsRequest ListTransactionsRequest AddRaftVoterRequest RemoveRaftVoterRequest
     };
     // Kafka 4.0 removed Produce versions 0 to 2, although brokers still advertise them.
     let is_in_kafka = |sample: &Sample| sample.api_key != kafka::ProduceRequest::KEY || sample.version >= 3;

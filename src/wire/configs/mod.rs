@@ -4,7 +4,9 @@
 //! if it equals both this crate's default and the server's default for new topics. Any other value is reported as an
 //! override. A client that sends the overrides back with `AlterConfigs` therefore changes nothing.
 //!
-//! For a broker, only a few read-only settings that tools ask for are reported.
+//! For a broker, only read-only settings that tools ask for are reported.
+
+mod node;
 
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -25,7 +27,6 @@ const BROKER: i8 = 4;
 
 // The sources of a value.
 const DYNAMIC_TOPIC_CONFIG: i8 = 1;
-const STATIC_BROKER_CONFIG: i8 = 4;
 const DEFAULT_CONFIG: i8 = 5;
 
 // The operations of `IncrementalAlterConfigs`.
@@ -50,7 +51,7 @@ pub(super) async fn describe_configs(
         let described = match resource_type {
             TOPIC => admin::topic_config(&context, Operation::DescribeConfigs, &resource_name)
                 .map(|config| describe_topic(&context, &config)),
-            BROKER => describe_node(&context, &resource_name),
+            BROKER => node::describe(&context, &resource_name),
             _ => Err(Error::invalid_request("only topics and brokers have settings")),
         };
         let (error, error_message) = codes::fields(&described);
@@ -101,38 +102,6 @@ fn value_if_unset(name: &str) -> String {
         "min.insync.replicas" => "1".to_owned(),
         _ => i64::MAX.to_string(),
     }
-}
-
-fn describe_node(context: &RequestContext, name: &str) -> Result<Vec<DescribedConfig>> {
-    context.authorize(Operation::DescribeConfigs, Resource::Cluster)?;
-    let config = context.config();
-    let id = context.node().env().node_id().to_string();
-    if name.is_empty() {
-        // An empty name asks for the cluster-wide broker settings that were changed at run time. There are none.
-        return Ok(Vec::new());
-    }
-    if name != id {
-        return Err(Error::invalid_request(format!("this is node {id}; ask each node for its own settings")));
-    }
-    let settings = [
-        ("broker.id", id.clone()),
-        ("node.id", id),
-        ("auto.create.topics.enable", config.auto_create_topics.to_string()),
-        ("num.partitions", config.topic_defaults.partitions.to_string()),
-        ("message.max.bytes", config.topic_defaults.partition.max_message_bytes.to_string()),
-        ("socket.request.max.bytes", config.max_request_bytes.to_string()),
-        ("queued.max.request.bytes", config.max_buffered_bytes.to_string()),
-        ("max.connections", config.max_connections.to_string()),
-        ("connections.max.idle.ms", config.idle_timeout.as_millis().to_string()),
-    ];
-    let entries = settings.into_iter().map(|(name, value)| DescribedConfig {
-        name: name.to_owned(),
-        value: Some(value),
-        read_only: true,
-        config_source: STATIC_BROKER_CONFIG,
-        ..DescribedConfig::default()
-    });
-    Ok(entries.collect())
 }
 
 /// The treatment of the settings that a request does not name.
@@ -199,6 +168,11 @@ async fn alter_resource(
 ) -> Result<()> {
     if resource.resource_type != TOPIC {
         context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
+        // A broker has no dynamic settings, so deleting one succeeds. `kafka-reassign-partitions --verify` does that.
+        let only_deletes = resource.configs.iter().all(|change| change.config_operation == DELETE);
+        if resource.resource_type == BROKER && only_deletes && !resource.configs.is_empty() {
+            return Ok(());
+        }
         return Err(Error::invalid_request("only the settings of topics can be changed"));
     }
     let name = &resource.resource_name;

@@ -3,6 +3,8 @@
 //! With KIP-890, a client sends only the first and the last of these, and gets a new epoch after each transaction.
 //! Older clients add their partitions explicitly, and keep their epoch.
 
+pub(super) mod admin;
+
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
