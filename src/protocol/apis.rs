@@ -2,6 +2,8 @@
 //! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
 //! Nodes send each other the highest listed version of a request. The earlier versions are for Kafka clients.
+//!
+//! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`.
 
 #[cfg(feature = "internals")]
 use super::message::MessageType;

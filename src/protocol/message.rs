@@ -181,7 +181,7 @@ pub(crate) struct MessageType {
 
 #[cfg(feature = "internals")]
 impl MessageType {
-    pub(super) const fn of<M: Message>(api_key: i16, name: &'static str) -> Self {
+    pub(crate) const fn of<M: Message>(api_key: i16, name: &'static str) -> Self {
         Self { api_key, name, format: M::FORMAT, new: || Box::new(M::default()) }
     }
 }

@@ -42,6 +42,27 @@ macro_rules! structs {
             $($(#[$field_attribute])* pub(crate) $field: $type,)*
         }
 
+        impl Default for $name {
+            #[inline]
+            fn default() -> Self {
+                $crate::protocol::Initial::INITIAL
+            }
+        }
+
+        $crate::protocol::schema::layout!($name: $($field $([versions $versions])? $([tag $tag])? $(= $default)?),*);
+    )*};
+    // `@first given, fallback` and `@first fallback` expand to their first argument. This supplies a fallback for an
+    // optional part of a declaration.
+    (@first $first:expr $(, $rest:expr)?) => { $first };
+    (@is_present) => { false };
+    (@is_present $value:expr) => { true };
+}
+pub(crate) use structs;
+
+/// Gives an existing struct an encoding: `layout!(Example: name, durable_offset [tag 10000])`. Lists all of its fields,
+/// as in [`structs!`] but without their types.
+macro_rules! layout {
+    ($name:ty: $($field:ident $([versions $versions:expr])? $([tag $tag:literal])? $(= $default:expr)?),*) => {
         // The unnamed constant gives each struct its own scope for the imports and `SCHEMA`.
         const _: () = {
             use $crate::protocol::schema::Schema;
@@ -56,13 +77,6 @@ macro_rules! structs {
 
             impl Initial for $name {
                 const INITIAL: Self = Self { $($field: structs!(@first $($default,)? Initial::INITIAL)),* };
-            }
-
-            impl Default for $name {
-                #[inline]
-                fn default() -> Self {
-                    Self::INITIAL
-                }
             }
 
             impl Field for $name {
@@ -82,14 +96,9 @@ macro_rules! structs {
 
             impl Nullable for $name {}
         };
-    )*};
-    // `@first given, fallback` and `@first fallback` expand to their first argument. This supplies a fallback for an
-    // optional part of a declaration.
-    (@first $first:expr $(, $rest:expr)?) => { $first };
-    (@is_present) => { false };
-    (@is_present $value:expr) => { true };
+    };
 }
-pub(crate) use structs;
+pub(crate) use layout;
 
 /// The fields of a struct. The methods take the values of the fields in the same order.
 #[derive(Debug)]

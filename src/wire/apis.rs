@@ -7,6 +7,8 @@ use bytes::Bytes;
 use super::cluster::{disabled, log_dirs, nodes, reassignments};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
+use super::operator::handlers::respond;
+use super::operator::messages;
 use super::outcome::Outcome;
 use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
 use crate::log::runtime::executor::BoxFuture;
@@ -74,8 +76,31 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(configs::alter_configs),
         Api::new(configs::incremental_alter_configs),
     ];
+    apis.extend(operator_apis());
     apis.sort_by_key(|api| api.key);
     apis
+}
+
+/// Returns taffrail's own requests, which are not advertised.
+fn operator_apis() -> Vec<Api> {
+    vec![
+        Api::new(respond::<messages::GetStatus>),
+        Api::new(respond::<messages::PlanRebalance>),
+        Api::new(respond::<messages::PlanDrain>),
+        Api::new(respond::<messages::PlanReplicationFactor>),
+        Api::new(respond::<messages::Reassign>),
+        Api::new(respond::<messages::ListReassignments>),
+        Api::new(respond::<messages::CancelReassignments>),
+        Api::new(respond::<messages::ElectPreferredLeaders>),
+        Api::new(respond::<messages::SetVoter>),
+        Api::new(respond::<messages::SetCordoned>),
+        Api::new(respond::<messages::UnregisterNode>),
+        Api::new(respond::<messages::ElectUncleanLeader>),
+        Api::new(respond::<messages::AcknowledgeDataLoss>),
+        Api::new(respond::<messages::GetReplicaStatus>),
+        Api::new(respond::<messages::VerifyReplica>),
+        Api::new(respond::<messages::AcknowledgeCorruption>),
+    ]
 }
 
 /// Decodes a request's body, and returns the future that handles it.
@@ -135,7 +160,8 @@ pub(super) fn decode<R: Request>(version: i16, body: Bytes) -> Result<R, Disconn
 /// Responds to `ApiVersions`. A version that is too new gets an error in the layout of version 0, which every client
 /// can read (KIP-511).
 pub(super) fn api_versions(apis: &[Api], version: i16) -> Outcome {
-    let api_keys = apis.iter().map(|Api { key, format, .. }| ApiVersion {
+    let advertised = apis.iter().filter(|api| api.key < messages::FIRST_KEY);
+    let api_keys = advertised.map(|Api { key, format, .. }| ApiVersion {
         api_key: *key,
         min_version: *format.versions.start(),
         max_version: *format.versions.end(),

@@ -2,6 +2,7 @@
 //!
 //! This module performs no network I/O. The application accepts sockets, gets a [`Connection`] for each from its
 //! [`Server`], and moves bytes between the two. The [guide](crate::guide::kafka_clients) lists the supported requests.
+//! An [`AdminClient`] administers a cluster through such a connection.
 //!
 //! ```
 //! use std::task::{Context, Poll, Waker};
@@ -42,6 +43,7 @@ mod header;
 mod input;
 mod metadata;
 mod offsets;
+pub(crate) mod operator;
 mod outcome;
 mod output;
 mod produce;
@@ -54,6 +56,8 @@ mod transactions;
 
 pub use connection::Connection;
 pub use disconnect::Disconnect;
+pub use operator::client::{AdminClient, AdminError};
+pub use operator::status::{ReplicaStatus, ServerStatus};
 pub use output::Output;
 pub use security::{Access, Authenticator, Authorizer, Operation, Resource};
 pub use server::{Server, ServerBuilder};

@@ -49,7 +49,7 @@ pub(crate) fn note_backup(log: &ReadOnlyLog) -> Result<()> {
 pub(crate) fn preview(directory: &Path) -> Result<ReadOnlyLog> {
     let log = Log::open_read_only(directory)?;
     let reason = if log.is_cluster_node() {
-        "it belongs to a cluster, which only a running node can change; use the API on any node"
+        "it belongs to a cluster, which only a running node can change; use `taffrail cluster` or Kafka's tools"
     } else if log.backup_info()?.is_some() {
         "it is a backup; make a log from it with `taffrail restore`"
     } else if !directory.join(METADATA_DIR).is_dir() {

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod cluster;
 mod configure;
 mod consume;
 mod create_topic;
@@ -43,7 +44,7 @@ use output::Output;
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 const AFTER_HELP: &str = "\
-Commands that only read work while the log is running. Commands that write need the log to be closed.
+Commands that only read work while the log is running. Commands that write to its directory need it to be closed.
 Commands that can discard data or committed offsets are dry runs unless you pass --write.
 
 The exit status is 0 on success, 1 after an error or if a problem was found, and 2 for invalid arguments.";
@@ -65,6 +66,7 @@ enum Command {
     Groups(groups::Arguments),
     Top(top::Arguments),
     Serve(Box<serve::Arguments>),
+    Cluster(Box<cluster::Arguments>),
     Consume(consume::Arguments),
     Produce(produce::Arguments),
     CreateTopic(create_topic::Arguments),
@@ -89,6 +91,7 @@ fn main() -> ExitCode {
         Command::Groups(arguments) => groups::run(arguments, out),
         Command::Top(arguments) => top::run(arguments, out),
         Command::Serve(arguments) => serve::run(arguments, out),
+        Command::Cluster(arguments) => cluster::run(arguments, out),
         Command::Consume(arguments) => consume::run(arguments, out),
         Command::Produce(arguments) => produce::run(arguments, out),
         Command::CreateTopic(arguments) => create_topic::run(arguments, out),

@@ -90,7 +90,7 @@ impl DataLoss {
     }
 }
 
-pub(super) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescription {
+pub(crate) fn describe(node: &Node, member: &ClusterMember) -> ClusterDescription {
     let image = node.metadata().image();
     let nodes = image.nodes().map(|node| NodeDescription {
         id: node.registration.id,

@@ -26,12 +26,12 @@ use crate::types::{NodeId, TopicPartition};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReassignmentPlan {
-    pub(super) targets: Targets,
+    pub(crate) targets: Targets,
     /// The limit in bytes per second.
-    pub(super) throttle: Option<u64>,
+    pub(crate) throttle: Option<u64>,
     /// The node that the plan moves all replicas off, if any. Starting the plan cordons that node, so that it receives
     /// no new replicas.
-    pub(super) drained_node: Option<NodeId>,
+    pub(crate) drained_node: Option<NodeId>,
 }
 
 impl ReassignmentPlan {

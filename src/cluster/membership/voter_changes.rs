@@ -38,7 +38,7 @@ pub(super) async fn request(
         if connection.executor().now().after(connection.config().election_timeout) >= deadline {
             let node = request.node_id;
             let action = if request.is_removal { "leave" } else { "catch up and join" };
-            let condition = format!("node {node} to {action} the quorum; check the lag with `Cluster::describe`");
+            let condition = format!("node {node} to {action} the quorum; check the lag of the voters");
             return Err(Error::Cluster(ClusterError::WaitTimedOut { condition }));
         }
     }

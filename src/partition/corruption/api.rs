@@ -244,6 +244,30 @@ impl Partition {
         is_new
     }
 
+    /// Returns the unrepairable offsets that wait for an acknowledgement, and whether any other repair is unfinished.
+    #[cfg(feature = "wire")]
+    pub(crate) fn repair_progress(&self) -> (Vec<std::ops::Range<Offset>>, bool) {
+        self.inner.dir.corruption.with_state(|state| {
+            let ranges = &state.findings.ranges;
+            let mut lost = Vec::new();
+            // The replay is the last step of a repair.
+            let mut is_repairing = ranges.is_empty() && state.findings.replay_from.is_some();
+            for range in ranges {
+                let is_lost = match range.segment() {
+                    Some(base) => state.unrepairable.get(&base) == Some(&false),
+                    // The findings file itself was lost, which no repair resolves.
+                    None => true,
+                };
+                if is_lost {
+                    lost.push(range.offsets.clone());
+                } else {
+                    is_repairing = true;
+                }
+            }
+            (lost, is_repairing)
+        })
+    }
+
     /// Returns whether a repair of the segment at `base` may leave out the offsets that no replica has.
     pub(crate) fn is_loss_acknowledged(&self, base: Offset) -> bool {
         self.inner.dir.corruption.with_state(|state| state.unrepairable.get(&base) == Some(&true))

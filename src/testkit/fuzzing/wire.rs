@@ -10,14 +10,17 @@ use super::take_up_to;
 use crate::clock::ManualClock;
 use crate::config::TopicConfig;
 use crate::log::handle::Log;
-use crate::protocol::MESSAGE_TYPES;
 use crate::protocol::sampler::Sampler;
+use crate::protocol::{MESSAGE_TYPES, MessageType};
 use crate::storage::{Fault, MemoryStorage};
 use crate::types::NodeId;
+use crate::wire::operator::messages as operator;
 use crate::wire::{Connection, Disconnect, Server};
 
 /// The storage fails after this many operations, which bounds the time that creating partitions can take.
 const MAX_STORAGE_OPERATIONS: u64 = 20_000;
+/// The byte in the input that stands for the first API key of remote administration.
+const FIRST_OPERATOR_BYTE: u8 = 200;
 
 /// The result of [`wire`].
 #[derive(Debug, Default)]
@@ -32,7 +35,7 @@ pub struct WireReport {
 ///
 /// A request is an API key, a version, a size and a body, where the first three have one byte each. If the size is 0,
 /// the next byte is the seed of a random, well-formed body. If it is 255, the rest of the input is sent without a
-/// header.
+/// header. The keys from 200 up stand for the requests of an `AdminClient`.
 #[expect(clippy::must_use_candidate, reason = "the fuzzer needs only the checks")]
 pub fn wire(mut bytes: &[u8]) -> WireReport {
     let storage = MemoryStorage::new(0);
@@ -52,7 +55,10 @@ pub fn wire(mut bytes: &[u8]) -> WireReport {
     let mut report = WireReport::default();
     while let Some((&[key, version, size], rest)) = bytes.split_first_chunk() {
         bytes = rest;
-        let key = i16::from(key);
+        let key = match key.checked_sub(FIRST_OPERATOR_BYTE) {
+            Some(index) => operator::FIRST_KEY + i16::from(index),
+            None => i16::from(key),
+        };
         let version = i16::from(version);
         let is_raw = size == u8::MAX;
         let frame = if is_raw {
@@ -79,9 +85,13 @@ pub fn wire(mut bytes: &[u8]) -> WireReport {
     report
 }
 
+fn message_types() -> impl DoubleEndedIterator<Item = &'static MessageType> {
+    MESSAGE_TYPES.iter().chain(operator::MESSAGE_TYPES)
+}
+
 /// Returns a request with its size and header. If `is_seed` is set, `body` is the seed from which to generate the body.
 fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> {
-    let request = MESSAGE_TYPES.iter().find(|other| other.api_key == key && other.format.versions.contains(&version));
+    let request = message_types().find(|other| other.api_key == key && other.format.versions.contains(&version));
     let is_flexible = request.is_some_and(|request| request.format.is_flexible(version));
     let body = match (request, body) {
         (Some(request), [seed]) if is_seed => {
@@ -120,7 +130,7 @@ fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Byte
 fn check_response(key: i16, version: i16, mut frame: Bytes) {
     const API_VERSIONS: i16 = 18;
     // The table lists each request before its response, so search from the end.
-    let response = MESSAGE_TYPES.iter().rfind(|other| other.api_key == key).expect("the API key should be known");
+    let response = message_types().rfind(|other| other.api_key == key).expect("the API key should be known");
     // Only `ApiVersions` responds to an unsupported version, and it does so in version 0.
     let version = if response.format.versions.contains(&version) { version } else { 0 };
     let size = frame.get_u32() as usize;

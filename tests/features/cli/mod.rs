@@ -1,6 +1,7 @@
 //! Runs the `taffrail` binary.
 
 mod administration;
+mod cluster;
 mod consume;
 mod dump;
 mod errors;
@@ -23,6 +24,8 @@ use crate::support::trees::{Tree, snapshot_directory};
 /// Returns a command for the binary, with all three streams piped.
 fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_taffrail"));
+    // No test may reach a server that happens to run on this machine.
+    command.env("TAFFRAIL_SERVER", "127.0.0.1:0").env_remove("TAFFRAIL_PASSWORD");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }

@@ -17,7 +17,7 @@ use crate::wire::client::{Request, Response};
 use crate::wire::{fetch_request, produce_request, produce_result};
 
 /// Starts a server on a free port, and returns its address once it is ready.
-fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
+pub(super) fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
     start(&mut workspace.command(&format!("serve data --listen 127.0.0.1:0 {options}")))
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod client;
 mod failing_disks;
 mod fetch_sessions;
 mod groups;
+mod operator;
 mod records;
 mod security;
 mod settings;

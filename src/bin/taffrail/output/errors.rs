@@ -33,8 +33,8 @@ pub(crate) fn describe_error(error: &(dyn std::error::Error + 'static)) -> Strin
                      cluster, or list the current --voters to rejoin one"
                 }
                 LogDirProblem::Standalone => {
-                    "it contains a standalone log, which cannot join a cluster; omit --node-id, or use an empty \
-                     directory"
+                    "it contains a standalone log, which cannot join a cluster; omit --node-id, use an empty \
+                     directory, or start a new cluster from it with `taffrail cluster convert`"
                 }
                 _ => return error.to_string(),
             };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use comfy_table::{CellAlignment, Table, presets};
 use serde_json::Value;
-use taffrail::Offset;
+use taffrail::{NodeId, Offset};
 
 use super::{escape, format_duration};
 
@@ -24,6 +24,8 @@ pub(crate) enum Cell {
     Duration(Duration),
     /// A number per second.
     Rate(f64),
+    /// Node ids, which are an array in JSON.
+    Nodes(Vec<NodeId>),
     /// An unknown, absent or unlimited value.
     Null,
 }
@@ -38,7 +40,7 @@ impl Cell {
     }
 
     pub(crate) fn is_text(&self) -> bool {
-        matches!(self, Self::Text(_))
+        matches!(self, Self::Text(_) | Self::Nodes(_))
     }
 
     fn to_json(&self) -> Value {
@@ -47,6 +49,7 @@ impl Cell {
             Self::Number(number) | Self::Bytes(number) => (*number).into(),
             Self::Duration(duration) => u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).into(),
             Self::Rate(rate) => (*rate).into(),
+            Self::Nodes(nodes) => nodes.iter().map(|node| node.0).collect(),
             Self::Null => Value::Null,
         }
     }
@@ -61,6 +64,12 @@ impl Cell {
 impl From<Offset> for Cell {
     fn from(offset: Offset) -> Self {
         Self::Number(offset.0)
+    }
+}
+
+impl From<NodeId> for Cell {
+    fn from(node: NodeId) -> Self {
+        Self::Number(node.0.into())
     }
 }
 
@@ -87,6 +96,10 @@ impl fmt::Display for Cell {
             Self::Bytes(bytes) => write!(f, "{}", ByteSize(*bytes)),
             Self::Duration(duration) => f.write_str(&format_duration(*duration)),
             Self::Rate(rate) => write!(f, "{rate:.1}"),
+            Self::Nodes(nodes) => {
+                let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
+                f.write_str(&ids.join(","))
+            }
             Self::Null => f.write_str("-"),
         }
     }

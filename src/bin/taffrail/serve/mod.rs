@@ -268,7 +268,7 @@ fn disconnect(sockets: &[Weak<TcpStream>]) {
     }
 }
 
-fn split_address(text: &str) -> Result<(&str, &str)> {
+pub(crate) fn split_address(text: &str) -> Result<(&str, &str)> {
     let (host, port) = text.rsplit_once(':').ok_or("expected HOST:PORT")?;
     Ok((host.trim_matches(['[', ']']), port))
 }
@@ -284,7 +284,7 @@ fn parse_address(text: &str) -> Result<(String, u16)> {
     }
 }
 
-fn parse_timeout(text: &str) -> Result<Duration> {
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration> {
     let timeout = humantime::parse_duration(text)?;
     if timeout < Duration::from_millis(1) { Err("expected at least 1ms".into()) } else { Ok(timeout) }
 }

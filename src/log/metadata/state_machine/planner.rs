@@ -45,7 +45,7 @@ pub(crate) fn plan_drain(image: &MetadataImage, node: NodeId) -> Result<Targets>
         let Some(replacement) = planner.best_new_replica(partition, Some(node)) else {
             let reason = format!(
                 "cannot drain node {node}: topic {} has a replication factor of {}, but too few nodes would be left; \
-                 add a node or call `set_replication_factor`",
+                 add a node or lower the replication factor",
                 topic.name,
                 replicas.len()
             );

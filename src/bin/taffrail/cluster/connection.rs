@@ -1,0 +1,189 @@
+//! Connects to a node and logs in, and explains the failures of connections.
+
+use std::cell::OnceCell;
+use std::env;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rustls::CertificateError;
+use taffrail::NodeId;
+use taffrail::wire::{AdminClient, AdminError, ServerStatus};
+
+use super::tls::{self, TlsArguments};
+use super::topology;
+use crate::Result;
+use crate::output::{escape, format_duration};
+use crate::serve::{parse_timeout, split_address};
+
+const DEFAULT_SERVER: &str = "127.0.0.1:9092";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ConnectionArguments {
+    #[arg(long, global = true, value_name = "HOST:PORT")]
+    #[arg(help = "The client address of any node [default: $TAFFRAIL_SERVER, or 127.0.0.1:9092]")]
+    server: Option<String>,
+    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(help = "Log in as this user, with the password in --password-file or $TAFFRAIL_PASSWORD")]
+    user: Option<String>,
+    /// The file whose first line is the password
+    #[arg(long, global = true, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Allow sending the password to another machine without TLS
+    #[arg(long, global = true)]
+    insecure: bool,
+    /// The time to wait for a connection, a response or a repair
+    #[arg(long, global = true, value_name = "TIME", default_value = "30s", value_parser = parse_timeout)]
+    timeout: Duration,
+    #[command(flatten)]
+    tls: TlsArguments,
+    /// The password is read only once, because its file may be a pipe.
+    #[arg(skip)]
+    password: OnceCell<String>,
+}
+
+impl ConnectionArguments {
+    pub(super) fn connect(&self) -> Result<Connection<'_>> {
+        let address = match &self.server {
+            Some(address) => address.clone(),
+            None => env::var("TAFFRAIL_SERVER").unwrap_or_else(|_| DEFAULT_SERVER.to_owned()),
+        };
+        self.connect_to(address)
+    }
+
+    fn connect_to(&self, address: String) -> Result<Connection<'_>> {
+        let (host, _) = split_address(&address).map_err(|error| format!("cannot connect to {address}: {error}"))?;
+        let session = self.tls.session(host)?;
+        let socket = self.open_socket(&address).map_err(|error| format!("cannot connect to {address}: {error}"))?;
+        let is_private = session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
+        if self.user.is_some() && !is_private && !self.insecure {
+            return Err(format!("the password would reach {address} unencrypted; add --tls-ca, or --insecure").into());
+        }
+        let stream: Box<dyn Stream> = match session {
+            Some(session) => Box::new(rustls::StreamOwned::new(session, socket.try_clone()?)),
+            None => Box::new(socket.try_clone()?),
+        };
+        let mut client =
+            AdminClient::connect(stream).map_err(|error| self.explain(&address, &error, self.tls.advice()))?;
+        if let Some(user) = &self.user {
+            let result = client.authenticate(user, self.password()?);
+            result.map_err(|error| format!("cannot log in to {address} as {user}: {error}"))?;
+        }
+        Ok(Connection { arguments: self, address, socket, client, is_accepted: self.user.is_some() })
+    }
+
+    fn open_socket(&self, address: &str) -> io::Result<TcpStream> {
+        let mut result = Err(io::Error::other("the host has no address"));
+        for candidate in address.to_socket_addrs()? {
+            result = TcpStream::connect_timeout(&candidate, self.timeout);
+            if result.is_ok() {
+                break;
+            }
+        }
+        let socket = result?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(self.timeout))?;
+        socket.set_write_timeout(Some(self.timeout))?;
+        Ok(socket)
+    }
+
+    fn password(&self) -> Result<&str> {
+        if let Some(password) = self.password.get() {
+            return Ok(password);
+        }
+        let password = match &self.password_file {
+            Some(path) => tls::read(path)?.lines().next().unwrap_or_default().to_owned(),
+            None => env::var("TAFFRAIL_PASSWORD").map_err(|_| "--user needs --password-file or TAFFRAIL_PASSWORD")?,
+        };
+        Ok(self.password.get_or_init(|| password))
+    }
+
+    /// Describes an error. `advice` is added if the server ended the connection without giving a reason.
+    fn explain(&self, address: &str, error: &AdminError, advice: &str) -> String {
+        let error = match error {
+            AdminError::Io(error) => error,
+            AdminError::Rejected { message, .. } => return escape(message.as_bytes()),
+            _ => return format!("{address} sent a malformed response; {advice}"),
+        };
+        if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
+            return format!("{address} did not respond within {}", format_duration(self.timeout));
+        }
+        match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                format!("the certificate of {address} is not signed by an authority in --tls-ca")
+            }
+            Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
+                format!(
+                    "the certificate of {address} is for another name; connect to that name, or add --tls-server-name"
+                )
+            }
+            Some(rustls::Error::InvalidCertificate(reason)) => {
+                format!("the certificate of {address} is invalid: {reason}")
+            }
+            _ => format!("{address} closed the connection; {advice}"),
+        }
+    }
+}
+
+/// A socket, with or without TLS.
+pub(super) trait Stream: Read + Write {}
+
+impl<T: Read + Write> Stream for T {}
+
+type Client = AdminClient<Box<dyn Stream>>;
+
+/// A connection to one node.
+pub(super) struct Connection<'a> {
+    arguments: &'a ConnectionArguments,
+    address: String,
+    /// The socket of `client`, for changing its timeout.
+    socket: TcpStream,
+    client: Client,
+    /// Whether the server is known to need no further authentication.
+    is_accepted: bool,
+}
+
+impl Connection<'_> {
+    pub(super) const fn timeout(&self) -> Duration {
+        self.arguments.timeout
+    }
+
+    /// Opens a connection to `node`. `status` must come from this connection.
+    pub(super) fn connect_to_node(&self, status: &ServerStatus, node: NodeId) -> Result<Self> {
+        // The address that the user gave also works through a tunnel.
+        if node == status.node {
+            return self.arguments.connect_to(self.address.clone());
+        }
+        let address =
+            topology::address(status, node).ok_or_else(|| format!("node {node} has no address for clients"))?;
+        self.arguments.connect_to(address)
+    }
+
+    pub(super) fn status(&mut self) -> Result<ServerStatus> {
+        self.call(AdminClient::status)
+    }
+
+    /// Sends a request, and explains its error.
+    pub(super) fn call<T>(&mut self, request: impl FnOnce(&mut Client) -> Result<T, AdminError>) -> Result<T> {
+        let advice = if self.is_accepted {
+            "run the command again, on another node if this one is down"
+        } else {
+            "add --user if it requires a password"
+        };
+        let result = request(&mut self.client);
+        self.is_accepted = true;
+        Ok(result.map_err(|error| self.arguments.explain(&self.address, &error, advice))?)
+    }
+
+    /// Like [`Self::call`], for a request whose duration depends on the size of a replica.
+    pub(super) fn call_without_timeout<T>(
+        &mut self,
+        request: impl FnOnce(&mut Client) -> Result<T, AdminError>,
+    ) -> Result<T> {
+        self.socket.set_read_timeout(None)?;
+        let result = self.call(request);
+        self.socket.set_read_timeout(Some(self.timeout()))?;
+        result
+    }
+}

@@ -1,0 +1,152 @@
+//! `taffrail cluster status`: shows the nodes, and whatever needs attention.
+
+use std::process::ExitCode;
+
+use serde_json::{Value, json};
+use taffrail::TopicPartition;
+use taffrail::cluster::{ClusterDescription, NodeDescription};
+use taffrail::types::PartitionState;
+use taffrail::wire::{AdminClient, ServerStatus};
+
+use super::connection::Connection;
+use super::{losses, moves, topology};
+use crate::Result;
+use crate::output::{Cell, Output, Row, exit_code, json_object, plural};
+use crate::selection::Selector;
+
+/// Show the nodes, the unhealthy partitions, the running moves and any possible loss
+///
+/// The exit status is 1 if there is no controller, a node is fenced, a partition is unhealthy, or records may be lost.
+/// This does not check for corruption; see verify.
+#[derive(Debug, clap::Args)]
+pub(super) struct Arguments {
+    /// List these partitions instead of the unhealthy ones
+    #[arg(value_name = "TOPIC[:PARTITION]")]
+    partitions: Option<Selector>,
+}
+
+pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let status = connection.status()?;
+    let selected = topology::select(&status, arguments.partitions.as_ref())?;
+    let partition_count = status.partitions.len();
+    let Some(cluster) = &status.cluster else {
+        out.text(format_args!("a standalone server with {}", plural(partition_count, "partition")))?;
+        out.json(&json!({"standalone": true, "partition_count": partition_count}))?;
+        return Ok(ExitCode::SUCCESS);
+    };
+    let mut partitions = Vec::new();
+    for (name, state) in selected {
+        let problem = partition_problem(cluster, name);
+        if problem.is_some() || arguments.partitions.is_some() {
+            partitions.push(partition_row(name, state, problem));
+        }
+    }
+    let reassignments = connection.call(AdminClient::reassignments)?;
+    let sections: [(&str, Vec<Row>); 4] = [
+        ("nodes", cluster.nodes.iter().map(|node| node_row(&status, cluster, node)).collect()),
+        ("partitions", partitions),
+        ("moves", reassignments.iter().map(moves::progress_row).collect()),
+        ("possible_loss", cluster.possible_loss.iter().map(losses::loss_row).collect()),
+    ];
+    let problems = problems(cluster);
+    if out.json {
+        let mut report = json!({
+            "standalone": false,
+            "partition_count": partition_count,
+            "controller": cluster.quorum.leader.map(|node| node.0),
+            "voters": cluster.quorum.voters.iter().map(|voter| voter.id.0).collect::<Value>(),
+            "problems": problems,
+        });
+        for (name, rows) in &sections {
+            report[name] = rows.iter().map(json_object).collect();
+        }
+        out.json(&report)?;
+    } else {
+        for (_, rows) in sections.iter().filter(|(_, rows)| !rows.is_empty()) {
+            out.rows(rows)?;
+            out.text("")?;
+        }
+        for problem in &problems {
+            out.text(format_args!("problem: {problem}"))?;
+        }
+        if problems.is_empty() {
+            out.text(format_args!("no problems found in {}", plural(partition_count, "partition")))?;
+        }
+    }
+    Ok(exit_code(problems.is_empty()))
+}
+
+fn problems(cluster: &ClusterDescription) -> Vec<String> {
+    let mut problems = Vec::new();
+    if cluster.quorum.leader.is_none() {
+        problems
+            .push("there is no controller, so this status may be outdated; start a majority of the voters".to_owned());
+    }
+    for node in cluster.nodes.iter().filter(|node| !node.is_active) {
+        problems.push(format!("node {} is fenced: it is down or starting, or its disk has failed", node.id));
+    }
+    for (count, description) in [
+        (cluster.offline.len(), "without a leader"),
+        (cluster.under_min_isr.len(), "with too few in-sync replicas to commit records"),
+        (cluster.under_replicated.len(), "with replicas that are not in sync"),
+        (cluster.possible_loss.len(), "may have lost records; see `taffrail cluster acknowledge-loss`"),
+    ] {
+        if count > 0 {
+            problems.push(format!("{} {description}", plural(count, "partition")));
+        }
+    }
+    problems
+}
+
+fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDescription) -> Row {
+    let quorum = &cluster.quorum;
+    let voter = quorum.voters.iter().find(|member| member.id == node.id);
+    let learner = quorum.learners.iter().find(|member| member.id == node.id);
+    let role = if quorum.leader == Some(node.id) {
+        "controller"
+    } else if learner.is_some() {
+        "learner"
+    } else if voter.is_some() {
+        "voter"
+    } else {
+        "observer"
+    };
+    let state = match (node.is_active, node.is_cordoned) {
+        (false, _) => "fenced",
+        (true, true) => "cordoned",
+        (true, false) => "active",
+    };
+    let lag = learner.or(voter).and_then(|member| member.lag);
+    let leaders = status.partitions.values().filter(|state| state.leader == Some(node.id)).count();
+    vec![
+        ("node", node.id.into()),
+        ("address", topology::address(status, node.id).map(Cell::Text).into()),
+        ("rack", node.rack.clone().map(Cell::Text).into()),
+        ("state", Cell::text(&state)),
+        ("role", Cell::text(&role)),
+        ("metadata_lag", lag.map(Cell::Number).into()),
+        ("replicas", Cell::count(topology::replica_count(status, node.id))),
+        ("leaders", Cell::count(leaders)),
+    ]
+}
+
+fn partition_problem(cluster: &ClusterDescription, name: &TopicPartition) -> Option<&'static str> {
+    if cluster.offline.contains(name) {
+        Some("offline")
+    } else if cluster.under_min_isr.contains(name) {
+        Some("under-min-isr")
+    } else if cluster.under_replicated.contains(name) {
+        Some("under-replicated")
+    } else {
+        None
+    }
+}
+
+fn partition_row(name: &TopicPartition, state: &PartitionState, problem: Option<&str>) -> Row {
+    let mut row = topology::partition_cells(name);
+    row.push(("state", Cell::text(&problem.unwrap_or("healthy"))));
+    row.push(("leader", state.leader.into()));
+    row.push(("replicas", Cell::Nodes(state.replicas.clone())));
+    row.push(("isr", Cell::Nodes(state.isr.clone())));
+    row
+}
