@@ -76,16 +76,21 @@ fn nodes_join_move_and_restart_with_outdated_peer_lists() {
     second.log.create_topic("orders", TopicConfig::new().replication_factor(3)).unwrap();
     assert_eq!(second.send(), 0);
 
-    // Node 0 never returns, and the controller moves. Only its stored addresses can bring the two together.
+    // Node 0 never returns, and the controller moves. It finds node 2 in its metadata.
     let address = second.transport.local_addr();
     for node in [founder, second, first] {
         node.log.close().unwrap();
     }
     let second = Node::open(2, &disks[1], listen(member(2).peer(NodeId(0), seed), address));
-    let _first = Node::join(1, &disks[0], seed);
+    let first = Node::join(1, &disks[0], seed);
     second.wait_for_nodes(2).unwrap();
     assert_eq!(second.send(), 1);
     second.log.close().unwrap();
+
+    // Node 2 moves. It has no metadata log, so only its stored addresses lead it to the controller.
+    let second = Node::join(2, &disks[1], seed);
+    second.wait_for_nodes(2).unwrap();
+    assert_eq!(first.send(), 2);
 }
 
 #[test]
