@@ -2,6 +2,8 @@
 //! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
 //! Nodes send each other the highest listed version of a request. The earlier versions are for Kafka clients.
+//!
+//! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`.
 
 #[cfg(feature = "internals")]
 use super::message::MessageType;
@@ -96,6 +98,25 @@ apis! {
     10313: AcknowledgeLossRequest => AcknowledgeLossResponse, 0..=0, flexible 0;
     10314: ResolveTransactionRequest => ResolveTransactionResponse, 0..=0, flexible 0;
     10315: ReportDivergenceRequest => ReportDivergenceResponse, 0..=0, flexible 0;
+
+    // Only for Kafka's tools
+    #[cfg(feature = "wire")] 29: DescribeAclsRequest => DescribeAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 30: CreateAclsRequest => CreateAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 31: DeleteAclsRequest => DeleteAclsResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 34: AlterReplicaLogDirsRequest => AlterReplicaLogDirsResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 35: DescribeLogDirsRequest => DescribeLogDirsResponse, 1..=4, flexible 2;
+    #[cfg(feature = "wire")] 38: CreateDelegationTokenRequest => CreateDelegationTokenResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")] 39: RenewDelegationTokenRequest => RenewDelegationTokenResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 40: ExpireDelegationTokenRequest => ExpireDelegationTokenResponse, 1..=2, flexible 2;
+    #[cfg(feature = "wire")] 41: DescribeDelegationTokenRequest => DescribeDelegationTokenResponse, 1..=3, flexible 2;
+    #[cfg(feature = "wire")]
+    46: ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 55: DescribeQuorumRequest => DescribeQuorumResponse, 0..=2, flexible 0;
+    #[cfg(feature = "wire")] 61: DescribeProducersRequest => DescribeProducersResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 65: DescribeTransactionsRequest => DescribeTransactionsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 66: ListTransactionsRequest => ListTransactionsResponse, 0..=2, flexible 0;
+    #[cfg(feature = "wire")] 80: AddRaftVoterRequest => AddRaftVoterResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 81: RemoveRaftVoterRequest => RemoveRaftVoterResponse, 0..=0, flexible 0;
 
     // Topic administration
     19: CreateTopicsRequest => CreateTopicsResponse, 2..=7, flexible 5;

@@ -4,8 +4,11 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::cluster::{disabled, log_dirs, nodes, reassignments};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
+use super::operator::handlers::respond;
+use super::operator::messages;
 use super::outcome::Outcome;
 use super::{codes, configs, fetch, groups, metadata, offsets, produce, topics, transactions};
 use crate::log::runtime::executor::BoxFuture;
@@ -33,6 +36,10 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(transactions::add_partitions).up_to(3),
         Api::new(transactions::add_offsets),
         Api::new(transactions::end_txn),
+        Api::new(transactions::admin::describe_producers),
+        Api::new(transactions::admin::describe_transactions),
+        Api::new(transactions::admin::list_transactions),
+        Api::new(transactions::admin::write_txn_markers),
         Api::new(groups::join_group),
         Api::new(groups::sync_group),
         Api::new(groups::heartbeat),
@@ -50,12 +57,50 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(topics::delete_topics),
         Api::new(topics::create_partitions),
         Api::new(topics::elect_leaders),
+        Api::new(reassignments::alter),
+        Api::new(reassignments::list),
+        Api::new(log_dirs::describe),
+        Api::new(log_dirs::alter),
+        Api::new(nodes::describe_quorum),
+        Api::new(nodes::add_raft_voter),
+        Api::new(nodes::remove_raft_voter),
+        Api::new(nodes::unregister_broker),
+        Api::new(disabled::describe_acls),
+        Api::new(disabled::create_acls),
+        Api::new(disabled::delete_acls),
+        Api::new(disabled::create_token),
+        Api::new(disabled::renew_token),
+        Api::new(disabled::expire_token),
+        Api::new(disabled::describe_tokens),
         Api::new(configs::describe_configs),
         Api::new(configs::alter_configs),
         Api::new(configs::incremental_alter_configs),
     ];
+    apis.extend(operator_apis());
     apis.sort_by_key(|api| api.key);
     apis
+}
+
+/// Returns taffrail's own requests, which are not advertised.
+fn operator_apis() -> Vec<Api> {
+    vec![
+        Api::new(respond::<messages::GetStatus>),
+        Api::new(respond::<messages::PlanRebalance>),
+        Api::new(respond::<messages::PlanDrain>),
+        Api::new(respond::<messages::PlanReplicationFactor>),
+        Api::new(respond::<messages::Reassign>),
+        Api::new(respond::<messages::ListReassignments>),
+        Api::new(respond::<messages::CancelReassignments>),
+        Api::new(respond::<messages::ElectPreferredLeaders>),
+        Api::new(respond::<messages::SetVoter>),
+        Api::new(respond::<messages::SetCordoned>),
+        Api::new(respond::<messages::UnregisterNode>),
+        Api::new(respond::<messages::ElectUncleanLeader>),
+        Api::new(respond::<messages::AcknowledgeDataLoss>),
+        Api::new(respond::<messages::GetReplicaStatus>),
+        Api::new(respond::<messages::VerifyReplica>),
+        Api::new(respond::<messages::AcknowledgeCorruption>),
+    ]
 }
 
 /// Decodes a request's body, and returns the future that handles it.
@@ -115,7 +160,8 @@ pub(super) fn decode<R: Request>(version: i16, body: Bytes) -> Result<R, Disconn
 /// Responds to `ApiVersions`. A version that is too new gets an error in the layout of version 0, which every client
 /// can read (KIP-511).
 pub(super) fn api_versions(apis: &[Api], version: i16) -> Outcome {
-    let api_keys = apis.iter().map(|Api { key, format, .. }| ApiVersion {
+    let advertised = apis.iter().filter(|api| api.key < messages::FIRST_KEY);
+    let api_keys = advertised.map(|Api { key, format, .. }| ApiVersion {
         api_key: *key,
         min_version: *format.versions.start(),
         max_version: *format.versions.end(),

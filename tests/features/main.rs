@@ -1,6 +1,7 @@
 //! Tests of the optional features. Run them with `cargo test --all-features --test features`.
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod addresses;
 mod cli;
 mod cloud;
 mod cluster_metrics;
@@ -18,5 +19,6 @@ mod tls;
 mod wire;
 
 mod raft_quorum;
+mod recovery;
 mod scaling;
 mod voters;

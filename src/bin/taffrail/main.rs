@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod cluster;
 mod configure;
 mod consume;
 mod create_topic;
@@ -42,7 +43,7 @@ use output::Output;
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 const AFTER_HELP: &str = "\
-Commands that only read work while the log is running. Commands that write need the log to be closed.
+Commands that only read work while the log is running. Commands that write to its directory need it to be closed.
 Commands that can discard data or committed offsets are dry runs unless you pass --write.
 
 The exit status is 0 on success, 1 after an error or if a problem was found, and 2 for invalid arguments.";
@@ -64,6 +65,7 @@ enum Command {
     Groups(groups::Arguments),
     Top(top::Arguments),
     Serve(Box<serve::Arguments>),
+    Cluster(Box<cluster::Arguments>),
     Consume(consume::Arguments),
     Produce(produce::Arguments),
     CreateTopic(create_topic::Arguments),
@@ -73,6 +75,7 @@ enum Command {
     Dump(dump::Arguments),
     Verify(verify::Arguments),
     Repair(repair::Arguments),
+    Recover(serve::recover::Arguments),
     Backup(backup::Arguments),
     Restore(restore::Arguments),
     Import(import::Arguments),
@@ -87,6 +90,7 @@ fn main() -> ExitCode {
         Command::Groups(arguments) => groups::run(arguments, out),
         Command::Top(arguments) => top::run(arguments, out),
         Command::Serve(arguments) => serve::run(arguments, out),
+        Command::Cluster(arguments) => cluster::run(arguments, out),
         Command::Consume(arguments) => consume::run(arguments, out),
         Command::Produce(arguments) => produce::run(arguments, out),
         Command::CreateTopic(arguments) => create_topic::run(arguments, out),
@@ -96,6 +100,7 @@ fn main() -> ExitCode {
         Command::Dump(arguments) => dump::run(arguments, out),
         Command::Verify(arguments) => verify::run(arguments, out),
         Command::Repair(arguments) => repair::run(arguments, out),
+        Command::Recover(arguments) => serve::recover::run(arguments, out),
         Command::Backup(arguments) => backup::run(arguments, out),
         Command::Restore(arguments) => restore::run(arguments, out),
         Command::Import(arguments) => import::run(arguments, out),

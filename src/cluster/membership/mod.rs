@@ -15,6 +15,7 @@
 //! Requests to the controller go through the router even on the controller's own node. They are rare, so the overhead
 //! does not matter, and all nodes share one code path.
 
+mod address_book;
 #[cfg(feature = "tiering")]
 mod catalog_host;
 mod connection;
@@ -30,6 +31,8 @@ mod quorum_host;
 mod replica_loader;
 mod service;
 mod shutdown;
+#[cfg(feature = "tools")]
+mod survivor;
 mod topic_admin;
 mod voter_changes;
 mod voter_storage;
@@ -56,7 +59,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, ClusterError, Error, Result};
+use crate::error::{CloseReason, ClusterError, Error, LogDirProblem, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -78,6 +81,8 @@ pub(crate) use connection::is_unavailable;
 pub(crate) use directory::ClusterDirectory;
 pub(crate) use node_state::NodeState;
 pub(crate) use service::ControllerService;
+#[cfg(feature = "tools")]
+pub(crate) use survivor::Survivor;
 pub(crate) use topic_admin::TOPIC_RESOURCE;
 pub(crate) use voter_storage::QuorumProtocol;
 
@@ -152,11 +157,15 @@ impl ClusterMember {
             client_only,
             session_timeout: config.session_timeout,
             client_address,
+            peer_address: router.transport().advertised_address(),
         };
 
+        if let Some(recovery) = &state.recovery {
+            router.supersede(recovery.former_log_id);
+        }
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
-        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), &state);
+        let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
         let host = QuorumHost::start(
             Arc::clone(env),
@@ -235,7 +244,11 @@ impl ClusterMember {
             pending().await
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
-        let error = race(fetcher.run(), race(lifecycle, publish)).await;
+        let superseded = async {
+            self.connection.until_superseded().await;
+            Error::InvalidLogDir { path: self.env.directory().to_owned(), reason: LogDirProblem::Superseded }
+        };
+        let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
     }
@@ -278,24 +291,19 @@ impl ClusterMember {
         self.connection.locator().quorum()
     }
 
-    /// Blocks until `node_id` is a voter.
-    pub(crate) fn add_voter(&self, node_id: NodeId) -> Result<()> {
-        self.change_voters(&ChangeVotersRequest { node_id, ..Default::default() })
+    /// Makes `node_id` a voter, and waits until it is one.
+    pub(crate) async fn add_voter(&self, node_id: NodeId, deadline: MonotonicTime) -> Result<()> {
+        self.wait_until_active(deadline).await?;
+        let request = ChangeVotersRequest { node_id, ..Default::default() };
+        voter_changes::request(&self.connection, &request, deadline).await
     }
 
-    /// Blocks until `node_id` is neither a voter nor a learner.
-    pub(crate) fn remove_voter(&self, node_id: NodeId) -> Result<()> {
-        self.change_voters(&ChangeVotersRequest { node_id, is_removal: true, ..Default::default() })
-    }
-
-    fn change_voters(&self, request: &ChangeVotersRequest) -> Result<()> {
-        self.block_on(|deadline| async move {
-            self.wait_until_active(deadline).await?;
-            if request.is_removal {
-                self.check_known_node(request.node_id, deadline).await?;
-            }
-            voter_changes::request(&self.connection, request, deadline).await
-        })
+    /// Removes `node_id` from the quorum, and waits until it is neither a voter nor a learner.
+    pub(crate) async fn remove_voter(&self, node_id: NodeId, deadline: MonotonicTime) -> Result<()> {
+        self.wait_until_active(deadline).await?;
+        self.check_known_node(node_id, deadline).await?;
+        let request = ChangeVotersRequest { node_id, is_removal: true, ..Default::default() };
+        voter_changes::request(&self.connection, &request, deadline).await
     }
 
     /// Fails if no node with this id has ever joined the cluster. An initial voter is known even if it has never
@@ -368,9 +376,9 @@ impl ClusterMember {
         })?
     }
 
-    /// Blocks until this node has applied the committed metadata, and returns it.
-    pub(crate) fn latest_image(&self) -> Result<crate::util::sync::Arc<MetadataImage>> {
-        self.block_on(|deadline| self.publisher.sync(deadline, deadline))?;
+    /// Waits until this node has applied the committed metadata, and returns it.
+    pub(crate) async fn latest_image(&self, deadline: MonotonicTime) -> Result<crate::util::sync::Arc<MetadataImage>> {
+        self.publisher.sync(deadline, deadline).await?;
         Ok(self.publisher.image())
     }
 
@@ -410,8 +418,13 @@ impl ClusterMember {
 
     /// Clears a partition's report of possible data loss. Does nothing unless `epoch` is the leader epoch of the
     /// partition's latest loss.
-    pub(crate) fn acknowledge_loss(&self, partition: (TopicId, u32), epoch: LeaderEpoch) -> Result<()> {
-        self.block_on(|deadline| self.elections.acknowledge(partition, epoch, deadline))
+    pub(crate) async fn acknowledge_loss(
+        &self,
+        partition: (TopicId, u32),
+        epoch: LeaderEpoch,
+        deadline: MonotonicTime,
+    ) -> Result<()> {
+        self.elections.acknowledge(partition, epoch, deadline).await
     }
 }
 

@@ -17,7 +17,7 @@ use crate::wire::client::{Request, Response};
 use crate::wire::{fetch_request, produce_request, produce_result};
 
 /// Starts a server on a free port, and returns its address once it is ready.
-fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
+pub(super) fn serve(workspace: &Workspace, options: &str) -> (Running, String) {
     start(&mut workspace.command(&format!("serve data --listen 127.0.0.1:0 {options}")))
 }
 
@@ -213,6 +213,27 @@ fn errors_about_the_kind_of_directory_name_options() {
     let (server, _address) = serve(&workspace, &format!("{node} --format"));
     drop(server);
     workspace.fails(command, "add its --node-id and --peers");
+}
+
+#[test]
+fn recovered_node_serves_its_records_under_the_new_cluster_id() {
+    let workspace = Workspace::new();
+    let node = "--node-id 1 --peers 1=127.0.0.1:0 --auto-create-topics";
+    let recover = "recover data --cluster-id new --survivors 1";
+    let (server, address) = serve(&workspace, &format!("{node} --format"));
+    round_trip(&mut connect(&address));
+    workspace.fails(recover, "is in use");
+    drop(server);
+
+    assert!(workspace.ok(recover).contains("in-sync, 1 partition: complete"));
+    let plan = workspace.run(&format!("{recover} --write --json")).success().json();
+    let expected = serde_json::json!([{
+        "topic": "orders", "partition": 0, "data": "in-sync", "log_end_offset": 1, "replicas": [1],
+        "former_replicas": 1, "former_min_isr": 1,
+    }]);
+    assert_eq!(plan["partitions"], expected);
+    let (_server, address) = serve(&workspace, &format!("{node} --cluster-id new"));
+    assert!(call(&mut connect(&address), &fetch_request("orders", 0, 30_000)).0.len() > 900_000);
 }
 
 #[test]

@@ -6,10 +6,12 @@ pub(crate) mod client;
 mod failing_disks;
 mod fetch_sessions;
 mod groups;
+mod operator;
 mod records;
 mod security;
 mod settings;
 mod tiering;
+mod tools;
 mod transactions;
 
 use std::sync::Arc;

@@ -44,6 +44,8 @@ mod partition;
 mod placement;
 mod planner;
 mod reassignment;
+#[cfg(all(feature = "cluster", feature = "tools"))]
+mod recovery;
 mod replicated_topics;
 mod snapshot;
 #[cfg(feature = "tiering")]
@@ -75,6 +77,8 @@ pub(crate) use partition::{PartitionImage, Reassignment};
 pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
 #[cfg(feature = "wire")]
 pub(crate) use replicated_topics::default_min_isr;
+#[cfg(feature = "wire")]
+pub(crate) use replicated_topics::default_replication_factor;
 
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;
