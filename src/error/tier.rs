@@ -30,6 +30,8 @@ pub enum TierProblem {
     NoStore,
     /// The log is tiered, but this build lacks the Cargo feature `tiering`.
     FeatureDisabled,
+    /// The store's client cannot make a request with its settings, such as the endpoint.
+    Misconfigured,
 }
 
 impl TierProblem {
@@ -55,6 +57,7 @@ impl TierProblem {
             Self::NotOwner => "use the log that owns the bucket, or take the bucket over with a restore",
             Self::NoStore => "open the log with an object store",
             Self::FeatureDisabled => "enable the Cargo feature `tiering`",
+            Self::Misconfigured => "correct the settings of the store",
         }
     }
 }

@@ -455,6 +455,10 @@ impl Components {
         };
         if result.is_ok() {
             timestamp_cache::save(&self.dir, &self.published.view().segments);
+            #[cfg(feature = "tiering")]
+            if let Err(error) = self.dir.tier.save_tiered_offset() {
+                trace::warn(&self.dir.path, || format!("failed to store the tiered offset: {error}"));
+            }
         }
         self.health.mark_closed(reason);
         writer.set_quota(None);

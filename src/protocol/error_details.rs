@@ -136,6 +136,7 @@ variants! {
         NotOwner = 109,
         NoStore = 110,
         FeatureDisabled = 111,
+        Misconfigured = 112,
     }
 }
 

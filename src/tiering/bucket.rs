@@ -12,13 +12,14 @@ use super::format::{
     PartitionPrefix, ProducerSnapshot,
 };
 use super::store::{Object, ObjectStore, ObjectVersion, PutCondition, PutOutcome};
+use crate::clock::{Clock as _, SystemClock};
 use crate::error::{Error, Result, TierProblem};
 use crate::storage::checkpoint::ParseError;
 use crate::util::metrics;
 use crate::util::random::Random;
 
 const MAX_KEYS_PER_DELETE: usize = 1000;
-/// The total backoff after which a caller that waits for the store gets an error.
+/// The time after which a caller that waits for the store gets an error.
 pub(crate) const RETRY_TIME: Duration = Duration::from_secs(30);
 
 /// An object store that holds a tiered log. All methods block. Everything that they return has been verified.
@@ -254,6 +255,7 @@ impl Bucket {
 
     fn request<T>(&self, action: &str, key: &str, attempt: &dyn Fn() -> io::Result<T>) -> Result<T> {
         let mut backoff = StoreBackoff::default();
+        let started = SystemClock.monotonic();
         let mut waited = Duration::ZERO;
         loop {
             let result = attempt();
@@ -267,14 +269,16 @@ impl Bucket {
                 io::ErrorKind::PermissionDenied => TierProblem::AccessDenied,
                 io::ErrorKind::NotFound => TierProblem::Missing,
                 io::ErrorKind::Unsupported => TierProblem::Unsupported,
+                io::ErrorKind::InvalidInput => TierProblem::Misconfigured,
                 _ => TierProblem::Unavailable,
             };
-            if problem != TierProblem::Unavailable || waited >= self.retry_time {
+            let elapsed = SystemClock.monotonic().since(started);
+            if problem != TierProblem::Unavailable || waited.max(elapsed) >= self.retry_time {
                 return Err(self.error(key, problem, format!("failed to {action}: {error}")));
             }
             let delay = backoff.next_delay(Random::from_system().below(u64::MAX));
             std::thread::sleep(delay);
-            // An attempt that has timed out has used up much of the time by itself.
+            // A request that keeps timing out gets at most three attempts, however short the store's time limit is.
             waited += if error.kind() == io::ErrorKind::TimedOut { delay + RETRY_TIME / 2 } else { delay };
         }
     }
@@ -291,5 +295,31 @@ impl StoreBackoff {
     pub(crate) fn next_delay(&mut self, random: u64) -> Duration {
         self.limit_millis = (self.limit_millis * 2).clamp(100, 5000);
         Duration::from_millis(self.limit_millis - random % (self.limit_millis / 2))
+    }
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::tiering::MemoryObjectStore;
+
+    fn count_attempts(retry_time: Duration, timeout: Duration) -> u32 {
+        let bucket = Bucket { store: Arc::new(MemoryObjectStore::new()), retry_time };
+        let attempts = Cell::new(0);
+        let result = bucket.request::<()>("read", "key", &|| {
+            attempts.set(attempts.get() + 1);
+            std::thread::sleep(timeout);
+            Err(io::ErrorKind::TimedOut.into())
+        });
+        assert!(matches!(result, Err(Error::Tier { problem: TierProblem::Unavailable, .. })));
+        attempts.get()
+    }
+
+    #[test]
+    fn attempts_count_towards_the_retry_time() {
+        assert_eq!(count_attempts(Duration::from_millis(10), Duration::from_millis(20)), 1);
+        assert_eq!(count_attempts(RETRY_TIME, Duration::ZERO), 3);
     }
 }

@@ -209,6 +209,41 @@ fn full_disk_allows_eviction_and_deletion() {
     assert_eq!(offsets(&log), [66, 66, 70]);
 }
 
+#[test]
+fn write_that_does_not_fit_evicts_at_once_after_opening() {
+    let writes: [fn(&Log); 3] = [
+        |log| append(log, 600..700),
+        |log| {
+            log.set_topic_config(TOPIC, keeping_local(2000)).unwrap();
+        },
+        |log| {
+            log.create_topic("other", TopicConfig::new().segment_bytes(2048)).unwrap();
+        },
+    ];
+    for write in writes {
+        for reserve_bytes in [0, 32 << 10] {
+            // The clock stands still, so no maintenance runs.
+            let fixture = Fixture::new();
+            let open = || fixture.builder("/log").disk_reserve_bytes(reserve_bytes).open().unwrap();
+            let log = open();
+            log.create_topic(TOPIC, keeping_local(1000)).unwrap();
+            append(&log, 0..600);
+            log.upload(Duration::from_secs(60)).unwrap();
+            log.close().unwrap();
+
+            set_outage(&fixture, Some(ErrorKind::TimedOut));
+            let log = open();
+            assert_eq!(offsets(&log), [0, 0, 600]);
+            fixture.storage.set_capacity(Some(fixture.storage.used_bytes()));
+            write(&log);
+            let end = log.partition((TOPIC, 0)).unwrap().log_end_offset().0;
+            append(&log, end..700);
+            set_outage(&fixture, None);
+            assert_readable(&log, 0..700);
+        }
+    }
+}
+
 /// Evicts, deletes remote records, and deletes local ones, with a fault at each storage operation in turn.
 fn check_fault_at_every_operation(inject: impl Fn(&MemoryStorage, u64)) {
     let (mut fixture, log) = uploaded(keeping_local(60));

@@ -40,7 +40,8 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, write, .. } = arguments;
     let log = directory::preview(dir, &arguments.store)?;
-    let old = log.topic(topic)?.config;
+    let stored = log.topic(topic)?;
+    let old = stored.config.clone();
     if arguments.settings.is_empty() {
         return Err("specify --retention, --retention-size or --set; `taffrail topics` shows the settings".into());
     }
@@ -63,6 +64,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         freed_bytes = deleted.iter().map(|segment| segment.bytes).sum();
     }
     print_changes(&old, &new, out)?;
+    if old.get_remote_storage() && !new.get_remote_storage() {
+        deletion::print_remote_deletion(&log, &stored, *write, out)?;
+    }
     out.json(&json!({
         "topic": topic,
         "old_settings": settings::to_json(&old),
@@ -76,7 +80,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!(
             "retention would delete about {} ({})",
             plural(records, "record"),
-            ByteSize(freed_bytes)
+            deletion::format_local_size(&stored, freed_bytes)
         ))?;
         note_dry_run();
     }

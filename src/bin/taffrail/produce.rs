@@ -78,7 +78,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         outcome.count_finished();
     }
     outcome.wait_for_all();
-    let uploaded = store::upload(&log, store::UPLOAD_TIMEOUT);
+    let uploaded = store::upload_until_interrupted(&log, &interrupt);
     let closed = log.close();
 
     let topic = &arguments.selector.topic;

@@ -1,23 +1,80 @@
 //! Removes uploaded segments from the disk ahead of their local retention when the log is short of space.
 
-use super::local_topics::Topics;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::local_topics::{LocalTopics, Topics};
 use crate::error::Error;
 use crate::log::runtime::environment::Environment;
+use crate::partition::{DiskFullHandler, QuotaUsage};
 use crate::types::Timestamp;
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by_key;
+use crate::util::sync::Mutex;
+
+/// The most bytes to evict at once from a full disk.
+const FULL_DISK_BYTES: u64 = 256 << 20;
+
+/// Evicts during maintenance, and in a standalone log also as soon as a write does not fit.
+pub(crate) struct Evictor {
+    env: Arc<Environment>,
+    topics: Arc<LocalTopics>,
+    quota: Option<Arc<QuotaUsage>>,
+    /// The number of passes that have evicted a segment.
+    evictions: AtomicU64,
+    /// Held during a pass.
+    pass_lock: Mutex<()>,
+}
+
+impl Evictor {
+    pub(super) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, quota: Option<Arc<QuotaUsage>>) -> Self {
+        Self { env, topics, quota, evictions: AtomicU64::new(0), pass_lock: Mutex::new(()) }
+    }
+
+    /// Makes room for `write_bytes`, and keeps a quarter of the quota free, so that appends can continue during
+    /// uploads. Returns whether this or a concurrent call has evicted a segment.
+    pub(super) fn evict(&self, write_bytes: u64, is_full: bool, now: Timestamp) -> bool {
+        let evictions_before = self.evictions.load(Ordering::Relaxed);
+        let _guard = self.pass_lock.lock();
+        if self.evictions.load(Ordering::Relaxed) > evictions_before {
+            return true;
+        }
+        let shortfall = match &self.quota {
+            Some(usage) => usage.shortfall(write_bytes.max(usage.quota().max_bytes / 4)),
+            None => 0,
+        };
+        let bytes = if shortfall == 0 && is_full { FULL_DISK_BYTES } else { shortfall };
+        let has_evicted = evict_oldest(&self.env, &self.topics.snapshot(), bytes, now);
+        if has_evicted {
+            self.evictions.fetch_add(1, Ordering::Relaxed);
+        }
+        has_evicted
+    }
+}
+
+impl DiskFullHandler for Evictor {
+    fn free_space(&self, bytes: u64, _error: &Error) -> bool {
+        // In a cluster, a pass would delay the executor's other tasks. The write is retried after the maintenance.
+        if self.env.appends_on_executor() {
+            return false;
+        }
+        self.evict(bytes, /* is_full */ true, self.env.now().wall)
+    }
+}
 
 /// Evicts the oldest uploaded segments of the whole log to free `bytes`. If there are too few, asks for uploads.
-pub(super) fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, now: Timestamp) {
+/// Returns whether it has evicted any.
+fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, now: Timestamp) -> bool {
     if bytes == 0 {
-        return;
+        return false;
     }
     let report = |error: Error| {
         if !matches!(error, Error::Closed { .. }) {
             env.background_errors().report("remove uploaded segments from the disk", &error);
         }
     };
-    let partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
+    let mut partitions: Vec<_> = topics.values().flat_map(|topic| topic.local_partitions()).collect();
+    partitions.retain(|partition| partition.tiering().is_some());
     let mut candidates = Vec::new();
     for (index, partition) in partitions.iter().enumerate() {
         match partition.eviction_candidates(now) {
@@ -35,14 +92,19 @@ pub(super) fn evict_oldest(env: &Environment, topics: &Topics, mut bytes: u64, n
         bytes = bytes.saturating_sub(segment.bytes);
         end_by_partition.insert(index, segment.end_offset);
     }
+    let mut has_evicted = false;
     for (index, end) in end_by_partition {
-        if let Err(error) = partitions[index].evict(end) {
+        let partition = partitions[index];
+        let previous_start = partition.local_log_start_offset();
+        if let Err(error) = partition.evict(end) {
             report(error);
         }
+        has_evicted |= partition.local_log_start_offset() > previous_start;
     }
     if bytes > 0 {
         for partition in partitions {
             partition.request_upload();
         }
     }
+    has_evicted
 }

@@ -111,6 +111,10 @@ impl LogManager {
         let metrics = LogMetrics::new(Arc::clone(&topics));
         let quota = quota.map(|quota| Arc::new(QuotaUsage::new(quota)));
         let reclaimer = SpaceReclaimer::new(Arc::clone(&env), Arc::clone(&topics), quota.clone(), Arc::clone(&reserve));
+        #[cfg(feature = "tiering")]
+        if let Some(partition) = &metadata_partition {
+            partition.set_disk_full_handler(Arc::downgrade(reclaimer.evictor()) as _);
+        }
         Self {
             env,
             scheduler,

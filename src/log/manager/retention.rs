@@ -64,7 +64,7 @@ impl RetentionManager {
             }
         }
         #[cfg(feature = "tiering")]
-        super::eviction::evict_oldest(&self.env, &topics, reclaimer.bytes_to_evict(), now.wall);
+        reclaimer.evict(now);
         let excess_bytes = reclaimer.maintain(now);
         if let Some(usage) = reclaimer.quota()
             && usage.quota().policy == QuotaPolicy::DeleteOldest

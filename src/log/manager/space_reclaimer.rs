@@ -29,6 +29,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::disk_reserve::DiskReserve;
+#[cfg(feature = "tiering")]
+use super::eviction::Evictor;
 use super::local_topics::LocalTopics;
 use super::metrics::report_compaction_metrics;
 use crate::clock::ClockReading;
@@ -51,6 +53,8 @@ const ROUND_BYTES: u64 = 1 << 20;
 
 /// Frees space by compaction.
 pub(crate) struct SpaceReclaimer {
+    #[cfg(feature = "tiering")]
+    evictor: Arc<Evictor>,
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     quota: Option<Arc<QuotaUsage>>,
@@ -99,6 +103,8 @@ impl SpaceReclaimer {
         reserve: Arc<DiskReserve>,
     ) -> Self {
         Self {
+            #[cfg(feature = "tiering")]
+            evictor: Arc::new(Evictor::new(Arc::clone(&env), Arc::clone(&topics), quota.clone())),
             env,
             topics,
             quota,
@@ -113,13 +119,16 @@ impl SpaceReclaimer {
         self.quota.as_deref()
     }
 
-    /// Returns how many bytes of uploaded segments should leave the disk. A quarter of the quota is kept free, so that
-    /// appends can continue during uploads.
     #[cfg(feature = "tiering")]
-    pub(crate) fn bytes_to_evict(&self) -> u64 {
-        let shortfall = self.quota().map_or(0, |usage| usage.shortfall(usage.quota().max_bytes / 4));
+    pub(crate) const fn evictor(&self) -> &Arc<Evictor> {
+        &self.evictor
+    }
+
+    /// Removes uploaded segments from the disk if space is short.
+    #[cfg(feature = "tiering")]
+    pub(crate) fn evict(&self, now: ClockReading) {
         let is_full = self.has_failed_append.load(Ordering::Relaxed) || !self.reserve.is_complete();
-        if shortfall == 0 && is_full { PASS_BYTES } else { shortfall }
+        self.evictor.evict(/* write_bytes */ 0, is_full, now.wall);
     }
 
     /// Runs a pass if space is short. Returns the number of bytes by which the log still exceeds its quota, not
@@ -297,6 +306,13 @@ fn early_removal(partition: &Partition) -> EarlyRemoval {
 impl DiskFullHandler for SpaceReclaimer {
     /// Runs a pass after an append of `bytes` has failed with `error`. Returns whether the append is worth retrying.
     fn free_space(&self, bytes: u64, error: &Error) -> bool {
+        #[cfg(feature = "tiering")]
+        {
+            let has_evicted = self.evictor.free_space(bytes, error);
+            if has_evicted {
+                return true;
+            }
+        }
         self.has_failed_append.store(true, Ordering::Relaxed);
         // In a cluster, a pass would delay the executor's other tasks. The append is retried after the maintenance.
         if self.env.appends_on_executor() {

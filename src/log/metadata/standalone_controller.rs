@@ -18,6 +18,8 @@ use crate::log::manager::topic_import::{TopicImport, find_imports};
 use crate::log::metadata::state_machine::{Action, Command, MetadataImage, Reply, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::state_machine::StateMachine;
+#[cfg(feature = "tiering")]
+use crate::partition::DiskFullHandler as _;
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::SortedSet;
@@ -253,6 +255,13 @@ impl AdminGuard<'_> {
         let mut failures = self.controller.remove_deleted_topics();
         let image = metadata.image();
         log_manager.apply_image(&image, &mut failures);
+        #[cfg(feature = "tiering")]
+        if let Some(error) = failures.values().find(|error| error.is_disk_full()) {
+            let has_evicted = log_manager.reclaimer().evictor().free_space(/* bytes */ 0, error);
+            if has_evicted {
+                return self.reconcile();
+            }
+        }
         if failures.is_empty() {
             // All partitions are open now, including any that startup had to skip.
             log_manager.set_needs_recovery(false);

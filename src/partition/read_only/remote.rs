@@ -199,6 +199,13 @@ impl RemoteRecords {
             reader = self.new_reader(offset)?;
             result = read(&mut reader);
         }
+        if let Err(Error::Tier { problem: TierProblem::Missing | TierProblem::Corrupt, detail, .. }) = &mut result
+            && let Some(Range { start, end }) = damaged_offsets(&mut reader, offset)
+        {
+            // Later records are still on the disk.
+            let end = end.min(self.offsets.end);
+            *detail = format!("cannot read offsets {start}..{end} of {}: {detail}", self.name);
+        }
         self.source.keep_reader(reader);
         result
     }
@@ -226,4 +233,16 @@ impl RemoteRecords {
         self.source.log_starts.lock().insert(self.prefix, stored.value.log_start);
         Ok(stored.value)
     }
+}
+
+/// Returns the offsets of the chunk, object or page at which a read of `offset` has failed.
+fn damaged_offsets(reader: &mut ManifestReader, offset: Offset) -> Option<Range<Offset>> {
+    if let Ok((_, chunk)) = reader.locate(offset) {
+        return Some(chunk.offsets);
+    }
+    if let Ok(object) = reader.object_at(offset) {
+        return Some(object.id.start..object.end);
+    }
+    let page = reader.manifest.pages.iter().find(|page| offset < page.end)?;
+    Some(page.id.start..page.end)
 }

@@ -191,6 +191,14 @@ impl TierTracker {
         Ok(())
     }
 
+    /// Updates an existing file, so that the next run can evict before it has read the manifest.
+    pub(crate) fn save_tiered_offset(&self) -> Result<()> {
+        match self.log_start() {
+            Some(log_start) if self.requires_file() => self.save(log_start),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn is_flag_stored(&self) -> bool {
         let flag = self.flag.lock();
         flag.stored == flag.wanted

@@ -117,6 +117,16 @@ impl ReadOnlyLog {
         self.log.is_cluster_node
     }
 
+    /// Returns `false` if the log is a read replica or a rehearsed restore, which never changes its object store.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`list_topics`](Self::list_topics).
+    #[cfg(feature = "tiering")]
+    pub fn may_write_to_store(&self) -> Result<bool> {
+        Ok(self.log.image()?.may_write_to_bucket())
+    }
+
     /// Returns all topics, including internal ones, sorted by name.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ fn rejected_urls_are_not_repeated() {
         ("s3://id:secret", "URL is invalid"),
         ("https://host/secret", "URL is invalid"),
         ("file://id:secret@host/path", "URL is invalid"),
+        ("s3:/id:secret@bucket", "URL is invalid"),
         ("s3:///prefix", "URL is invalid"),
         ("file:///no/such%20bucket", "/no/such bucket"),
         ("missing", "directory does not exist"),
@@ -58,5 +59,21 @@ fn credentials_come_from_the_environment() {
         let requests = server.requests();
         assert_eq!(requests.len(), 1);
         assert!(requests[0].starts_with("GET /bucket/a/b/metadata") && requests[0].contains("secret-id"));
+    }
+}
+
+#[test]
+fn invalid_settings_are_not_reported_as_outages() {
+    for (endpoint, key_id, expected) in [
+        ("localhost:1", "secret", "not a full URL"),
+        ("127.0.0.1:1", "secret", "not a full URL"),
+        ("localhost", "secret", "not a full URL"),
+        ("https://127.0.0.1:1", "secret\n", "such as a newline"),
+        ("http://127.0.0.1:1", "secret", "AWS_ALLOW_HTTP"),
+    ] {
+        let environment =
+            [("AWS_ENDPOINT", endpoint), ("AWS_ACCESS_KEY_ID", key_id), ("AWS_SECRET_ACCESS_KEY", "secret")];
+        let error = restore_error("s3://bucket", &environment);
+        assert!(error.contains(expected) && error.contains("correct the settings"), "{endpoint}: {error}");
     }
 }

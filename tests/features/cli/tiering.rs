@@ -1,13 +1,16 @@
 //! The commands on a tiered log, whose store is the directory `bucket`.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use super::{Running, Workspace};
+use super::{Run, Running, Workspace};
+use crate::cloud::server::FakeServer;
 use crate::support::kafka::format_broker;
 use crate::support::trees::snapshot_directory;
+use crate::support::wait_until;
 
 /// Returns a log with 20 records that are only in the store, and one that is in both tiers.
 fn tiered_orders() -> Workspace {
@@ -99,6 +102,7 @@ fn restore_has_the_changes_of_earlier_commands() {
     workspace.ok("backup new copy --store bucket");
     assert_eq!(workspace.ok("consume copy orders --values"), values(5));
     assert!(workspace.run("verify data --store bucket").stdout.contains("a restore has taken over"));
+    workspace.fails("create-topic data late --store bucket", "this log cannot upload");
 }
 
 #[test]
@@ -115,4 +119,45 @@ fn wrong_store_is_reported() {
     let mut lines = BufReader::new(server.0.stderr.take().unwrap()).lines().map(Result::unwrap);
     let warning = lines.find(|line| line.starts_with("warning: ")).unwrap();
     assert!(warning.contains("empty/metadata"), "{warning}");
+}
+
+#[test]
+fn deletions_describe_their_effect_on_the_store() {
+    let workspace = tiered_orders();
+    for command in ["delete-topic data orders", "configure data orders --set remote.storage.enable=false"] {
+        assert!(workspace.ok(&format!("{command} --store bucket")).contains("delete 1.5 KiB from the object store"));
+        assert!(workspace.ok(command).contains("all of the topic's records from the object store"));
+    }
+    workspace.ok("restore rehearsal --store bucket --rehearse");
+    let run = workspace.run("delete-topic rehearsal orders --store bucket --write").success();
+    assert!(run.stderr.contains("the records in the object store are kept"), "{run:?}");
+}
+
+#[test]
+fn consume_names_the_offsets_of_a_damaged_object() {
+    let workspace = tiered_orders();
+    let files = snapshot_directory(&workspace.path("bucket"));
+    let oldest = files.keys().find(|path| path.extension() == Some("data".as_ref())).unwrap();
+    let mut bytes = fs::read(oldest).unwrap();
+    bytes[70] ^= 1;
+    fs::write(oldest, bytes).unwrap();
+    workspace.fails("consume data orders --store bucket", "offsets 0..20 of orders-0");
+    fs::remove_file(oldest).unwrap();
+    workspace.fails("consume data orders --store bucket", "offsets 0..20 of orders-0");
+}
+
+#[test]
+fn ctrl_c_ends_the_wait_for_a_hung_store() {
+    let workspace = tiered_orders();
+    let server = FakeServer::start(&[""]);
+    let mut command = workspace.command("produce data orders --store s3://bucket");
+    command.env_clear().env("AWS_ENDPOINT", server.url());
+    command.envs([("AWS_ALLOW_HTTP", "true"), ("AWS_SKIP_SIGNATURE", "true")]);
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(b"last\n").unwrap();
+    wait_until("the record is visible", || workspace.ok("consume data orders:0@20").contains("last"));
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let run = Run::wait(child);
+    assert_eq!((run.code, run.stdout.as_str()), (Some(130), "wrote 1 record to orders\n"), "{run:?}");
+    assert!(run.stderr.contains("uploaded only when the log runs again"), "{run:?}");
 }

@@ -146,6 +146,17 @@ fn lost_connection_is_retried_once() {
 }
 
 #[test]
+fn throttled_writes_wait_for_their_turn() {
+    let throttled = error_response(429, "SlowDown");
+    let written = response(200, &["etag: \"1\""], "");
+    let server = FakeServer::start(&[&throttled, &written, &throttled, &error_response(412, "PreconditionFailed")]);
+    let store = gcs(&server.url());
+    assert!(matches!(put(&store, &PutCondition::Always), Ok(PutOutcome::Written(_))));
+    assert_eq!(put(&store, &PutCondition::IfAbsent).unwrap(), PutOutcome::ConditionFailed);
+    assert_eq!(server.requests().len(), 4);
+}
+
+#[test]
 fn missing_object_and_range_are_not_errors() {
     for provider in PROVIDERS {
         let server = FakeServer::start(&[&error_response(404, "NoSuchKey"), &error_response(416, "InvalidRange")]);

@@ -6,12 +6,13 @@ pub(crate) mod topic;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytesize::ByteSize;
 use taffrail::partition::ReadOnlyPartition;
-use taffrail::tools::ReadOnlyLog;
+use taffrail::tools::{ReadOnlyLog, StoredTopic};
 use taffrail::{Offset, TopicPartition};
 
 use crate::Result;
-use crate::output::{describe_error, note};
+use crate::output::{Output, describe_error, note};
 
 /// The offsets to delete from each partition.
 pub(crate) type Deletions = BTreeMap<TopicPartition, Range<Offset>>;
@@ -20,6 +21,38 @@ pub(crate) type Deletions = BTreeMap<TopicPartition, Range<Offset>>;
 pub(crate) fn freed_bytes(partition: &mut ReadOnlyPartition, offset: Offset) -> Result<u64> {
     let segments = partition.segments()?;
     Ok(segments.iter().filter(|segment| segment.end_offset <= offset).map(|segment| segment.bytes).sum())
+}
+
+/// Formats a size on the disk, which is only a part of a tiered topic's size.
+pub(crate) fn format_local_size(topic: &StoredTopic, bytes: u64) -> String {
+    let place = if topic.config.get_remote_storage() { " on the disk" } else { "" };
+    format!("{}{place}", ByteSize(bytes))
+}
+
+/// Prints what happens to the uploaded records of a topic that is deleted, or stops being tiered.
+pub(crate) fn print_remote_deletion(log: &ReadOnlyLog, topic: &StoredTopic, write: bool, out: Output) -> Result<()> {
+    if !log.may_write_to_store()? {
+        note("note: the records in the object store are kept, because this log does not own them");
+    } else if write {
+        note("note: the records in the object store are deleted too; a running log removes them in the background");
+    } else if let Some(bytes) = remote_bytes(log, topic) {
+        out.text(format_args!("would delete {} from the object store", ByteSize(bytes)))?;
+    } else {
+        out.text("would delete all of the topic's records from the object store")?;
+    }
+    Ok(())
+}
+
+/// Returns the size of a topic's uploaded batches, or `None` if there is no store or it cannot be read.
+fn remote_bytes(log: &ReadOnlyLog, topic: &StoredTopic) -> Option<u64> {
+    let mut bytes = 0;
+    for &index in &topic.partitions {
+        let mut partition = log.partition((&topic.name, index)).ok()?;
+        if let Some(tier) = partition.tier_status().ok()? {
+            bytes += tier.size_bytes?;
+        }
+    }
+    Some(bytes)
 }
 
 /// Prints a warning for each group that has not read some of the offsets in `deletions`.

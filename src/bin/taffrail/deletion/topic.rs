@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use bytesize::ByteSize;
 use serde_json::json;
 
 use crate::Result;
 use crate::directory::{self, PausedLog};
-use crate::output::{Output, note, note_dry_run, plural};
+use crate::output::{Output, note_dry_run, plural};
 use crate::store::Store;
 
 /// Delete a topic with its records and committed offsets
@@ -48,9 +47,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     }
     let action = if *write { "deleted" } else { "would delete" };
     let partitions = stored.partitions.len();
-    out.text(format_args!("{action} topic {topic}: {}, {}", plural(partitions, "partition"), ByteSize(size_bytes)))?;
+    let size = super::format_local_size(&stored, size_bytes);
+    out.text(format_args!("{action} topic {topic}: {}, {size}", plural(partitions, "partition")))?;
     if stored.config.get_remote_storage() {
-        note("note: this includes the records in the object store, which a running log removes in the background");
+        super::print_remote_deletion(&log, &stored, *write, out)?;
     }
     out.json(&json!({"topic": topic, "partitions": partitions, "size_bytes": size_bytes}))?;
     if !write {

@@ -5,6 +5,8 @@ mod url;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -13,10 +15,14 @@ use taffrail::tiering::ObjectStore;
 use taffrail::{Error, Log, LogBuilder, Offset, TopicPartition};
 
 use crate::Result;
-use crate::output::{Output, describe_error};
+use crate::interrupt::{self, Interrupt, Interrupted};
+use crate::output::{Output, describe_error, note};
 
 /// The time that a command waits for its changes to be uploaded.
 pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that it still waits after Ctrl-C, which is a normal way to end the input.
+const INTERRUPTED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+const UPLOAD_POSTPONED: &str = "the change is saved, but is uploaded only when the log runs again";
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Store {
@@ -47,11 +53,33 @@ impl Store {
 pub(crate) fn upload(log: &Log, timeout: Duration) -> Result<()> {
     match log.upload(timeout) {
         Ok(()) | Err(Error::Tier { problem: TierProblem::NoStore | TierProblem::NotOwner, .. }) => Ok(()),
-        Err(error) => {
+        Err(
+            error @ Error::Tier { problem: TierProblem::Fenced | TierProblem::Diverged | TierProblem::OtherLog, .. },
+        ) => {
             let error = describe_error(&error);
-            Err(format!("the change is saved, but is uploaded only when the log runs again: {error}").into())
+            Err(format!("the change is saved locally, but this log cannot upload to the store: {error}").into())
+        }
+        Err(error) => Err(format!("{UPLOAD_POSTPONED}: {}", describe_error(&error)).into()),
+    }
+}
+
+/// Like [`upload`], but stops waiting soon after Ctrl-C. The upload then ends when the caller closes the log.
+pub(crate) fn upload_until_interrupted(log: &Log, interrupt: &Interrupt) -> Result<()> {
+    let (sender, receiver) = mpsc::channel();
+    let log = log.clone();
+    thread::Builder::new().spawn(move || sender.send(upload(&log, UPLOAD_TIMEOUT)))?;
+    while !interrupt.is_requested() {
+        match receiver.recv_timeout(interrupt::CHECK_INTERVAL) {
+            Ok(result) => return result,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Err(UPLOAD_POSTPONED.into()),
         }
     }
+    if let Ok(result) = receiver.recv_timeout(INTERRUPTED_UPLOAD_TIMEOUT) {
+        return result;
+    }
+    note(format_args!("note: {UPLOAD_POSTPONED}"));
+    Err(Interrupted.into())
 }
 
 /// Adds the alternative to `--store` to the error of a command that copies the log.

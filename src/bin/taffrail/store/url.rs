@@ -24,7 +24,7 @@ const CLIENT_TIMEOUT: &str = "1day";
 
 /// Opens `s3://`, `gs://`, `az://`, `file://` or a plain path. Sends no request.
 pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>> {
-    let Some((scheme, address)) = url.split_once("://") else { return Ok(Arc::new(DirectoryStore::open(url)?)) };
+    let Some((scheme, address)) = url.split_once("://") else { return open_directory(url) };
     // Check the text, because a password with a slash in it would be parsed as a path.
     if address.contains(['?', '#']) || (address.contains('@') && scheme != "file") {
         return Err(CREDENTIALS_IN_URL.into());
@@ -47,6 +47,15 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>> {
     };
     let store = CloudStore::new(Arc::new(PrefixStore::new(bucket, prefix)))?;
     Ok(Arc::new(store.name(url.as_str())))
+}
+
+fn open_directory(path: &str) -> Result<Arc<dyn ObjectStore>> {
+    match DirectoryStore::open(path) {
+        Ok(store) => Ok(Arc::new(store)),
+        // This is probably a mistyped URL, which the error would repeat.
+        Err(_) if path.contains([':', '@', '?']) => Err(INVALID_URL.into()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn open_s3(bucket: &str) -> Result<Box<dyn object_store::ObjectStore>> {

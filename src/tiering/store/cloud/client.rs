@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResult, PutMode, PutPayload, UpdateVersion};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::failure::Failure;
 use crate::tiering::store::{Object, ObjectVersion, PutCondition, PutOutcome};
@@ -20,6 +20,10 @@ const KEYS_PER_LIST: usize = 1000;
 const UPLOAD_BYTES_PER_TIMEOUT: usize = 4 << 20;
 /// The most memory that a response gets before its bytes have arrived.
 const MAX_RESERVED_BYTES: usize = 8 << 20;
+/// GCS allows one write to an object in this time, and rejects others with the status 429.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// Lets the nodes of a cluster take turns when they all probe the store.
+const MAX_THROTTLED_RETRIES: u32 = 10;
 
 #[derive(Clone)]
 pub(super) struct Client {
@@ -57,14 +61,25 @@ impl Client {
         Ok(bytes.into())
     }
 
+    /// Repeats a throttled write. The log's own retry would start with the earlier write that has caused the rejection.
     pub(super) async fn put(
         self,
         key: String,
         payload: PutPayload,
         condition: PutCondition,
     ) -> Result<PutOutcome, Failure> {
+        for _ in 0..MAX_THROTTLED_RETRIES {
+            match self.put_once(&key, payload.clone(), &condition).await {
+                Err(Failure::Rejected { status: Some(429), .. }) => sleep(WRITE_INTERVAL).await,
+                result => return result,
+            }
+        }
+        self.put_once(&key, payload, &condition).await
+    }
+
+    async fn put_once(&self, key: &str, payload: PutPayload, condition: &PutCondition) -> Result<PutOutcome, Failure> {
         let path = Path::parse(key)?;
-        let mode = match &condition {
+        let mode = match condition {
             PutCondition::Always => PutMode::Overwrite,
             PutCondition::IfAbsent => PutMode::Create,
             PutCondition::IfVersion(version) => PutMode::Update(decode_version(version)),

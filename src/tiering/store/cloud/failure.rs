@@ -21,8 +21,9 @@ const PHRASES: &[(&str, Failure)] = &[
     ("Wanted range starting at", Failure::RangeAfterEnd),
     ("//169.254.169.254/", Failure::Other("no credentials are set, and the instance metadata service is unreachable")),
     ("redirect without LOCATION", Failure::Other("the bucket is in another region")),
-    ("URL scheme is not allowed", Failure::Other("the endpoint uses plain HTTP, which the client does not allow")),
-    ("builder error", Failure::Other("the endpoint or another setting of the client is invalid")),
+    ("URL scheme is not allowed", Failure::HttpNotAllowed),
+    ("builder error", Failure::InvalidRequest),
+    ("kind: InvalidRequest", Failure::InvalidRequest),
     ("dns error", Failure::Other("the host name cannot be resolved")),
     ("peer certificate", Failure::Other("the server's TLS certificate was rejected")),
     ("timed out", Failure::TimedOut),
@@ -42,6 +43,8 @@ pub(super) enum Failure {
     Conflict,
     TimedOut,
     Disconnected,
+    HttpNotAllowed,
+    InvalidRequest,
     Rejected {
         kind: ErrorKind,
         status: Option<u16>,
@@ -59,6 +62,14 @@ impl Failure {
             Self::Conflict => io::Error::other("the request conflicts with the state of the object"),
             Self::TimedOut => io::Error::new(ErrorKind::TimedOut, "the request timed out"),
             Self::Disconnected => io::Error::new(ErrorKind::ConnectionAborted, "the connection was lost"),
+            Self::HttpNotAllowed => io::Error::new(
+                ErrorKind::InvalidInput,
+                "the endpoint must use HTTPS, unless AWS_ALLOW_HTTP or its equivalent for the provider is true",
+            ),
+            Self::InvalidRequest => io::Error::new(
+                ErrorKind::InvalidInput,
+                "the endpoint is not a full URL, or a credential has an invalid character such as a newline",
+            ),
             Self::Rejected { kind, status, code } => match (status, code) {
                 (Some(status), Some(code)) => io::Error::new(kind, format!("HTTP status {status} ({code})")),
                 (Some(status), None) => io::Error::new(kind, format!("HTTP status {status}")),
@@ -101,7 +112,8 @@ impl From<Error> for Failure {
             }
             (Error::InvalidPath { source }, _) => source.into(),
             (_, Some(416)) => Self::RangeAfterEnd,
-            (_, None) if code.is_none() => Self::from_phrases(&text),
+            // Only the `Debug` output has the kind of an HTTP error.
+            (error, None) if code.is_none() => Self::from_phrases(&format!("{text}\n{error:?}")),
             _ => rejected(ErrorKind::Other),
         }
     }

@@ -36,6 +36,9 @@ const MAX_THREADS: usize = 4;
 /// use taffrail::Log;
 /// use taffrail::tiering::CloudStore;
 ///
+/// // Required if the build has no default TLS provider, as with taffrail's feature `cli`.
+/// # #[allow(deprecated)]
+/// let _ = rustls::crypto::ring::default_provider().install_default();
 /// let bucket = AmazonS3Builder::from_env()
 ///     .with_bucket_name("logs")
 ///     .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
@@ -50,6 +53,9 @@ const MAX_THREADS: usize = 4;
 /// The requests run on a private tokio runtime with up to four worker threads. The application needs no runtime, and
 /// can create, use and drop the store inside one. It should not send its own requests through the wrapped store, whose
 /// connections would then depend on the application's runtime.
+///
+/// GCS allows about one write per second to an object. A write that gets the HTTP status 429 is therefore repeated
+/// after a second, up to ten times.
 ///
 /// An error has only the HTTP status and the provider's error code, or the kind of network failure. URLs and response
 /// bodies are left out, because they can contain credentials.
