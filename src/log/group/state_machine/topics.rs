@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
 
 use super::partition_set::PartitionSet;
 use super::protocol::Subscription;
@@ -111,10 +111,28 @@ impl TopicResolver {
 
 /// Compiles `pattern`, anchored so that it must match an entire topic name.
 pub(crate) fn compile_pattern(pattern: &str) -> Result<Regex> {
+    const MAX_COMPILED_BYTES: usize = 2 << 20;
+    /// A search needs about the compiled size again for each capture group.
+    const MAX_SEARCH_BYTES: usize = 16 << 20;
+
     let invalid = |error: regex_lite::Error| {
         Error::Request(RequestError::InvalidPattern { pattern: pattern.to_owned(), reason: error.to_string() })
     };
     // Validate the bare pattern first: wrapping `a)|(b` in parentheses would make it valid.
-    Regex::new(pattern).map_err(invalid)?;
-    Regex::new(&format!("^(?:{pattern})$")).map_err(invalid)
+    let bare = RegexBuilder::new(pattern).size_limit(MAX_COMPILED_BYTES).build().map_err(invalid)?;
+    let limit = MAX_SEARCH_BYTES / bare.captures_len();
+    RegexBuilder::new(&format!("^(?:{pattern})$")).size_limit(limit).build().map_err(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::compile_pattern;
+
+    #[test]
+    fn pattern_is_rejected_if_a_search_would_need_too_much_memory() {
+        for repetition in ["a{200000}", "a{20000}"] {
+            assert!(compile_pattern(&("()".repeat(2000) + repetition)).is_err());
+        }
+        assert!(compile_pattern(&["(orders-eu)"; 100].join("|")).unwrap().is_match("orders-eu"));
+    }
 }
