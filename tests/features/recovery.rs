@@ -149,6 +149,8 @@ fn former_majority_stops_and_its_ids_and_epochs_are_not_reused() {
 fn second_surviving_voter_contributes_its_newer_records() {
     let cluster = TestCluster::builder(3).voters(1..=3).start();
     create(&cluster, "orders", &[1, 2, 3]);
+    cluster.log(1).set_topic_config("orders", TopicConfig::new().unclean_leader_election(true)).unwrap();
+    cluster.run_for(Duration::from_secs(10));
     cluster.kill(1);
     send(&cluster, 0, "orders", "b");
     for id in 0..=3 {
@@ -156,7 +158,11 @@ fn second_surviving_voter_contributes_its_newer_records() {
     }
     let [first, second] = [1, 2].map(|id| recover(builder(&cluster.storage(id)), &[1, 2]).unwrap());
     assert!(second.seen_metadata_version > first.metadata_version);
-    start(&cluster, &[1, 2]);
+    assert_eq!(second.unchecked_replicas, [("orders", 0).into()]);
+    // The node that lacks a record starts long before the other.
+    cluster.try_restart(1, new_config()).unwrap();
+    cluster.run_for(Duration::from_secs(20));
+    start(&cluster, &[2]);
     send(&cluster, 1, "orders", "c");
     assert_eq!(cluster.values(1, "orders", 0), ["a", "b", "c"]);
     cluster.log(1).cluster().unwrap().add_voter(NodeId(2)).unwrap();

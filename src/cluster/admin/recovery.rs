@@ -32,7 +32,7 @@ pub struct ClusterRecovery {
 
 /// The data that a [`ClusterRecovery`] keeps and may lose.
 ///
-/// Only the new voter fills in the lists, and only if no earlier attempt has already replaced its metadata.
+/// Only the new voter describes the cluster, and only if no earlier attempt has already replaced its metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryPlan {
@@ -52,6 +52,8 @@ pub struct RecoveryPlan {
     pub partitions: Vec<PartitionRecovery>,
     /// The replicas in this directory that the metadata does not assign to the node. It may delete them when it starts.
     pub unassigned_replicas: Vec<TopicPartition>,
+    /// On any node but the new voter, all of its replicas. It may delete those that the voter's plan does not assign to it.
+    pub unchecked_replicas: Vec<TopicPartition>,
 }
 
 /// The effect of a [`ClusterRecovery`] on one partition.
@@ -138,6 +140,7 @@ impl LogBuilder {
             clock: Arc::clone(&options.clock),
         };
         if survivors.first() != Some(&node) {
+            recovery.plan.unchecked_replicas = recovery.survivor.log_dir.list_partitions()?;
             return Ok(recovery);
         }
 
@@ -221,9 +224,11 @@ impl ClusterRecovery {
                 }
                 let mut readable = partition.state.replicas.clone();
                 readable.retain(|node| *node != plan.node || log_end_offset.is_some());
+                let mut intact = readable.clone();
+                intact.retain(|node| *node != plan.node || !self.survivor.is_incomplete(topic.id, index));
                 plan.partitions.push(PartitionRecovery {
                     partition: name,
-                    data: surviving_data(former.partition(topic.id, index), &readable),
+                    data: surviving_data(former.partition(topic.id, index), &readable, &intact),
                     log_end_offset,
                     replicas: partition.state.replicas.clone(),
                     former_replication_factor: topic.replication_factor(),
@@ -252,11 +257,11 @@ fn open_directory(options: &NodeOptions) -> Result<(StoredLog, LogDir)> {
     Ok((stored, log_dir))
 }
 
-fn surviving_data(former: Option<&PartitionImage>, survivors: &[NodeId]) -> SurvivingData {
+fn surviving_data(former: Option<&PartitionImage>, readable: &[NodeId], intact: &[NodeId]) -> SurvivingData {
     let Some(former) = former else { return SurvivingData::NoReplica };
-    if survivors.iter().any(|node| former.is_trusted(*node)) {
+    if intact.iter().any(|node| former.is_trusted(*node)) {
         SurvivingData::InSync
-    } else if survivors.iter().any(|node| former.state.replicas.contains(node)) {
+    } else if readable.iter().any(|node| former.state.replicas.contains(node)) {
         SurvivingData::OutOfSync
     } else {
         SurvivingData::NoReplica

@@ -77,6 +77,11 @@ impl Survivor {
         self.state.applied.version
     }
 
+    /// Returns whether a replica has lost data, and the controller may not have recorded that.
+    pub(crate) fn is_incomplete(&self, topic: TopicId, index: u32) -> bool {
+        self.state.incomplete.contains(&(topic, index))
+    }
+
     /// Returns a number that is the same for all attempts to recover this node from its former cluster.
     #[cfg(feature = "tiering")]
     pub(crate) fn recovery_id(&self) -> u64 {

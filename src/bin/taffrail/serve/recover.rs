@@ -56,6 +56,9 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         out.text(format_args!(
             "it keeps the replicas that the plan of node {voter} lists for it, and may delete others"
         ))?;
+        for name in &plan.unchecked_replicas {
+            out.text(format_args!("check {name}; unless that plan lists node {node} as a replica, copy it first"))?;
+        }
     } else if plan.is_repeated {
         out.text("an earlier attempt has already replaced the metadata")?;
     } else {
@@ -90,6 +93,7 @@ fn print_plan(plan: &RecoveryPlan, out: Output) -> Result<()> {
     }
     out.text(format_args!("node {node} becomes the only voter; lost nodes: [{}]", join(&plan.lost_nodes)))?;
     out.text("replication factors and min.insync.replicas are lowered to the number of remaining replicas")?;
+    out.text("unclean.leader.election.enable is turned off for topics with several remaining replicas")?;
     Ok(())
 }
 
@@ -125,6 +129,7 @@ fn to_json(plan: &RecoveryPlan, write: bool) -> Value {
         "is_repeated": plan.is_repeated,
         "lost_nodes": ids(&plan.lost_nodes),
         "partitions": partitions,
+        "unchecked_replicas": plan.unchecked_replicas.iter().map(ToString::to_string).collect::<Value>(),
         "unassigned_replicas": plan.unassigned_replicas.iter().map(ToString::to_string).collect::<Value>(),
     })
 }
