@@ -104,6 +104,16 @@ impl World {
                 assigned.possibly_committed = None;
             }
         }
+        // If the member later seeks to one of these offsets, its next commit may have nothing to send.
+        for (topic_partition, value) in &commit.optional.offsets {
+            let Some(value) = value else { continue };
+            let member = &mut self.groups[group_index].members[member_index];
+            let key = (topic_partition.topic.clone(), topic_partition.partition);
+            let Some(assigned) = member.assignment.get_mut(&key) else { continue };
+            if is_committed && assigned.topic == value.topic {
+                assigned.possibly_committed = Some(value.offset);
+            }
+        }
     }
 
     pub(super) fn commit_member(&mut self, group_index: usize, member_index: usize) {
