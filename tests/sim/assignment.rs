@@ -261,7 +261,12 @@ impl World {
             Some(ends) => ends.last_stable_offset.0,
             None => end,
         };
-        let is_default_start = if is_latest { (earlier_end.min(end)..=end).contains(&offset) } else { offset == start };
+        let mut is_default_start =
+            if is_latest { (earlier_end.min(end)..=end).contains(&offset) } else { offset == start };
+        if !is_latest && !may_be_committed && (start + 1..=end).contains(&offset) {
+            // If a fault kept the position from loading before a poll, that poll may have passed markers already.
+            is_default_start = partition.range(..taffrail::Offset(offset)).next().is_none();
+        }
         let default_position =
             if is_latest { ExpectedPosition::Offset(offset) } else { ExpectedPosition::LogStart(offset) };
         let is_corrupt = self.model.groups[group_index].is_corrupt;
