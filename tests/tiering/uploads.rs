@@ -246,6 +246,20 @@ fn corrupt_batch_stops_uploads_until_it_is_acknowledged() {
 }
 
 #[test]
+fn corrupt_batch_that_was_uploaded_does_not_block_the_next_claim() {
+    let fixture = Fixture::new();
+    let log = fixture.open(tiered_topic().local_retention_bytes(None));
+    append(&log, 0..1);
+    log.upload(DAY).unwrap();
+    log.close().unwrap();
+    let log = fixture.builder("/log").open().unwrap();
+    fixture.storage.flip_bit("/log/events-0/00000000000000000000.log", 100, 0).unwrap();
+    append(&log, 1..2);
+    log.upload(DAY).unwrap();
+    assert_eq!(listed(&fixture).offsets.end, Offset(2));
+}
+
+#[test]
 fn copies_of_a_directory_never_mix_their_records() {
     // The same history on two disks stands for a copy of the directory.
     let fixture = Fixture::new();

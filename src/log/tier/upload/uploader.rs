@@ -73,8 +73,7 @@ impl Uploader {
             return Err(manifest_gone(&led.remote.bucket, led.prefix));
         }
         let manifest = &claimable.manifest;
-        let compared = Arc::clone(manifest);
-        let mut contradiction = led.with_partition(move |partition| partition.contradiction_with(&compared)).await?;
+        let mut contradiction = self.find_contradiction(manifest).await?;
         let may_replace = led.is_compacted && self.was_loss_accepted_after(manifest);
         // Any other leader has the history of its predecessors, and may merely have missed their last deletion.
         if contradiction.is_none() && (may_replace || led.replica.is_standalone()) {
@@ -94,15 +93,32 @@ impl Uploader {
         if may_lack_tombstones || is_worth_replacing(led, manifest) { Ok(Plan::Replace) } else { Ok(Plan::Extend) }
     }
 
+    async fn find_contradiction(&self, manifest: &Arc<Manifest>) -> Result<Option<String>> {
+        let compared = Arc::clone(manifest);
+        match self.led.with_partition(move |partition| partition.contradiction_with(&compared)).await {
+            // Nothing repairs the batch in a standalone log, and it need not keep later ones from being uploaded.
+            Err(Error::Corrupt { .. }) if self.led.replica.is_standalone() => {
+                self.check_last_writer(manifest).await?;
+                Ok(None)
+            }
+            result => result,
+        }
+    }
+
     /// Fails if the log has deleted the records that it should compare with a manifest from another copy of the log.
     async fn check_deleted_records(&self, manifest: &Arc<Manifest>) -> Result<()> {
-        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
         let partition = self.led.partition();
         let is_known = Some(manifest.end) <= partition.tiered_offset();
         let was_compared = manifest.end > partition.local_log_start_offset();
         if is_known || was_compared {
             return Ok(());
         }
+        self.check_last_writer(manifest).await
+    }
+
+    /// Fails if another copy of a standalone log has written the manifest.
+    async fn check_last_writer(&self, manifest: &Arc<Manifest>) -> Result<()> {
+        let Some(sequences) = self.led.remote.sequences.clone() else { return Ok(()) };
         let prefix = self.led.prefix;
         let manifest = Arc::clone(manifest);
         self.led.remote.call(move |bucket| sequences.check(bucket, prefix, &manifest)).await
