@@ -84,8 +84,9 @@ pub enum RequestError {
         /// The valid key that is most similar to `name`.
         closest: &'static str,
     },
-    /// The name differs from an existing topic's only in dots and underscores, which collide in metric names.
-    #[error("topic name {name:?} collides with topic {existing:?}: '.' and '_' are treated as equal")]
+    /// The name differs from an existing topic's only in dots and underscores, which collide in metric names, or in
+    /// case, which some file systems ignore.
+    #[error("topic name {name:?} collides with topic {existing:?}: names must differ in more than case, '.' and '_'")]
     #[non_exhaustive]
     TopicNameCollision {
         /// The requested name.

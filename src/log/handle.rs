@@ -413,7 +413,9 @@ impl Log {
 
     /// Creates a topic and returns its id. The topic is durable when this returns.
     ///
-    /// The name must consist of 1 to 249 ASCII letters, digits, dots, underscores and hyphens.
+    /// The name must consist of 1 to 249 ASCII letters, digits, dots, underscores and hyphens. So that the log opens on
+    /// every platform, it must differ from the other topics in more than case, and must not start with a Windows device
+    /// name and a dot, like `con.events`.
     ///
     /// # Errors
     ///

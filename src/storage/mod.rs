@@ -22,6 +22,8 @@
 
 pub(crate) mod checkpoint;
 pub(crate) mod directory;
+#[cfg(feature = "log")]
+pub(crate) mod directory_names;
 mod file;
 mod lease;
 #[cfg(any(test, feature = "testkit"))]

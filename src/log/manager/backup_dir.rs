@@ -22,6 +22,7 @@ use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, list, list_or_create, remove_if_unused, restrict_access, sync_ancestors,
     sync_directory,
 };
+use crate::storage::directory_names::DirectoryNames;
 use crate::storage::{DirEntry, LockMode, Storage, StorageFile, StorageLock};
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedSet;
@@ -217,6 +218,10 @@ impl BackupDir {
 
     /// Replaces the previous backup with the files in `new`.
     pub(crate) fn commit(&self, new: &FileList) -> Result<()> {
+        let mut names = DirectoryNames::read(&*self.storage, &self.root)?;
+        for name in &new.partition_directories() {
+            names.insert(name)?;
+        }
         for BackupFile { directory, name, copy } in new.staged_files() {
             let staged = self.staged_path(copy.staged);
             self.modify(&staged, &|file| {
@@ -334,9 +339,15 @@ impl BackupDir {
                 }
             }
         }
+        let mut names = DirectoryNames::read(&*self.storage, &self.root)?;
         for name in changed_directories {
             if name.is_empty() {
                 // This is the root, which the caller syncs.
+                continue;
+            }
+            let inserted = names.insert(name);
+            if inserted.is_err() {
+                // The old directory is gone, and its path leads to a new one whose name differs in case.
                 continue;
             }
             let directory = self.root.join(name);

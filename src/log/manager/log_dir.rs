@@ -35,6 +35,7 @@ use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, file_exists, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
 };
+use crate::storage::directory_names::DirectoryNames;
 use crate::storage::{DirEntry, LockMode, Storage, StorageLock};
 use crate::types::{NodeId, Offset, TopicId, TopicPartition};
 use crate::util::sync::Mutex;
@@ -314,11 +315,18 @@ impl LogDir {
     pub(crate) fn check_paths_available(&self, topic: &str, partitions: Range<u32>) -> Result<()> {
         for entry in list(&*self.storage, &self.directory)? {
             let Ok(name) = TopicPartition::from_directory_name(&entry.name) else { continue };
-            if name.topic != topic || !partitions.contains(&name.partition) {
+            if !name.topic.eq_ignore_ascii_case(topic) || !partitions.contains(&name.partition) {
                 continue;
             }
             let path = self.path(&entry.name);
-            if !entry.is_directory || list(&*self.storage, &path)?.iter().any(is_own_file) {
+            let has_own_files = entry.is_directory && list(&*self.storage, &path)?.iter().any(is_own_file);
+            if name.topic != topic {
+                // If the directory belongs to an existing topic, the controller rejects the new name.
+                if !has_own_files {
+                    let wanted = TopicPartition { topic: topic.to_owned(), partition: name.partition };
+                    DirectoryNames::read(&*self.storage, &self.directory)?.insert(&wanted.to_string())?;
+                }
+            } else if has_own_files || !entry.is_directory {
                 return Err(Error::InvalidLogDir { path, reason: LogDirProblem::PathExists });
             }
         }

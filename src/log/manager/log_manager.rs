@@ -34,6 +34,7 @@ use crate::partition::journal::Journal;
 use crate::partition::{LogContext, OffsetCheckpoints, Partition, QuotaShare, QuotaUsage, SYNC_FAILED_FILE};
 use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::file_exists;
+use crate::storage::directory_names::DirectoryNames;
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::trace;
@@ -514,7 +515,7 @@ impl LogManager {
         if requests.is_empty() {
             return Vec::new();
         }
-        let mut results = self.scheduler.parallel_map(requests, |request| self.open_partition(request));
+        let mut results = self.open_partitions(requests);
         let synced = self.log_dir.sync();
         let checkpointed = match &synced {
             Ok(()) => self.checkpoint_new_replicas(&results),
@@ -659,7 +660,7 @@ impl LogManager {
         if missing.is_empty() {
             return opened;
         }
-        let results = self.scheduler.parallel_map(&missing, |request| self.open_partition(request));
+        let results = self.open_partitions(&missing);
         // One sync makes all new directory entries durable.
         let synced = self.log_dir.sync();
         for (request, result) in missing.iter().zip(results) {
@@ -676,6 +677,25 @@ impl LogManager {
             trace::warn(&self.log_dir.directory, || format!("failed to checkpoint new partitions: {error}"));
         }
         opened
+    }
+
+    /// Opens or creates partitions in parallel, and returns the results in order.
+    fn open_partitions(&self, requests: &[PartitionToOpen<'_>]) -> Vec<Result<Partition>> {
+        let mut names = DirectoryNames::read(&*self.log_dir.storage, &self.log_dir.directory);
+        let mut conflicts = TopicErrors::new();
+        for request in requests {
+            let inserted = match &mut names {
+                Ok(names) => names.insert(&request.name().to_string()),
+                Err(error) => Err(error.clone()),
+            };
+            if let Err(error) = inserted {
+                conflicts.insert(request.metadata.name.clone(), error);
+            }
+        }
+        self.scheduler.parallel_map(requests, |request| match conflicts.get(&request.metadata.name) {
+            Some(error) => Err(error.clone()),
+            None => self.open_partition(request),
+        })
     }
 
     fn open_partition(&self, request: &PartitionToOpen<'_>) -> Result<Partition> {

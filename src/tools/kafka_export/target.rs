@@ -16,6 +16,7 @@ use crate::record::{BatchBuilder, ControlRecord, Record, set_base_offset};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{OffsetCheckpoint, partition_metadata, properties, write_atomically};
 use crate::storage::directory::{LOCK_FILE_NAME, acquire_lock, file_exists, list, restrict_access, sync_directory};
+use crate::storage::directory_names::DirectoryNames;
 use crate::storage::{LockMode, Storage, StorageLock};
 use crate::types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -86,6 +87,10 @@ impl<'a> Target<'a> {
     /// `source`.
     pub(super) fn create_partition(&self, name: &TopicPartition, topic_id: TopicId, source: &Path) -> Result<PathBuf> {
         let path = self.directory.join(name.to_string());
+        let is_taken = self.storage.list(&path).is_ok();
+        if is_taken {
+            DirectoryNames::read(self.storage, self.directory)?.insert(&name.to_string())?;
+        }
         self.storage.create_directory(&path).map_err(|error| Error::io("create", &path, error))?;
         restrict_access(self.storage, &path, source)?;
         let text = partition_metadata::render(&topic_id.0);

@@ -28,6 +28,7 @@ use crate::log::metadata::state_machine::Command;
 use crate::partition::{OffsetCheckpoints, RecoveryReport};
 use crate::storage::checkpoint::{partition_metadata, write_atomically};
 use crate::storage::directory::restrict_access;
+use crate::storage::directory_names::DirectoryNames;
 use crate::storage::{FileStorage, ReadMode, Storage};
 use crate::tools::progress::Progress;
 use crate::types::{TopicId, TopicPartition};
@@ -157,9 +158,11 @@ fn import_from_kafka(options: &ImportOptions, on_progress: &mut dyn FnMut(Progre
 
     let mut import = Import { options, source: &source, target, progress, on_progress };
     import.write_metadata(&report.topics)?;
+    let mut names = DirectoryNames::read(storage, &options.target)?;
     for topic in &report.topics {
         for partition in 0..topic.config.partitions {
             let name = TopicPartition { topic: topic.name.clone(), partition };
+            names.insert(&name.to_string())?;
             if source.partitions.contains_key(&name) {
                 let copied = import.copy_partition(&name, topic.id);
                 if let Err(error) = copied {

@@ -8,4 +8,5 @@ mod late_commits;
 mod metadata_model;
 mod recreated_topics;
 mod stats;
+mod topic_names;
 mod topics;

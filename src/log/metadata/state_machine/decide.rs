@@ -1,6 +1,8 @@
 //! Validates controller commands and turns them into events and a reply, without changing persistent state.
 
-use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id, is_internal, names_collide};
+use super::names::{
+    check_allowed_topic_name, check_cluster_id, check_portable_topic_name, check_topic_id, is_internal, names_collide,
+};
 #[cfg(feature = "tiering")]
 use super::tier_commands;
 use super::{
@@ -131,6 +133,7 @@ fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult
 
 fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
     check_name_and_id(image, &name, id)?;
+    check_portable_topic_name(&name).map_err(|reason| Error::InvalidName { name: name.clone(), reason })?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
         return Err(Error::Request(RequestError::TopicNameCollision { name, existing: existing.name.clone() }));
     }

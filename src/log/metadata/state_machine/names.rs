@@ -42,8 +42,35 @@ pub(crate) fn check_topic_id(id: TopicId) -> std::result::Result<(), &'static st
     if id == TopicId([0; 16]) { Err("topic id must not be zero") } else { Ok(()) }
 }
 
-/// Returns `true` if the names are equal in Kafka's metric names, which treat `.` and `_` alike.
+/// Checks that every platform can store a topic of this name. Existing topics are exempt.
+pub(super) fn check_portable_topic_name(name: &str) -> std::result::Result<(), &'static str> {
+    let lowercase = name.to_ascii_lowercase();
+    check_allowed_topic_name(&lowercase)?;
+    for &internal in INTERNAL_TOPICS {
+        if name != internal && names_collide(name, internal) {
+            return Err("the name collides with that of an internal topic");
+        }
+    }
+    // Windows ignores everything from the first dot on. Without a dot, the partition number makes the name differ.
+    if let Some((stem, _)) = lowercase.split_once('.')
+        && is_device_name(stem)
+    {
+        return Err("the part before the first dot is the name of a device on Windows; replace that dot with '-'");
+    }
+    Ok(())
+}
+
+fn is_device_name(lowercase: &str) -> bool {
+    match lowercase.as_bytes() {
+        b"aux" | b"con" | b"nul" | b"prn" => true,
+        [b'c', b'o', b'm', number] | [b'l', b'p', b't', number] => number.is_ascii_digit(),
+        _ => false,
+    }
+}
+
+/// Returns `true` if the names differ at most in `.` and `_`, which Kafka's metric names treat alike, and in case, which
+/// some file systems ignore.
 pub(super) fn names_collide(left: &str, right: &str) -> bool {
-    let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte };
+    let normalize = |byte: u8| if byte == b'.' { b'_' } else { byte.to_ascii_lowercase() };
     left.bytes().map(normalize).eq(right.bytes().map(normalize))
 }
