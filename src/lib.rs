@@ -114,6 +114,9 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a failed unwrap fails the test"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(not(target_pointer_width = "64"))]
+compile_error!("taffrail needs a 64-bit target, because it maps and indexes files that exceed a 32-bit address space");
+
 // The engine, which is always built.
 pub mod clock;
 #[cfg_attr(not(feature = "cluster"), allow(dead_code, reason = "used by upper layers"))]

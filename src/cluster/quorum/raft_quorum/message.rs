@@ -51,6 +51,9 @@ const STATE_REQUEST: u8 = 7;
 const STATE_RESPONSE: u8 = 8;
 
 /// The Raft messages that a peer may send. A type is encoded as its position in this list.
+///
+/// `MsgPropose` must never be listed. It is the only message whose content the `raft` crate passes to the parser of
+/// `protobuf` 2, which can overflow the stack (RUSTSEC-2024-0437).
 const RAFT_TYPES: [MessageType; 10] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
