@@ -1,7 +1,6 @@
 //! Opens the log directory that a command names.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -80,8 +79,7 @@ pub(crate) fn is_unused(directory: &Path) -> bool {
 pub(crate) fn check_owner(directory: &Path) -> Result<()> {
     let metadata = fs::metadata(directory.join(METADATA_DIR)).or_else(|_| fs::metadata(directory));
     let Ok(metadata) = metadata else { return Ok(()) };
-    let owner = metadata.uid();
-    if owner != 0 && rustix::process::geteuid().is_root() {
+    if let Some(owner) = excluded_owner(&metadata) {
         let message = format!(
             "{} belongs to user {owner}, who could not use files that root creates; run this with `sudo -u '#{owner}'`",
             directory.display()
@@ -89,6 +87,19 @@ pub(crate) fn check_owner(directory: &Path) -> Result<()> {
         return Err(message.into());
     }
     Ok(())
+}
+
+/// Returns the owner of a directory, if that user could not open the files that this process creates in it.
+#[cfg(unix)]
+fn excluded_owner(directory: &fs::Metadata) -> Option<u32> {
+    let owner = std::os::unix::fs::MetadataExt::uid(directory);
+    if owner != 0 && rustix::process::geteuid().is_root() { Some(owner) } else { None }
+}
+
+/// On Windows, new files inherit the permissions of their directory.
+#[cfg(windows)]
+const fn excluded_owner(_directory: &fs::Metadata) -> Option<u32> {
+    None
 }
 
 /// Returns a builder for opening the log for writing.

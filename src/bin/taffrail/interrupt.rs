@@ -5,7 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::SIGINT;
+
+#[cfg(unix)]
+const TERMINATE: i32 = signal_hook::consts::SIGTERM;
+/// Ctrl-Break. Windows never sends `SIGTERM`.
+#[cfg(windows)]
+const TERMINATE: i32 = signal_hook::consts::SIGBREAK;
 
 /// The exit status of an interrupted command, as shells report it for `SIGINT`.
 pub(crate) const EXIT_STATUS: u8 = 130;
@@ -23,7 +29,7 @@ pub(crate) struct Interrupt(Arc<AtomicBool>);
 impl Interrupt {
     pub(crate) fn register() -> io::Result<Self> {
         let flag = Arc::new(AtomicBool::new(false));
-        for signal in [SIGINT, SIGTERM] {
+        for signal in [SIGINT, TERMINATE] {
             signal_hook::flag::register_conditional_shutdown(signal, EXIT_STATUS.into(), Arc::clone(&flag))?;
             signal_hook::flag::register(signal, Arc::clone(&flag))?;
         }

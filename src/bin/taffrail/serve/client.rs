@@ -8,13 +8,11 @@
 //! 4. If there is nothing more to do, wait for the socket, for a delayed response, or for the connection's timeout.
 
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use mio::net::TcpStream;
-use mio::unix::SourceFd;
 use mio::{Events, Interest, Token};
 use taffrail::wire::{Connection, Output};
 
@@ -25,18 +23,31 @@ use crate::Result;
 const SOCKET: Token = Token(0);
 const WAKER: Token = Token(1);
 
+/// A client's socket, and the poller that waits for it.
+pub(super) struct Client {
+    pub(super) socket: Socket,
+    poll: mio::Poll,
+}
+
+impl Client {
+    pub(super) fn new(mut stream: TcpStream) -> io::Result<Self> {
+        stream.set_nodelay(true)?;
+        let poll = mio::Poll::new()?;
+        poll.registry().register(&mut stream, SOCKET, Interest::READABLE | Interest::WRITABLE)?;
+        Ok(Self { socket: Socket::new(stream), poll })
+    }
+}
+
 /// Serves a client on the calling thread until either side ends the connection.
-pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {
-    socket.set_nodelay(true)?;
-    let mut poll = mio::Poll::new()?;
+pub(super) fn serve(client: Client, mut connection: Connection, tls: Option<&Tls>) -> Result<()> {
+    let Client { socket, mut poll } = client;
     let mut events = Events::with_capacity(2);
-    poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
     let poll_waker = PollWaker(mio::Waker::new(poll.registry(), WAKER)?);
     let waker = Waker::from(Arc::new(poll_waker));
     let context = &mut Context::from_waker(&waker);
     let mut stream: Box<dyn Stream> = match tls {
-        Some(tls) => tls.wrap(Socket(socket))?,
-        None => Box::new(Socket(socket)),
+        Some(tls) => tls.wrap(socket.clone())?,
+        None => Box::new(socket.clone()),
     };
     let mut unsent: Option<Output> = None;
     // Whether a read may return bytes. It is set again by each event of the socket.
@@ -80,7 +91,8 @@ pub(super) fn serve(socket: Arc<TcpStream>, mut connection: Connection, tls: Opt
             }
         }
         wait(&mut poll, &mut events, connection.timeout())?;
-        if events.iter().any(|event| event.token() == SOCKET) {
+        for event in events.iter().filter(|event| event.token() == SOCKET) {
+            socket.on_event(event);
             is_readable = true;
         }
     }

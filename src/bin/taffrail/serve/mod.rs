@@ -17,13 +17,12 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::wire::Server;
@@ -191,14 +190,16 @@ fn serve_and_close(
 ) -> Result<ExitCode> {
     let reporter = &Reporter::start()?;
     thread::scope(|scope| {
-        let start_client = |socket: Arc<TcpStream>, peer: SocketAddr| -> Result<()> {
+        let start_client = |stream: TcpStream, peer: SocketAddr| -> Result<Weak<TcpStream>> {
             let connection = server.accept(peer.ip().to_string())?;
+            let client = client::Client::new(stream)?;
+            let socket = client.socket.downgrade();
             let serve = move || {
-                let result = client::serve(socket, connection, tls);
+                let result = client::serve(client, connection, tls);
                 reporter.connection_ended(peer, result);
             };
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
-            Ok(())
+            Ok(socket)
         };
         let accepted = accept_clients(listener, &log, server, interrupt, reporter, start_client);
         // Closing the log ends the clients' threads, so do it even after an error.
@@ -210,10 +211,19 @@ fn serve_and_close(
 }
 
 /// Raises the soft limit on open files to the hard limit if possible, and returns the resulting limit.
+#[cfg(unix)]
 fn raise_open_file_limit() -> u64 {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Windows has no such limit.
+#[cfg(windows)]
+const fn raise_open_file_limit() -> u64 {
+    u64::MAX
 }
 
 /// Returns how many clients fit in the half of the limit on open files that the log does not use.
@@ -229,7 +239,7 @@ fn accept_clients(
     server: &Server,
     interrupt: &Interrupt,
     reporter: &Reporter,
-    mut start: impl FnMut(Arc<TcpStream>, SocketAddr) -> Result<()>,
+    mut start: impl FnMut(TcpStream, SocketAddr) -> Result<Weak<TcpStream>>,
 ) -> Result<()> {
     listener.set_nonblocking(true)?;
     let mut listener = mio::net::TcpListener::from_std(listener);
@@ -252,13 +262,10 @@ fn accept_clients(
             checked_at = Instant::now();
         }
         match listener.accept() {
-            Ok((socket, peer)) => {
-                let socket = Arc::new(socket);
-                sockets.push(Arc::downgrade(&socket));
-                if let Err(error) = start(socket, peer) {
-                    reporter.connection_ended(peer, Err(error));
-                }
-            }
+            Ok((stream, peer)) => match start(stream, peer) {
+                Ok(socket) => sockets.push(socket),
+                Err(error) => reporter.connection_ended(peer, Err(error)),
+            },
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
             }
