@@ -139,6 +139,7 @@ apis! {
     10100: FindControllerRequest => FindControllerResponse, 0..=0, flexible 0;
     10101: JoinQuorumRequest => JoinQuorumResponse, 0..=0, flexible 0;
     10102: ChangeVotersRequest => ChangeVotersResponse, 0..=0, flexible 0;
+    10210: ChangeSettingsRequest => ChangeSettingsResponse, 0..=0, flexible 0;
     10300: FetchMetadataRequest => FetchMetadataResponse, 0..=0, flexible 0;
     10301: ReportReplicasRequest => ReportReplicasResponse, 0..=0, flexible 0;
     10302: QuorumMessageRequest => QuorumMessageResponse, 0..=0, flexible 0;

@@ -73,6 +73,14 @@ impl TopicAdmin<'_> {
                 check_error_field(response.error)?;
                 Ok(Reply::Done)
             }
+            #[cfg(feature = "wire")]
+            Command::ChangeSettings { changes } => {
+                let changes = changes.into_iter().map(|change| ConfigEntry { name: change.key, value: change.value });
+                let request = crate::protocol::ChangeSettingsRequest { changes: changes.collect() };
+                let response = self.connection.call(&request, self.deadline).await?;
+                check_error_field(response.error)?;
+                Ok(Reply::Done)
+            }
             Command::UnregisterNode { node } => {
                 let request = UnregisterBrokerRequest { broker_id: node };
                 let response = self.connection.call(&request, self.deadline).await?;

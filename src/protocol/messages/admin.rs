@@ -7,6 +7,15 @@ use crate::protocol::structs;
 use crate::types::{NodeId, TopicId};
 
 structs! {
+    /// Changes settings of users, clients or nodes. An entry without a value removes its setting.
+    struct ChangeSettingsRequest {
+        changes: Vec<ConfigEntry>,
+    }
+
+    struct ChangeSettingsResponse {
+        error: Option<Error>,
+    }
+
     struct CreateTopicsRequest {
         topics: Vec<CreatableTopic>,
         timeout: Duration,

@@ -12,22 +12,23 @@ use crate::config::TopicConfig;
 use crate::error::{Error, ProtocolError, Result};
 use crate::log::metadata::state_machine::{
     Command, Heartbeat, IsrChange, LogComparison, PRODUCER_ID_BLOCK_SIZE, PreviousRun, Registration, ReplicaCondition,
-    ReplicaLog, ReplicaReport, Reply, is_internal,
+    ReplicaLog, ReplicaReport, Reply, SettingChange, is_internal,
 };
 use crate::protocol::{
     AcknowledgeLossRequest, AcknowledgeLossResponse, AllocateProducerIdsRequest, AllocateProducerIdsResponse,
     AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse, AlterPartitionData,
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, AlterPartitionRequest,
     AlterPartitionResponse, AlterPartitionResult, AlterPartitionTopicResult, BrokerHeartbeatRequest,
-    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeVotersRequest,
-    ChangeVotersResponse, ConfigEntry, CordonNodeRequest, CordonNodeResponse, CreatableTopic, CreatableTopicResult,
-    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, CreateTopicsRequest,
-    CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, ElectByLogsRequest,
-    ElectByLogsResponse, ElectLeadersRequest, ElectLeadersResponse, FetchMetadataRequest, FetchMetadataResponse,
-    FetchSnapshotPartitionResult, FetchSnapshotRequest, FetchSnapshotResponse, FetchSnapshotTopicResult,
-    FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse, QuorumMessageRequest, QuorumMessageResponse,
-    ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest, ReportLossResponse, ReportReplicasRequest,
-    ReportReplicasResponse, Request, UnregisterBrokerRequest, UnregisterBrokerResponse,
+    BrokerHeartbeatResponse, BrokerRegistrationRequest, BrokerRegistrationResponse, ChangeSettingsRequest,
+    ChangeSettingsResponse, ChangeVotersRequest, ChangeVotersResponse, ConfigEntry, CordonNodeRequest,
+    CordonNodeResponse, CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
+    CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsRequest,
+    DeleteTopicsResponse, ElectByLogsRequest, ElectByLogsResponse, ElectLeadersRequest, ElectLeadersResponse,
+    FetchMetadataRequest, FetchMetadataResponse, FetchSnapshotPartitionResult, FetchSnapshotRequest,
+    FetchSnapshotResponse, FetchSnapshotTopicResult, FindControllerRequest, JoinQuorumRequest, JoinQuorumResponse,
+    QuorumMessageRequest, QuorumMessageResponse, ReportDivergenceRequest, ReportDivergenceResponse, ReportLossRequest,
+    ReportLossResponse, ReportReplicasRequest, ReportReplicasResponse, Request, UnregisterBrokerRequest,
+    UnregisterBrokerResponse,
 };
 use crate::types::{NodeId, ProducerId, TopicId, check_topic_name};
 use crate::util::collections::SortedMap;
@@ -51,6 +52,7 @@ pub(crate) fn register(router: &Router, service: &Arc<ControllerService>) {
     add(router, service, Handler::delete_topics);
     add(router, service, Handler::create_partitions);
     add(router, service, Handler::alter_configs);
+    add(router, service, Handler::change_settings);
     add(router, service, Handler::elect_leaders);
     add(router, service, Handler::fetch_metadata);
     add(router, service, |handler, request| std::future::ready(handler.fetch_snapshot(&request)));
@@ -268,6 +270,15 @@ impl Handler {
         let command = Command::CordonNode { node: request.node_id, is_cordoned: request.is_cordoned };
         let result = self.try_execute(Ok(command)).await?;
         Ok(CordonNodeResponse { error: result.err() })
+    }
+
+    async fn change_settings(self, request: ChangeSettingsRequest) -> Result<ChangeSettingsResponse> {
+        let mut changes = Vec::new();
+        for entry in &request.changes {
+            changes.push(SettingChange { key: entry.name.clone(), value: entry.value.clone() });
+        }
+        let result = self.try_execute(Ok(Command::ChangeSettings { changes })).await?;
+        Ok(ChangeSettingsResponse { error: result.err() })
     }
 
     async fn unregister_node(self, request: UnregisterBrokerRequest) -> Result<UnregisterBrokerResponse> {

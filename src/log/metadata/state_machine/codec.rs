@@ -16,6 +16,7 @@
 //!  5 DeletionCompleted      16 topic id
 //!  6 ProducerIdsAllocated   8 first unallocated producer id
 //!  70 Tier                  see `bucket`
+//!  80 SettingChanged        string key, 1 has a value (0 or 1), string value if it has one
 //!
 //!  Only in a cluster:
 //!  16 ClusterEnabled        16 metadata log id
@@ -69,7 +70,7 @@ use std::time::Duration;
 
 use super::arrays::{put_count, read_array};
 use super::names::{check_allowed_topic_name, check_cluster_id, check_topic_id};
-use super::{Event, LossReport, NodeStatus, PartitionImage, Reassignment, Registration};
+use super::{Event, LossReport, NodeStatus, PartitionImage, Reassignment, Registration, SettingChange};
 use crate::config::TopicConfig;
 use crate::error::{Error, TierProblem};
 use crate::types::{LeaderEpoch, NodeId, Offset, PartitionState, ProducerId, TopicId};
@@ -96,6 +97,7 @@ const NODE_UNREGISTERED: u8 = 51;
 const LOSS_REPORT_CHANGED: u8 = 60;
 const LOSS_DETECTED: u8 = 61;
 const TIER: u8 = 70;
+const SETTING_CHANGED: u8 = 80;
 
 /// The reason why a build without the feature `tiering` cannot decode the metadata of a tiered log.
 const NEEDS_TIERING: &str = "the log uses tiered storage, but this build lacks the feature `tiering`";
@@ -164,6 +166,11 @@ pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
         Event::Tier(event) => {
             into.push(TIER);
             super::bucket::encode(event, into);
+        }
+        Event::SettingChanged(SettingChange { key, value }) => {
+            into.push(SETTING_CHANGED);
+            put_string(key, into);
+            put_optional_string(value.as_deref(), into);
         }
         Event::ClusterEnabled { log_id } => {
             into.push(CLUSTER_ENABLED);
@@ -251,6 +258,10 @@ fn decode_body(reader: &mut FieldReader<'_>) -> DecodeResult<Event> {
         TOPIC_DELETED => Ok(Event::TopicDeleted { id: read_topic_id(reader)? }),
         DELETION_COMPLETED => Ok(Event::DeletionCompleted { id: read_topic_id(reader)? }),
         PRODUCER_IDS_ALLOCATED => Ok(Event::ProducerIdsAllocated { next: read_producer_id(reader)? }),
+        SETTING_CHANGED => Ok(Event::SettingChanged(SettingChange {
+            key: reader.string("the setting key")?.to_owned(),
+            value: read_optional_string(reader, "the setting value")?,
+        })),
         CLUSTER_ENABLED => Ok(Event::ClusterEnabled { log_id: reader.array("the metadata log id")? }),
         NODE_REGISTERED => {
             Ok(Event::NodeRegistered { registration: read_registration(reader)?, epoch: reader.u64("the node epoch")? })
@@ -308,6 +319,18 @@ fn read_loss_report(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Loss
 fn put_kind_and_id(kind: u8, id: TopicId, into: &mut Vec<u8>) {
     into.push(kind);
     into.extend_from_slice(&id.0);
+}
+
+fn put_optional_string(text: Option<&str>, into: &mut Vec<u8>) {
+    into.push(u8::from(text.is_some()));
+    if let Some(text) = text {
+        put_string(text, into);
+    }
+}
+
+fn read_optional_string(reader: &mut FieldReader<'_>, field: &str) -> DecodeResult<Option<String>> {
+    let is_present = reader.flag(field)?;
+    if is_present { Ok(Some(reader.string(field)?.to_owned())) } else { Ok(None) }
 }
 
 fn put_optional_epoch(epoch: Option<LeaderEpoch>, into: &mut Vec<u8>) {
@@ -391,10 +414,7 @@ pub(super) fn put_registration(registration: &Registration, into: &mut Vec<u8>) 
     into.extend_from_slice(&registration.id.0.to_be_bytes());
     into.extend_from_slice(&registration.incarnation_id);
     into.extend_from_slice(&registration.directory_id);
-    into.push(u8::from(registration.rack.is_some()));
-    if let Some(rack) = &registration.rack {
-        put_string(rack, into);
-    }
+    put_optional_string(registration.rack.as_deref(), into);
     let mut flags = 0;
     if registration.client_only {
         flags |= CLIENT_ONLY;
@@ -421,8 +441,7 @@ pub(super) fn read_registration(reader: &mut FieldReader<'_>) -> DecodeResult<Re
     let id = NodeId(reader.u32("the node id")?);
     let incarnation_id = reader.array("the incarnation id")?;
     let directory_id = reader.array("the directory id")?;
-    let has_rack = reader.flag("the rack flag")?;
-    let rack = if has_rack { Some(reader.string("the rack")?.to_owned()) } else { None };
+    let rack = read_optional_string(reader, "the rack")?;
     let flags = reader.u8("the registration flags")?;
     if flags & !(CLIENT_ONLY | HAS_CLIENT_ADDRESS | HAS_PEER_ADDRESS) != 0 {
         return Err(format!("unknown registration flags {flags}"));

@@ -2,6 +2,7 @@
 //!
 //! An *image* is the cluster's metadata at one version. The *node epoch* is Kafka's broker epoch.
 
+use std::fmt;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::time::Duration;
@@ -53,6 +54,8 @@ pub(crate) enum Command {
     CompleteDeletion { id: TopicId },
     /// Allocates a block of unused producer ids, starting at or after `min_id`.
     AllocateProducerIds { min_id: ProducerId },
+    /// Changes settings of users, clients or nodes. The changes succeed or fail together.
+    ChangeSettings { changes: Vec<SettingChange> },
     /// Reads a topic's partition count. The reply reflects all earlier commands.
     CountPartitions { name: String },
     /// Registers a node, which stays fenced until it has applied its own registration. A retry returns the same node
@@ -138,6 +141,19 @@ pub(crate) enum Reply {
     Done,
     /// Nothing was changed, because the command was based on outdated metadata.
     Conflict,
+}
+
+/// Sets one setting of one entity, or removes it if `value` is `None`. `Debug` omits the value.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct SettingChange {
+    pub(crate) key: String,
+    pub(crate) value: Option<String>,
+}
+
+impl fmt::Debug for SettingChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.key)
+    }
 }
 
 /// A node's description of itself, like Kafka's `BrokerRegistration`.

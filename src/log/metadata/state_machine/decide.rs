@@ -6,8 +6,8 @@ use super::names::{
 #[cfg(feature = "tiering")]
 use super::tier_commands;
 use super::{
-    Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, TopicImage, election, leadership,
-    loss, membership, reassignment, replicated_topics,
+    Command, ControllerResult, Event, MetadataImage, PRODUCER_ID_BLOCK_SIZE, Reply, SettingChange, Settings,
+    TopicImage, election, leadership, loss, membership, reassignment, replicated_topics,
 };
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
@@ -63,6 +63,7 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
         Command::CompleteDeletion { id } => Ok((complete_deletion(image, id), Reply::Done)),
         Command::AllocateProducerIds { min_id } => allocate_producer_ids(image, min_id),
+        Command::ChangeSettings { changes } => change_settings(image, &changes),
         Command::CountPartitions { name } => {
             let count = image.topic(&name).map_or(0, |topic| topic.config.partitions);
             Ok((Vec::new(), Reply::PartitionCount { count }))
@@ -121,6 +122,22 @@ fn allocate_producer_ids(image: &MetadataImage, min_id: ProducerId) -> Controlle
         .ok_or(Error::Transaction(TransactionError::ProducerIdsExhausted))?;
     let next = ProducerId(block_end);
     Ok((vec![Event::ProducerIdsAllocated { next }], Reply::ProducerIds { first }))
+}
+
+fn change_settings(image: &MetadataImage, changes: &[SettingChange]) -> ControllerResult {
+    let mut settings = Settings::clone(image.settings());
+    for change in changes {
+        settings.apply(change);
+    }
+    settings.check_size()?;
+    let mut events = Vec::new();
+    for change in changes {
+        // Skip a change that a later one overrides, because its size was not checked.
+        if settings.reflects(change) && !image.settings().reflects(change) {
+            events.push(Event::SettingChanged(change.clone()));
+        }
+    }
+    Ok((events, Reply::Done))
 }
 
 fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult {

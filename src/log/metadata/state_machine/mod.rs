@@ -64,9 +64,12 @@ pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
 pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
     Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
-    ReplicaLog, ReplicaReport, Reply,
+    ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
 pub(crate) use history::MetadataPosition;
+#[cfg(feature = "wire")]
+pub(crate) use image::settings::SettingName;
+pub(crate) use image::settings::Settings;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};
 pub(crate) use loss_report::LossReport;
 #[cfg(feature = "tiering")]
@@ -115,6 +118,7 @@ pub(crate) enum Event {
     ProducerIdsAllocated {
         next: ProducerId,
     },
+    SettingChanged(SettingChange),
     /// Turns a standalone log into a cluster. `log_id` is the random id of its metadata log.
     ClusterEnabled {
         log_id: [u8; 16],

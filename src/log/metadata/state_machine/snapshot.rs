@@ -22,11 +22,11 @@
 //!                        and if the highest bit of the status is set, 8 latest epoch that the node has stored
 //!                     4  count of recently deleted topics; for each, oldest first: 16 id
 //!                     4  count of recent registrations; for each, oldest first: 8 image version, 16 incarnation id
-//!                     .. events that restore cordoned nodes, unregistered nodes, loss reports and tiers;
+//!                     .. events that restore cordoned nodes, unregistered nodes, loss reports, tiers and settings;
 //!                        for each, until the content ends: 4 length, event
 //! ```
 //!
-//! A standalone log with a bucket writes version 3, which is version 1 followed by such events.
+//! A standalone log with a bucket or settings writes version 3, which is version 1 followed by such events.
 //!
 //! Version 0 is also readable. It has no producer id field, which means that no ids were allocated.
 //!
@@ -41,7 +41,7 @@ use super::codec::{
     self, decode_node_status, put_config, put_partition, put_registration, read_cluster_id, read_config,
     read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
 };
-use super::{Event, MetadataImage, MetadataPosition, NodeImage, PendingDeletion, TopicImage};
+use super::{Event, MetadataImage, MetadataPosition, NodeImage, PendingDeletion, SettingChange, TopicImage};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
 use crate::util::field_reader::{FieldReader, put_string};
@@ -51,7 +51,7 @@ type DecodeResult<T> = Result<T, String>;
 const VERSION: u16 = 1;
 const VERSION_WITHOUT_PRODUCER_IDS: u16 = 0;
 const CLUSTER_VERSION: u16 = 2;
-const TIERED_VERSION: u16 = 3;
+const VERSION_WITH_EVENTS: u16 = 3;
 /// The bit that is set in a node's encoded status if a stored epoch follows the status. That is the epoch of the latest
 /// registration that the node has saved in its directory. It is omitted if it equals the node's current epoch.
 const HAS_STORED_EPOCH: u8 = 0x80;
@@ -81,12 +81,17 @@ pub(super) fn encode(image: &MetadataImage) -> Vec<u8> {
         version = CLUSTER_VERSION;
         put_cluster_fields(image, log_id, &mut content);
     }
+    let events_start = content.len();
     #[cfg(feature = "tiering")]
     for event in image.tier_events() {
-        if !image.is_cluster() {
-            version = TIERED_VERSION;
-        }
         put_event(&event, &mut content);
+    }
+    for (key, value) in image.settings().entries() {
+        let change = SettingChange { key: key.clone(), value: Some(value.clone()) };
+        put_event(&Event::SettingChanged(change), &mut content);
+    }
+    if !image.is_cluster() && content.len() > events_start {
+        version = VERSION_WITH_EVENTS;
     }
     framed::frame(version, &content)
 }
@@ -137,7 +142,7 @@ pub(super) fn decode(bytes: &[u8]) -> DecodeResult<MetadataImage> {
     if is_cluster {
         restore_cluster_fields(&mut image, &mut reader)?;
     }
-    if is_cluster || format_version == TIERED_VERSION {
+    if is_cluster || format_version == VERSION_WITH_EVENTS {
         restore_events(&mut image, reader.remaining())?;
     } else {
         reader.finish()?;
@@ -177,7 +182,7 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     // A frame is verified against one version, so try again if it has another version that is readable.
     if let Err(ParseError::UnsupportedVersion { found, .. }) = result
         && let Ok(found) = u16::try_from(found)
-        && matches!(found, VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION | TIERED_VERSION)
+        && matches!(found, VERSION_WITHOUT_PRODUCER_IDS | CLUSTER_VERSION | VERSION_WITH_EVENTS)
     {
         version = found;
         result = framed::unframe(bytes, version);
@@ -185,7 +190,7 @@ fn unframe(bytes: &Bytes) -> DecodeResult<(u16, Bytes)> {
     match result {
         Ok(content) => Ok((version, content)),
         Err(ParseError::UnsupportedVersion { found, .. }) => {
-            Err(format!("unsupported snapshot version {found}: expected at most {TIERED_VERSION}"))
+            Err(format!("unsupported snapshot version {found}: expected at most {VERSION_WITH_EVENTS}"))
         }
         Err(ParseError::Malformed(reason)) => Err(reason),
     }

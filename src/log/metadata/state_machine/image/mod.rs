@@ -3,10 +3,13 @@
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
+pub(super) mod settings;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::settings::Settings;
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
 use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
@@ -34,6 +37,7 @@ pub(crate) struct MetadataImage {
     topic_ids: SortedMap<String, TopicId>,
     pending_deletions: SortedMap<TopicId, PendingDeletion>,
     recently_deleted: VecDeque<TopicId>,
+    settings: Arc<Settings>,
     /// The first unallocated producer id.
     next_producer_id: i64,
     version: u64,
@@ -348,6 +352,11 @@ impl MetadataImage {
         self.recently_deleted.len() < MAX_RECENTLY_DELETED
     }
 
+    /// Returns the settings of users, clients and nodes. Images share them until one of them changes.
+    pub(crate) const fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
     /// Returns the first unallocated producer id.
     pub(crate) const fn next_producer_id(&self) -> ProducerId {
         ProducerId(self.next_producer_id)
@@ -362,12 +371,13 @@ impl MetadataImage {
         Some(&deletion.name)
     }
 
-    /// Returns the metadata of a standalone log with the same cluster id, topics and producer ids. It has no bucket,
-    /// and no topic has remote storage.
+    /// Returns the metadata of a standalone log with the same cluster id, topics, settings and producer ids. It has no
+    /// bucket, and no topic has remote storage.
     #[cfg(feature = "tools")]
     pub(crate) fn to_standalone(&self) -> Self {
         let mut image = Self {
             cluster_id: self.cluster_id.clone(),
+            settings: Arc::clone(&self.settings),
             next_producer_id: self.next_producer_id,
             version: self.version,
             ..Self::default()
@@ -416,6 +426,7 @@ impl MetadataImage {
             }
             // Never move backwards, because lower ids may be in use.
             Event::ProducerIdsAllocated { next } => self.next_producer_id = self.next_producer_id.max(next.0),
+            Event::SettingChanged(change) => Arc::make_mut(&mut self.settings).apply(change),
             Event::ClusterEnabled { log_id } => self.enable_cluster(*log_id),
             Event::NodeRegistered { registration, epoch } => self.register(registration, *epoch),
             Event::NodeCordoned { node, is_cordoned } => {
