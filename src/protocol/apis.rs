@@ -1,7 +1,8 @@
 //! The API key, the response type and the supported versions of every request. `flexible` gives the first version that
 //! uses compact lengths and tagged fields (KIP-482). Keys from 10000 up do not exist in Kafka.
 //!
-//! Nodes send each other the highest listed version of a request. The earlier versions are for Kafka clients.
+//! Nodes send each other the highest listed version of a request, unless `nodes` gives another one. The remaining
+//! versions are for Kafka clients.
 //!
 //! The keys from 10500 to 10599 are for remote administration, and are listed in `wire::operator::messages`.
 
@@ -26,8 +27,8 @@ pub(crate) const fn is_bulk(api_key: i16) -> bool {
 
 /// Implements [`Request`] for each row of the form `key: Request => Response, versions, flexible first_version;`.
 macro_rules! apis {
-    ($($(#[$condition:meta])? $key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)?;)*) => {
-        $($(#[$condition])? request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)?);)*
+    ($($(#[$condition:meta])? $key:literal: $request:ident => $response:ident, $versions:expr $(, flexible $flexible:literal)? $(, nodes $nodes:literal)?;)*) => {
+        $($(#[$condition])? request!($key: messages::$request => messages::$response, $versions $(, flexible $flexible)? $(, nodes $nodes)?);)*
 
         // Rejects a duplicate key at compile time.
         #[deny(unreachable_patterns)]
@@ -111,6 +112,8 @@ apis! {
     #[cfg(feature = "wire")] 41: DescribeDelegationTokenRequest => DescribeDelegationTokenResponse, 1..=3, flexible 2;
     #[cfg(feature = "wire")]
     46: ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")] 48: DescribeClientQuotasRequest => DescribeClientQuotasResponse, 0..=1, flexible 1;
+    #[cfg(feature = "wire")] 49: AlterClientQuotasRequest => AlterClientQuotasResponse, 0..=1, flexible 1;
     #[cfg(feature = "wire")] 55: DescribeQuorumRequest => DescribeQuorumResponse, 0..=2, flexible 0;
     #[cfg(feature = "wire")] 61: DescribeProducersRequest => DescribeProducersResponse, 0..=0, flexible 0;
     #[cfg(feature = "wire")] 65: DescribeTransactionsRequest => DescribeTransactionsResponse, 0..=0, flexible 0;
@@ -126,7 +129,7 @@ apis! {
     43: ElectLeadersRequest => ElectLeadersResponse, 0..=2, flexible 2;
 
     // Reassignment
-    45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=0, flexible 0;
+    45: AlterPartitionReassignmentsRequest => AlterPartitionReassignmentsResponse, 0..=1, flexible 0, nodes 0;
     64: UnregisterBrokerRequest => UnregisterBrokerResponse, 0..=0, flexible 0;
     10200: CordonNodeRequest => CordonNodeResponse, 0..=0, flexible 0;
 

@@ -240,6 +240,30 @@ pub(crate) fn round_down_to_millis(timeout: Duration) -> Duration {
     Duration::new(timeout.as_secs(), timeout.subsec_millis() * 1_000_000)
 }
 
+#[cfg(feature = "wire")]
+impl Initial for f64 {
+    const INITIAL: Self = 0.0;
+}
+
+#[cfg(feature = "wire")]
+impl Field for f64 {
+    fn write(&self, encoder: &mut Encoder) {
+        encoder.put(&self.to_be_bytes());
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        *self = Self::from_be_bytes(decoder.fixed()?);
+        Ok(())
+    }
+
+    #[cfg(feature = "internals")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        let mut whole = 0_i32;
+        whole.randomize(sampler);
+        *self = whole.into();
+    }
+}
+
 impl Initial for String {
     const INITIAL: Self = Self::new();
 }

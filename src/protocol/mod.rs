@@ -8,7 +8,7 @@
 //!
 //! | Field type | Kafka's type |
 //! |---|---|
-//! | `bool`, `i8`, `i16`, `u16`, `i32`, `i64`, `String`, `Vec<T>` | the same |
+//! | `bool`, `i8`, `i16`, `u16`, `i32`, `i64`, `f64`, `String`, `Vec<T>` | the same |
 //! | `u32`, `NodeId`, `LeaderEpoch` | `int32`, not negative |
 //! | `Offset`, `ProducerId`, `usize` | `int64`, not negative |
 //! | `ProducerEpoch` | `int16`, not negative |

@@ -5,12 +5,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::codes;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
+use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
 use crate::error::{Error, ProtocolError, Result};
-use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
+use crate::log::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::Arc;
 
 /// The number of a request's entries that are handled at once.
 const MAX_CONCURRENT_ENTRIES: usize = 32;
@@ -71,11 +73,37 @@ pub(super) fn validate(context: &RequestContext, command: Command) -> Result<()>
     Ok(())
 }
 
+/// Changes settings of users, clients or nodes, or only checks that the controller would accept that.
+pub(super) async fn change_settings(
+    context: &RequestContext,
+    changes: Vec<SettingChange>,
+    validate_only: bool,
+) -> Result<()> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let command = Command::ChangeSettings { changes };
+    if validate_only {
+        validate(context, command)
+    } else {
+        execute(context, /* topic */ "", command).await
+    }
+}
+
 /// Catches up with the controller, because the client may have changed a topic through another node. If the controller
 /// is unavailable, the request continues with this node's metadata.
 pub(super) async fn sync_metadata(context: &RequestContext) {
     // Stale metadata is better than failing the request.
     let _ = context.node().sync_metadata_async().await;
+}
+
+/// Returns metadata that includes everything committed before the call.
+pub(super) async fn latest_image(context: &RequestContext) -> Result<Arc<MetadataImage>> {
+    let Some(member) = ClusterMember::of(context.node().controller()) else {
+        return Ok(context.node().metadata().image());
+    };
+    let image = member.latest_image(context.deadline()).await;
+    image.map_err(|_| codes::with_message(&codes::REQUEST_TIMED_OUT, "the controller does not respond"))
 }
 
 /// Authorizes `operation`, and returns the topic's configuration.

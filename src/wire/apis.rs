@@ -1,10 +1,8 @@
 //! The table of the requests that clients may send, and `ApiVersions`, which advertises it.
 
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 
-use super::cluster::{disabled, log_dirs, nodes, reassignments};
+use super::cluster::{disabled, log_dirs, nodes, quotas, reassignments};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::operator::handlers::respond;
@@ -32,8 +30,7 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(offsets::offset_for_leader_epoch),
         Api::new(offsets::delete_records),
         Api::new(transactions::init_producer_id),
-        // Later versions are for requests between brokers.
-        Api::new(transactions::add_partitions).up_to(3),
+        Api::new(transactions::add_partitions),
         Api::new(transactions::add_offsets),
         Api::new(transactions::end_txn),
         Api::new(transactions::admin::describe_producers),
@@ -59,6 +56,8 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(topics::elect_leaders),
         Api::new(reassignments::alter),
         Api::new(reassignments::list),
+        Api::new(quotas::describe),
+        Api::new(quotas::alter),
         Api::new(log_dirs::describe),
         Api::new(log_dirs::alter),
         Api::new(nodes::describe_quorum),
@@ -142,12 +141,6 @@ impl Api {
     /// Creates the entry for a request that the connection handles itself.
     const fn in_connection<R: Request>() -> Self {
         Self { key: R::API_KEY, format: R::FORMAT, handler: None }
-    }
-
-    /// Lowers the highest supported version.
-    fn up_to(mut self, version: i16) -> Self {
-        self.format.versions = RangeInclusive::new(*self.format.versions.start(), version);
-        self
     }
 }
 

@@ -87,6 +87,8 @@ pub struct Connection {
     large_frame_since: Option<MonotonicTime>,
     /// Whether the client is waiting for the server, and is therefore not idle.
     is_handling: bool,
+    /// The end of the latest pause that a quota has imposed.
+    muted_until: Option<MonotonicTime>,
     /// Wakes the application when the log is closed.
     shutdown: ProcessLocal<Option<ShutdownSubscription>>,
 }
@@ -104,6 +106,7 @@ impl Connection {
             active_at: session.node.clock().monotonic(),
             large_frame_since: None,
             is_handling: false,
+            muted_until: None,
             shutdown: ProcessLocal::new(None),
             session: ProcessLocal::new(Arc::new(session)),
         })
@@ -111,7 +114,7 @@ impl Connection {
 
     /// Starts the requests that have arrived, and returns a non-empty buffer for the client's next bytes.
     ///
-    /// Returns `Pending` if a request must wait for earlier ones. Call this again after
+    /// Returns `Pending` if a request must wait for earlier ones, or for a quota. Call this again after
     /// [`poll_output`](Self::poll_output) has returned an output. Also returns `Pending` while the server is at its
     /// [memory limit](super::ServerBuilder::max_buffered_bytes), and wakes the task when that may have changed.
     ///
@@ -233,6 +236,10 @@ impl Connection {
 
     /// Returns `true` if the connection stays open and its next request is incomplete.
     fn needs_input(&self) -> bool {
+        // A muted connection must not take more of the shared memory. An empty buffer can only shrink.
+        if self.is_muted() && !self.input.is_empty() {
+            return false;
+        }
         !self.is_closing() && matches!(self.input.peek_frame(self.max_frame_bytes()), Ok(None))
     }
 
@@ -240,6 +247,25 @@ impl Connection {
     fn max_frame_bytes(&self) -> usize {
         let limit = self.session.config.max_request_bytes;
         if self.sasl == SaslState::Complete { limit } else { limit.min(FREE_BYTES / 2) }
+    }
+
+    fn is_muted(&self) -> bool {
+        self.muted_until.is_some_and(|until| self.now() < until)
+    }
+
+    /// Queues a pause if a request has exceeded a quota. Later requests wait for it as they would for a request.
+    fn mute_if_throttled(&mut self) {
+        let until = MonotonicTime(self.session.throttled_until.load(Ordering::Relaxed));
+        if until <= self.muted_until.unwrap_or_default() {
+            return;
+        }
+        self.muted_until = Some(until);
+        let executor = Arc::clone(self.session.node.scheduler().executor());
+        let pause = Box::pin(async move {
+            executor.sleep_until(until).await;
+            Outcome::NoResponse
+        });
+        self.in_flight.push_back(InFlight { header: Vec::new(), state: State::Running(pause) });
     }
 
     fn is_closing(&self) -> bool {
@@ -250,6 +276,7 @@ impl Connection {
     /// an offset commit can start before the earlier ones have finished, and only once those have been appended.
     fn start_requests(&mut self, context: &mut Context<'_>) {
         while !self.is_closing() {
+            self.mute_if_throttled();
             let frame = match self.input.peek_frame(self.max_frame_bytes()) {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return,

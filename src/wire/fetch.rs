@@ -8,9 +8,11 @@
 //! stay ready, so the next request reads them again even if it does not list them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::quotas::{Quota, QuotaType};
 use super::security::Operation;
 use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, SessionError, SessionTopic};
 use crate::error::{Error, Result};
@@ -31,10 +33,12 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
         Err(error) => return FetchResponse { error: Some(session_error(error)), ..FetchResponse::default() },
     };
 
+    let quota = context.quota(QuotaType::Fetch);
+    let max_bytes = response_limit(&context, &request, quota);
     let max_wait = request.max_wait.min(context.config().idle_timeout);
     let deadline = context.executor().now().after(max_wait);
-    let ReadAttempt { results, first_skipped, .. } = loop {
-        let read = read_ready_partitions(&context, &request, &mut session);
+    let ReadAttempt { results, first_skipped, bytes, .. } = loop {
+        let read = read_ready_partitions(&context, &request, max_bytes, &mut session);
         if read.should_respond || context.executor().now() >= deadline {
             break read;
         }
@@ -56,7 +60,20 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
         session.continue_at(slot);
     }
     let session_id = sessions.finish(session);
-    FetchResponse { session_id, responses, ..FetchResponse::default() }
+    let throttle_time = match quota {
+        Some(quota) => context.charge(quota, bytes),
+        None => Duration::ZERO,
+    };
+    FetchResponse { throttle_time, session_id, responses, ..FetchResponse::default() }
+}
+
+/// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening
+/// another connection gains nothing.
+fn response_limit(context: &RequestContext, request: &FetchRequest, quota: Option<Quota>) -> usize {
+    let limit = (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES);
+    let Some(quota) = quota else { return limit };
+    let throttle_time = context.charge(quota, /* bytes */ 0);
+    if throttle_time.is_zero() { limit.min(quota.burst_bytes()) } else { 0 }
 }
 
 const fn session_error(error: SessionError) -> Error {
@@ -73,15 +90,22 @@ struct ReadAttempt {
     results: Vec<(usize, Result<RawFetch>)>,
     /// The first slot that a size limit has kept from returning any records.
     first_skipped: Option<usize>,
+    /// The size of the records in `results`.
+    bytes: usize,
     /// Whether to respond without waiting for more records.
     should_respond: bool,
 }
 
 /// Reads the ready partitions in order. Only the first batch of the response may exceed the size limits (KIP-74).
-fn read_ready_partitions(context: &RequestContext, request: &FetchRequest, session: &mut FetchSession) -> ReadAttempt {
+fn read_ready_partitions(
+    context: &RequestContext,
+    request: &FetchRequest,
+    max_bytes: usize,
+    session: &mut FetchSession,
+) -> ReadAttempt {
     let mut reader = PartitionReader {
         isolation: request.isolation_level,
-        remaining_bytes: (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES),
+        remaining_bytes: max_bytes,
         response_bytes: 0,
         has_stopped_early: false,
         skipped_count: 0,
@@ -124,7 +148,7 @@ fn read_ready_partitions(context: &RequestContext, request: &FetchRequest, sessi
         || reader.has_stopped_early
         || reader.remaining_bytes == 0
         || reader.response_bytes >= request.min_bytes as usize;
-    ReadAttempt { results, first_skipped, should_respond }
+    ReadAttempt { results, first_skipped, bytes: reader.response_bytes, should_respond }
 }
 
 fn find_topic(context: &RequestContext, topic: &SessionTopic) -> Result<Arc<Topic>> {

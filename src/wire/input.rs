@@ -98,6 +98,10 @@ impl InputBuffer {
         self.shared.slice(self.start - size..self.start)
     }
 
+    pub(super) const fn is_empty(&self) -> bool {
+        self.start == self.end
+    }
+
     /// Returns `true` if the buffer holds part of a frame that needs memory from the pool.
     pub(super) fn has_large_frame(&self) -> bool {
         self.subscription.is_some() || (self.capacity() > FREE_BYTES && self.start < self.end)

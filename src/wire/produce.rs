@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use super::codes;
 use super::context::RequestContext;
+use super::context::quotas::QuotaType;
 use super::disconnect::Disconnect;
 use super::outcome::Outcome;
 use super::security::{Operation, Resource};
@@ -79,6 +80,11 @@ pub(super) async fn produce(context: RequestContext, request: ProduceRequest) ->
     let deadline = context.started_at.after(request.timeout);
     let acks = decode_acks(request.acks);
     let CheckedRequest { mut response, batches, submitted } = check_batches(&context, &request, deadline);
+    if let Some(quota) = context.quota(QuotaType::Produce) {
+        let partitions = request.topic_data.iter().flat_map(|topic| &topic.partition_data);
+        let bytes = partitions.map(|partition| partition.records.len()).sum();
+        response.throttle_time = context.charge(quota, bytes);
+    }
 
     let version =
         if context.version < FIRST_VERSION_WITH_IMPLICIT_ADD { TransactionVersion::V1 } else { TransactionVersion::V2 };

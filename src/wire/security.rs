@@ -77,11 +77,12 @@ pub enum Operation {
     Alter = 7,
     /// Read metadata and offsets, or find a coordinator.
     Describe = 8,
-    /// Act as another broker. This only allows aborting any transaction.
+    /// Act as another broker. This only allows aborting any transaction, and sending `AddPartitionsToTxn` as
+    /// brokers do.
     ClusterAction = 9,
     /// Read the settings of a topic or the cluster.
     DescribeConfigs = 10,
-    /// Change the settings of a topic.
+    /// Change the settings of a topic. On the cluster, change quotas and replication throttles.
     AlterConfigs = 11,
     /// Get a producer id from the cluster. Permission to write to any topic is sufficient too.
     IdempotentWrite = 12,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connection::{Connection, Shared};
+use super::context::quotas::QuotaUsage;
 use super::context::{ServerConfig, Session};
 use super::disconnect::Disconnect;
 use super::security::{Authenticator, Authorizer};
@@ -25,6 +26,7 @@ pub struct Server {
     config: Arc<ServerConfig>,
     appender: LeaderAppender,
     fetch_sessions: Arc<SessionCache>,
+    quota_usage: Arc<QuotaUsage>,
     shared: Arc<Shared>,
 }
 
@@ -74,6 +76,8 @@ impl Server {
             node: Arc::clone(&self.node),
             config: Arc::clone(&self.config),
             appender: self.appender.clone(),
+            quota_usage: Arc::clone(&self.quota_usage),
+            throttled_until: Arc::default(),
             fetch_sessions: Arc::clone(&self.fetch_sessions),
             principal: "ANONYMOUS".to_owned(),
             host,
@@ -191,7 +195,14 @@ impl ServerBuilder {
         let executor = Arc::clone(node.scheduler().executor());
         let fetch_sessions = Arc::new(SessionCache::new(node.env(), &executor, node.log_manager().topics()));
         let appender = LeaderAppender::new(executor, Arc::clone(node.txn_client()), decompression_slots);
-        Ok(Server { node, appender, fetch_sessions, shared: Arc::new(Shared::new(&config)), config: Arc::new(config) })
+        Ok(Server {
+            node,
+            appender,
+            fetch_sessions,
+            quota_usage: Arc::default(),
+            shared: Arc::new(Shared::new(&config)),
+            config: Arc::new(config),
+        })
     }
 }
 

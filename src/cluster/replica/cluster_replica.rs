@@ -567,11 +567,12 @@ impl ClusterReplica {
 
     /// Returns the rate limit for `follower` in bytes per second, if any. Only a replica that a reassignment adds is
     /// throttled. The throttle ends once the high watermark waits for that replica, so that it does not delay commits.
-    pub(crate) fn throttle_for(&self, follower: NodeId) -> Option<NonZeroU64> {
+    /// `default_rate` applies if the reassignment has no throttle.
+    pub(crate) fn throttle_for(&self, follower: NodeId, default_rate: Option<NonZeroU64>) -> Option<NonZeroU64> {
         let state = self.state.lock();
         let assignment = state.assignment.as_ref()?;
         let reassignment = assignment.reassignment.as_ref()?;
-        let rate = reassignment.throttle?;
+        let rate = reassignment.throttle.or(default_rate)?;
         let is_throttled = reassignment.added.contains_key(&follower)
             && !assignment.state.isr.contains(&follower)
             && !state.log.replication.waits_for(follower, self.executor.now());

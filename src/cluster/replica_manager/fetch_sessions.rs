@@ -9,6 +9,7 @@
 //!    position to report ends the wait with a separate *interrupt* request.
 //! 3. The queued partitions are read. A partition that a reassignment throttles may be postponed.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ use crate::util::sync::{Mutex, Notify};
 
 /// The size limit of a response, which may be exceeded by one batch. Kafka: `replica.fetch.response.max.bytes`.
 pub(super) const MAX_RESPONSE_BYTES: u32 = 8 << 20;
+/// A throttled partition is checked again after at most this time, because its rate may have been raised.
+const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(1);
 /// The time to wait for records before sending a response that has only offset updates, such as a new high watermark.
 /// If that response were sent at once, the next append of a synchronous producer would find no fetch waiting, and take
 /// two round trips.
@@ -45,6 +48,7 @@ pub(crate) struct FetchSessions {
 #[derive(Default)]
 struct State {
     node_epochs: SortedMap<NodeId, u64>,
+    configured_rates: SortedMap<NodeId, u64>,
     sessions: SortedMap<NodeId, Arc<Session>>,
 }
 
@@ -58,6 +62,17 @@ impl FetchSessions {
         let mut state = self.state.lock();
         state.sessions.retain(|node, _| node_epochs.contains_key(node));
         state.node_epochs = node_epochs;
+    }
+
+    /// Sets each follower's limit in bytes per second, for the reassignments that have no throttle of their own.
+    pub(super) fn set_configured_rates(&self, rates: SortedMap<NodeId, u64>) {
+        self.state.lock().configured_rates = rates;
+    }
+
+    fn configured_rate(&self, follower: NodeId) -> Option<NonZeroU64> {
+        let rate = *self.state.lock().configured_rates.get(&follower)?;
+        // Kafka allows a rate of zero.
+        NonZeroU64::new(rate.max(1))
     }
 
     /// Records the follower's positions, and responds when there is something to send or the wait is over.
@@ -194,6 +209,7 @@ impl FetchSessions {
     /// offset updates. Partitions that do not fit in `max_bytes` stay at the front of the queue, so none can starve.
     async fn read_changed(&self, session: &Session, mut max_bytes: usize, responses: &mut Responses) -> Result<bool> {
         let mut is_urgent = false;
+        let configured_rate = self.configured_rate(session.link.follower);
         let mut slice = TimeSlice::start(&self.executor);
         for id in session.link.changed.drain() {
             slice.pause_if_expired().await;
@@ -201,7 +217,8 @@ impl FetchSessions {
             if responses.get(&id).is_some_and(Result::is_err) {
                 continue;
             }
-            let response = self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes));
+            let response =
+                self.replica(id).and_then(|replica| self.read(session, &replica, max_bytes, configured_rate));
             match response {
                 Ok(None) => continue,
                 Ok(Some(response)) => {
@@ -222,13 +239,21 @@ impl FetchSessions {
     }
 
     /// Reads one partition, or postpones that if the follower is throttled.
-    fn read(&self, session: &Session, replica: &ClusterReplica, max_bytes: usize) -> Result<Option<PartitionResponse>> {
+    fn read(
+        &self,
+        session: &Session,
+        replica: &ClusterReplica,
+        max_bytes: usize,
+        configured_rate: Option<NonZeroU64>,
+    ) -> Result<Option<PartitionResponse>> {
         let follower = session.link.follower;
-        let Some(rate) = replica.throttle_for(follower) else { return replica.read_for(follower, max_bytes) };
+        let Some(rate) = replica.throttle_for(follower, configured_rate) else {
+            return replica.read_for(follower, max_bytes);
+        };
         let now = self.executor.now();
         let allowance = self.throttle.lock().allowance(rate, now);
         if allowance == 0 {
-            let resume_at = self.throttle.lock().empty_at(rate);
+            let resume_at = self.throttle.lock().empty_at(rate).min(now.after(MAX_THROTTLE_WAIT));
             session.postpone(replica.id(), resume_at);
             return Ok(None);
         }

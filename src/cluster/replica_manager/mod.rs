@@ -18,7 +18,7 @@ mod repairer;
 mod reporter;
 #[cfg(all(test, not(loom)))]
 mod tests;
-mod throttle;
+pub(crate) mod throttle;
 #[cfg(feature = "tiering")]
 mod tier_claims;
 #[cfg(feature = "tiering")]
@@ -191,13 +191,19 @@ impl ReplicaManager {
         self.registry.set_node_epoch(node_epoch);
         let mut node_epochs = SortedMap::new();
         let mut active_nodes = ActiveNodes::default();
+        let mut rates = SortedMap::new();
         for node in image.nodes() {
             node_epochs.insert(node.registration.id, node.epoch);
+            let rate = throttle::configured_rate(image.settings(), self.env.node_id(), node.registration.id);
+            if rate < u64::MAX {
+                rates.insert(node.registration.id, rate);
+            }
             if node.is_active() {
                 active_nodes.epochs.insert(node.registration.id, node.epoch);
             }
         }
         self.sessions.set_node_epochs(node_epochs);
+        self.sessions.set_configured_rates(rates);
         let active_nodes = Arc::new(active_nodes);
         let mut leaders = Vec::new();
         for replica in self.registry.replicas() {

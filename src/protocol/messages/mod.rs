@@ -13,6 +13,8 @@ mod fetch;
 mod groups;
 mod produce;
 mod quorum;
+#[cfg(feature = "wire")]
+mod quotas;
 mod reassignment;
 #[cfg(feature = "wire")]
 mod security;
@@ -33,6 +35,8 @@ pub(crate) use fetch::*;
 pub(crate) use groups::*;
 pub(crate) use produce::*;
 pub(crate) use quorum::*;
+#[cfg(feature = "wire")]
+pub(crate) use quotas::*;
 pub(crate) use reassignment::*;
 #[cfg(feature = "wire")]
 pub(crate) use security::*;

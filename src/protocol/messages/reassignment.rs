@@ -10,6 +10,7 @@ structs! {
     /// Unlike in Kafka, all changes in the request succeed or fail together.
     struct AlterPartitionReassignmentsRequest {
         timeout: Duration,
+        allow_replication_factor_change: bool [versions 1..=1] = true,
         topics: Vec<ReassignableTopic>,
         /// 0 for no limit.
         throttle_bytes_per_second: u64 [tag 10000],
@@ -28,6 +29,7 @@ structs! {
 
     struct AlterPartitionReassignmentsResponse {
         throttle_time: Duration,
+        allow_replication_factor_change: bool [versions 1..=1] = true,
         error: Option<Error>,
         error_message: Option<String>,
         responses: Vec<ReassignableTopicResponse>,

@@ -3,24 +3,11 @@
 pub(super) mod disabled;
 pub(super) mod log_dirs;
 pub(super) mod nodes;
+pub(super) mod quotas;
 pub(super) mod reassignments;
 
-use super::codes;
-use super::context::RequestContext;
-use crate::cluster::membership::ClusterMember;
-use crate::error::Result;
-use crate::log::metadata::state_machine::MetadataImage;
+use super::admin::latest_image;
 use crate::util::collections::{SortedMap, SortedSet};
-use crate::util::sync::Arc;
-
-/// Returns metadata that includes everything committed before the call.
-async fn latest_image(context: &RequestContext) -> Result<Arc<MetadataImage>> {
-    let Some(member) = ClusterMember::of(context.node().controller()) else {
-        return Ok(context.node().metadata().image());
-    };
-    let image = member.latest_image(context.deadline()).await;
-    image.map_err(|_| codes::with_message(&codes::REQUEST_TIMED_OUT, "the controller does not respond"))
-}
 
 /// The partitions that a request names, or `None` for all partitions.
 struct PartitionFilter(Option<SortedMap<String, SortedSet<u32>>>);

@@ -6,7 +6,7 @@ use crate::log::metadata::state_machine::{Command, MetadataImage};
 use crate::protocol::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ListPartitionReassignmentsRequest,
     ListPartitionReassignmentsResponse, OngoingPartitionReassignment, OngoingTopicReassignment, ReassignablePartition,
-    ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
+    ReassignablePartitionResponse, ReassignableTopicResponse,
 };
 use crate::types::TopicPartition;
 use crate::wire::context::RequestContext;
@@ -17,22 +17,34 @@ pub(in crate::wire) async fn alter(
     context: RequestContext,
     request: AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
-    let altered = alter_all(&context, &request.topics).await;
+    let altered = alter_all(&context, &request).await;
     let (error, error_message) = codes::fields(&altered);
     let responses = altered.unwrap_or_default();
-    AlterPartitionReassignmentsResponse { error, error_message, responses, ..Default::default() }
+    let allow_replication_factor_change = request.allow_replication_factor_change;
+    AlterPartitionReassignmentsResponse {
+        allow_replication_factor_change,
+        error,
+        error_message,
+        responses,
+        ..Default::default()
+    }
 }
 
 /// Sends one command for each partition, because each succeeds or fails by itself, as in Kafka.
-async fn alter_all(context: &RequestContext, topics: &[ReassignableTopic]) -> Result<Vec<ReassignableTopicResponse>> {
+async fn alter_all(
+    context: &RequestContext,
+    request: &AlterPartitionReassignmentsRequest,
+) -> Result<Vec<ReassignableTopicResponse>> {
     context.authorize(Operation::Alter, Resource::Cluster)?;
     let image = latest_image(context).await?;
+    let topics = &request.topics;
     let mut entries = Vec::new();
     for topic in topics {
         entries.extend(topic.partitions.iter().map(|partition| (&topic.name, partition)));
     }
     let results = admin::concurrently(&entries, |(topic, partition)| async {
-        let (error, error_message) = codes::fields(&alter_partition(context, &image, topic, partition).await);
+        let altered = alter_partition(context, &image, topic, partition, request.allow_replication_factor_change).await;
+        let (error, error_message) = codes::fields(&altered);
         ReassignablePartitionResponse { partition_index: partition.partition_index, error, error_message }
     });
     let mut results = results.await.into_iter();
@@ -49,6 +61,7 @@ async fn alter_partition(
     image: &MetadataImage,
     name: &str,
     wanted: &ReassignablePartition,
+    allows_factor_change: bool,
 ) -> Result<()> {
     let index = wanted.partition_index;
     let topic = image.topic(name).ok_or(codes::UNKNOWN_TOPIC_OR_PARTITION)?;
@@ -65,6 +78,16 @@ async fn alter_partition(
             return Err(codes::with_message(&codes::INVALID_REPLICA_ASSIGNMENT, "this log has only one node"));
         }
         return Ok(());
+    }
+    if !allows_factor_change
+        && let Some(replicas) = &wanted.replicas
+        && let Some(partition) = topic.partitions.get(index as usize)
+    {
+        let factor = partition.target_replicas().len();
+        if replicas.len() != factor {
+            let message = format!("the replication factor would change from {factor} to {}", replicas.len());
+            return Err(codes::with_message(&codes::INVALID_REPLICATION_FACTOR, message));
+        }
     }
     let targets = [(TopicPartition::from((name, index)), wanted.replicas.clone())].into_iter().collect();
     admin::execute(context, name, Command::AlterReassignments { targets, throttle: None }).await

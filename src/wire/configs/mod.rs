@@ -4,9 +4,10 @@
 //! if it equals both this crate's default and the server's default for new topics. Any other value is reported as an
 //! override. A client that sends the overrides back with `AlterConfigs` therefore changes nothing.
 //!
-//! For a broker, only read-only settings that tools ask for are reported.
+//! For a broker, only the replication throttles and the read-only settings that tools ask for are reported.
 
 mod node;
+mod throttles;
 
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
@@ -168,12 +169,11 @@ async fn alter_resource(
 ) -> Result<()> {
     if resource.resource_type != TOPIC {
         context.authorize(Operation::AlterConfigs, Resource::Cluster)?;
-        // A broker has no dynamic settings, so deleting one succeeds. `kafka-reassign-partitions --verify` does that.
-        let only_deletes = resource.configs.iter().all(|change| change.config_operation == DELETE);
-        if resource.resource_type == BROKER && only_deletes && !resource.configs.is_empty() {
-            return Ok(());
+        if resource.resource_type == BROKER {
+            admin::reject_duplicate(duplicates, &(BROKER, &resource.resource_name))?;
+            return throttles::alter(context, resource, other_settings, validate_only).await;
         }
-        return Err(Error::invalid_request("only the settings of topics can be changed"));
+        return Err(Error::invalid_request("only the settings of topics and brokers can be changed"));
     }
     let name = &resource.resource_name;
     // The controller reports a conflict if the topic's config no longer has the fingerprint of `current`. This node's

@@ -1,6 +1,6 @@
-//! Describes a node with the names of Kafka's broker settings. All are read-only.
+//! Describes a node with the names of Kafka's broker settings. All but the throttles are read-only.
 
-use super::describe_topic;
+use super::{describe_topic, throttles};
 use crate::error::{Error, Result};
 use crate::log::group::state_machine::OFFSETS_PARTITIONS;
 use crate::log::metadata::state_machine::{default_min_isr, default_replication_factor};
@@ -9,7 +9,7 @@ use crate::protocol::DescribedConfig;
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
 
-/// The source of every value.
+/// The source of every read-only value.
 const STATIC_BROKER_CONFIG: i8 = 4;
 
 /// Topic settings, each with the broker setting that holds its default.
@@ -41,8 +41,8 @@ pub(super) fn describe(context: &RequestContext, name: &str) -> Result<Vec<Descr
     let config = context.config();
     let id = context.node().env().node_id().to_string();
     if name.is_empty() {
-        // An empty name asks for the cluster-wide broker settings that were changed at run time. There are none.
-        return Ok(Vec::new());
+        // An empty name asks for the cluster-wide broker settings that were changed at run time.
+        return Ok(throttles::describe(context, name));
     }
     if name != id {
         return Err(Error::invalid_request(format!("this is node {id}; ask each node for its own settings")));
@@ -70,7 +70,7 @@ pub(super) fn describe(context: &RequestContext, name: &str) -> Result<Vec<Descr
         config_source: STATIC_BROKER_CONFIG,
         ..DescribedConfig::default()
     });
-    Ok(entries.collect())
+    Ok(entries.chain(throttles::describe(context, name)).collect())
 }
 
 fn topic_defaults(context: &RequestContext) -> Vec<(&'static str, String)> {

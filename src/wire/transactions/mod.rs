@@ -15,13 +15,15 @@ use crate::log::transaction::request::TxnRequest;
 use crate::log::transaction::state_machine::{Reply, validate_id, validate_timeout};
 use crate::protocol::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse,
-    AddPartitionsToTxnTopicResult, EndTxnRequest, EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse,
-    PartitionError,
+    AddPartitionsToTxnResult, AddPartitionsToTxnTopicResult, AddPartitionsToTxnTransaction, EndTxnRequest,
+    EndTxnResponse, InitProducerIdRequest, InitProducerIdResponse, PartitionError,
 };
 use crate::record::control::TransactionResult;
 use crate::types::{ProducerEpoch, TopicPartition};
 use crate::util::collections::SortedSet;
 
+/// The first version of `AddPartitionsToTxn` that is for brokers. It can have several transactions.
+const FIRST_VERSION_FOR_BROKERS: i16 = 4;
 /// The first version of `EndTxn` whose response has the producer's next epoch.
 const FIRST_VERSION_WITH_EPOCH_BUMP: i16 = 5;
 
@@ -84,11 +86,36 @@ pub(super) async fn add_partitions(
     context: RequestContext,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
-    let id = &request.v3_and_below_transactional_id;
-    let authorized = authorize(&context, id);
+    let mut response = AddPartitionsToTxnResponse::default();
+    if context.version < FIRST_VERSION_FOR_BROKERS {
+        let transaction = AddPartitionsToTxnTransaction {
+            transactional_id: request.v3_and_below_transactional_id,
+            producer_id: request.v3_and_below_producer_id,
+            producer_epoch: request.v3_and_below_producer_epoch,
+            verify_only: false,
+            topics: request.v3_and_below_topics,
+        };
+        response.results_by_topic_v3_and_below = add_to_transaction(&context, transaction).await.topic_results;
+    } else if let Err(error) = context.authorize(Operation::ClusterAction, Resource::Cluster) {
+        response.error = Some(error);
+    } else {
+        for transaction in request.transactions {
+            response.results_by_transaction.push(add_to_transaction(&context, transaction).await);
+        }
+    }
+    response
+}
+
+/// Adds partitions to a transaction, or only verifies that it has all of them.
+async fn add_to_transaction(
+    context: &RequestContext,
+    transaction: AddPartitionsToTxnTransaction,
+) -> AddPartitionsToTxnResult {
+    let id = &transaction.transactional_id;
+    let authorized = authorize(context, id);
     let mut results = Vec::new();
     let mut partitions = SortedSet::new();
-    for wanted in request.v3_and_below_topics {
+    for wanted in transaction.topics {
         let topic = match &authorized {
             Ok(()) => context.topic(Operation::Write, &wanted.name),
             Err(error) => Err(error.clone()),
@@ -114,19 +141,22 @@ pub(super) async fn add_partitions(
     let error = if has_errors || authorized.is_err() {
         Some(codes::OPERATION_NOT_ATTEMPTED)
     } else {
-        let producer =
-            ProducerIdentity { id: request.v3_and_below_producer_id, epoch: request.v3_and_below_producer_epoch };
+        let producer = ProducerIdentity { id: transaction.producer_id, epoch: transaction.producer_epoch };
         let partitions: Vec<_> = partitions.into_iter().collect();
-        let add = TxnRequest::AddPartitions { producer, partitions: &partitions };
+        let request = if transaction.verify_only {
+            TxnRequest::VerifyPartitions { producer, partitions: &partitions }
+        } else {
+            TxnRequest::AddPartitions { producer, partitions: &partitions }
+        };
         let knows_fenced = context.version >= 2;
-        call(&context, id, add, knows_fenced).await.err()
+        call(context, id, request, knows_fenced).await.err()
     };
     for result in results.iter_mut().flat_map(|topic| &mut topic.results_by_partition) {
         if result.error.is_none() {
             result.error.clone_from(&error);
         }
     }
-    AddPartitionsToTxnResponse { results_by_topic_v3_and_below: results, ..AddPartitionsToTxnResponse::default() }
+    AddPartitionsToTxnResult { transactional_id: transaction.transactional_id, topic_results: results }
 }
 
 pub(super) async fn add_offsets(context: RequestContext, request: AddOffsetsToTxnRequest) -> AddOffsetsToTxnResponse {

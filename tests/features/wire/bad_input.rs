@@ -27,7 +27,7 @@ fn malformed_request_closes_only_its_connection() {
         (Request::new(1, 3).frame(), "version 3 of API key 1"),
         // Requests between nodes are not available to clients.
         (Request::new(56, 3).frame(), "API key 56"),
-        (Request::new(24, 4).frame(), "API key 24"),
+        (Request::new(62, 4).frame(), "API key 62"),
         (Request::new(10_400, 18).frame(), "API key 10400"),
     ] {
         let mut client = broker.connect();

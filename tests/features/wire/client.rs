@@ -17,7 +17,11 @@ pub(crate) struct Request(Vec<u8>);
 impl Request {
     /// Starts a request with the correlation id 7.
     pub(crate) fn new(api_key: i16, version: i16) -> Self {
-        Self(Vec::new()).i16(api_key).i16(version).i32(7).string("test")
+        Self::from_client("test", api_key, version)
+    }
+
+    pub(crate) fn from_client(client_id: &str, api_key: i16, version: i16) -> Self {
+        Self(Vec::new()).i16(api_key).i16(version).i32(7).string(client_id)
     }
 
     /// Like [`Self::new`], for a flexible version.

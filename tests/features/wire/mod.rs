@@ -7,6 +7,7 @@ mod failing_disks;
 mod fetch_sessions;
 mod groups;
 mod operator;
+mod quotas;
 mod records;
 mod security;
 mod settings;

@@ -96,6 +96,60 @@ fn reassignment_is_listed_until_it_is_cancelled_or_complete() {
     assert_eq!(super::metadata(&mut client, Some("orders")).topics[0].2[0], 1);
 }
 
+/// Sets or deletes a broker's rate for the `side` "leader" or "follower", and returns the error code.
+fn set_throttle(client: &mut Client, node: &str, side: &str, rate: Option<&str>) -> i16 {
+    let setting =
+        Request::new(44, 0).i32(1).i8(4).string(node).i32(1).string(&format!("{side}.replication.throttled.rate"));
+    client.call(&setting.i8(rate.is_none().into()).nullable(rate).i8(0)).skip(8).i16()
+}
+
+#[test]
+fn broker_throttle_holds_a_reassignment_back_until_it_is_deleted() {
+    for (node, side) in [("0", "leader"), ("1", "follower"), ("", "leader")] {
+        let cluster = Cluster::start(1);
+        let mut client = cluster.connect(0);
+        let admin = cluster.logs[0].cluster().unwrap();
+        cluster.logs[0]
+            .create_topic("orders", TopicConfig::new().replication_factor(1).set("retention.ms", "-1").unwrap())
+            .unwrap();
+        assert_eq!(reassign(&mut client, &[(0, Some(&[0]))]), 0);
+        admin.wait_for_reassignments(WATCHDOG).unwrap();
+        for _ in 0..3 {
+            wait_until("node 0 leads", || produce(&mut client, "orders", &batch(&"v".repeat(5000))).is_ok());
+        }
+        assert_eq!(set_throttle(&mut client, node, side, Some("1")), 0);
+        assert_eq!(reassign(&mut client, &[(0, Some(&[1]))]), 0);
+        // The first batch uses the allowance of more than an hour.
+        wait_until("one batch is copied", || admin.reassignments().unwrap()[0].remaining_offsets == Some(2));
+        assert_eq!(set_throttle(&mut client, node, side, None), 0);
+        admin.wait_for_reassignments(WATCHDOG).unwrap();
+    }
+}
+
+#[test]
+fn broker_throttles_are_validated_and_described() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let key = "leader.replication.throttled.rate";
+    for (node, rate, code, value, source) in
+        [("", "5", 0, "5", 3), ("0", "-1", 40, "5", 3), ("x", "6", 42, "5", 3), ("0", "7", 0, "7", 2)]
+    {
+        assert_eq!(set_throttle(&mut client, node, "leader", Some(rate)), code);
+        let mut response = client.call(&Request::new(32, 1).i32(1).i8(4).string("0").i32(1).string(key).i8(0));
+        response.skip(20).assert_rest(&Request::expected().string(key).string(value).i8(0).i8(source).i8(0).i32(0));
+    }
+}
+
+#[test]
+fn reassignment_can_be_required_to_keep_the_replication_factor() {
+    let cluster = Cluster::start(1);
+    cluster.logs[0].create_topic("orders", TopicConfig::new().replication_factor(1)).unwrap();
+    for (allows_change, replicas, code) in [(0, &[1, 2][..], 38), (0, &[2], 0), (1, &[1, 2], 0)] {
+        let topic = Request::flexible(45, 1).i32(30_000).i8(allows_change).count(1).compact("orders");
+        assert_eq!(cluster.connect(1).call(&topic.count(1).i32(0).numbers(replicas).end(3)).skip(22).i16(), code);
+    }
+}
+
 #[test]
 fn node_joins_and_leaves_the_quorum_and_is_unregistered() {
     let cluster = Cluster::start(1);
@@ -148,9 +202,9 @@ fn broker_settings_have_the_topic_defaults_and_cannot_be_set() {
         let mut response = client.call(&resource(32, 1).string(key).i8(0));
         assert_eq!([response.skip(20).string(), response.string()], [key, value]);
     }
-    let throttle = resource(44, 0).string("leader.replication.throttled.rate");
-    assert_eq!(client.call(&throttle.clone().i8(0).string("1").i8(0)).skip(8).i16(), 42);
-    assert_eq!(client.call(&throttle.i8(1).nullable(None).i8(0)).skip(8).i16(), 0);
+    let setting = resource(44, 0).string("log.retention.ms");
+    assert_eq!(client.call(&setting.clone().i8(0).string("1").i8(0)).skip(8).i16(), 42);
+    assert_eq!(client.call(&setting.i8(1).nullable(None).i8(0)).skip(8).i16(), 0);
 }
 
 #[test]

@@ -98,6 +98,23 @@ fn run_older_protocol(producer: Producer, coordinator: &mut Client, leader: &mut
 }
 
 #[test]
+fn broker_can_verify_and_add_partitions() {
+    let broker = Broker::new();
+    let mut client = broker.connect();
+    let producer = Producer::init(&mut client).unwrap();
+    let request = |verify_only: bool| {
+        let transaction = Request::flexible(24, 5).count(1).compact("id").i64(producer.id).i16(producer.epoch);
+        transaction.i8(verify_only.into()).count(1).compact("orders").numbers(&[0]).end(3)
+    };
+    let authorize = |access: &Access<'_>| access.operation != Operation::ClusterAction;
+    let restricted = Server::builder(&broker.log).authorizer(authorize).build().unwrap();
+    assert_eq!(Client::connect(&restricted).call(&request(false)).skip(5).i16(), 31);
+    let codes = [true, true, false, true].map(|verify_only| client.call(&request(verify_only)).skip(24).i16());
+    assert_eq!(codes, [48, 48, 0, 0]);
+    assert_eq!(producer.produce(&mut client, 0, "a"), Ok(0));
+}
+
+#[test]
 fn older_protocol_keeps_the_epoch() {
     let broker = Broker::new();
     let producer = Producer::init(&mut broker.connect()).unwrap();

@@ -2,10 +2,12 @@
 
 import json
 import re
+import shutil
+from pathlib import Path
 
 import pytest
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import NewTopic
+from confluent_kafka import KafkaException, Producer
+from confluent_kafka.admin import ConfigResource, NewTopic
 
 from servers import Taffrail, java, run, wait_until
 from support import TIMEOUT, admin, producer, wait_for_isr
@@ -23,8 +25,9 @@ def test_kafka_tools_administer_a_cluster(tmp_path):
         client = admin(cluster)
         client.create_topics([NewTopic("orders", 1, 1)])["orders"].result(TIMEOUT)
         wait_for_isr(cluster, ["orders"])
-        check_reassignment(tool, tmp_path / "plan.json")
+        check_reassignment(tool, client, tmp_path / "plan.json")
         check_transactions(tool, producer(cluster, transactional_id="payments"))
+        check_quotas(cluster)
         check_voters(tool, tmp_path)
         with pytest.raises(RuntimeError, match="cannot unregister node 3"):
             run(java("org.apache.kafka.tools.ClusterTool", "unregister", *bootstrap, "--id", 3))
@@ -32,11 +35,42 @@ def test_kafka_tools_administer_a_cluster(tmp_path):
             tool("AclCommand", "--list")
 
 
-def check_reassignment(tool, plan):
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
+def test_franz_go_guesses_a_modern_version(tmp_path):
+    with Taffrail(tmp_path, nodes=1) as server:
+        server.start()
+        guess = run(["go", "run", "-C", Path(__file__).parent / "clients/guess", ".", server.bootstrap], timeout=600)
+        assert guess.strip() == "at least v3.9"
+
+
+def throttles(client):
+    broker = ConfigResource("broker", "2")
+    settings = client.describe_configs([broker])[broker].result(TIMEOUT)
+    return [entry.value for name, entry in settings.items() if name.endswith("throttled.rate")]
+
+
+def check_quotas(cluster):
+    configs = java("kafka.admin.ConfigCommand", "--bootstrap-server", cluster.bootstrap, "--client", "slow")
+    run([*configs, "--alter", "--add-config", "producer_byte_rate=1000"])
+    assert "producer_byte_rate=1000.0" in run([*configs, "--describe"])
+    events = []
+    client = Producer({"bootstrap.servers": cluster.bootstrap, "client.id": "slow", "throttle_cb": events.append})
+    client.produce("orders", bytes(12_000))
+    assert client.flush(TIMEOUT) == 0
+    # The batch has 12,072 bytes, of which 10,000 are allowed at once.
+    assert [event.throttle_time for event in events] == [2.072]
+
+
+def check_reassignment(tool, client, plan):
     plan.write_text(json.dumps({"version": 1, "partitions": [{"topic": "orders", "partition": 0, "replicas": [2, 3]}]}))
     reassign = ["reassign.ReassignPartitionsCommand", "--reassignment-json-file", plan]
-    assert "Successfully started" in tool(*reassign, "--execute")
+    with pytest.raises(RuntimeError, match="replication factor would change from 1 to 2"):
+        tool(*reassign, "--execute", "--disallow-replication-factor-change")
+    assert "Successfully started" in tool(*reassign, "--execute", "--throttle", 50_000)
+    assert throttles(client) == ["50000", "50000"]
     wait_until("the reassignment completes", lambda: "orders-0 is completed" in tool(*reassign, "--verify"))
+    wait_until("the throttles are deleted", lambda: throttles(client) == [])
     brokers = json.loads(tool("LogDirsCommand", "--describe", "--topic-list", "orders").splitlines()[-1])["brokers"]
     assert {broker["broker"] for broker in brokers if broker["logDirs"][0]["partitions"]} == {2, 3}
 

@@ -67,7 +67,7 @@ pub(crate) use command::{
     ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
 pub(crate) use history::MetadataPosition;
-#[cfg(feature = "wire")]
+#[cfg(feature = "cluster")]
 pub(crate) use image::settings::SettingName;
 pub(crate) use image::settings::Settings;
 pub(crate) use image::{MetadataImage, PendingDeletion, TopicImage};

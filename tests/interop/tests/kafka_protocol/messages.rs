@@ -28,7 +28,7 @@ fn messages_match_kafka_field_by_field() {
         AlterPartitionReassignmentsRequest UnregisterBrokerRequest
         CreateTopicsRequest DeleteTopicsRequest CreatePartitionsRequest AlterConfigsRequest ElectLeadersRequest
         BrokerRegistrationRequest BrokerHeartbeatRequest AlterPartitionRequest AllocateProducerIdsRequest
-        FetchSnapshotRequest
+        FetchSnapshotRequest DescribeClientQuotasRequest AlterClientQuotasRequest
         ApiVersionsRequest MetadataRequest DescribeClusterRequest FindCoordinatorRequest
         SaslHandshakeRequest SaslAuthenticateRequest OffsetForLeaderEpochRequest AddOffsetsToTxnRequest
         DeleteRecordsRequest DescribeConfigsRequest IncrementalAlterConfigsRequest
@@ -114,6 +114,7 @@ fn parse_debug(debug: &str) -> Vec<(String, String)> {
         } else if let Some((name, value)) = line.split_once(": ") {
             // Convert Kafka's field names to taffrail's.
             let name = name.trim_end_matches("_ms").trim_end_matches("_code").replace("partition_error", "error");
+            let name = if name == "_match" { "match_name" } else { &name };
             (format!("{parent}.{name}"), value)
         } else {
             (parent.clone(), line)
@@ -127,7 +128,7 @@ fn parse_debug(debug: &str) -> Vec<(String, String)> {
     values
 }
 
-/// Converts booleans and UUIDs to numbers, and removes quotes.
+/// Converts booleans and UUIDs to numbers and whole floats to integers, and removes quotes.
 fn normalize(value: &str) -> String {
     if let Some(text) = value.split('"').nth(1) {
         text.to_owned()
@@ -136,6 +137,6 @@ fn normalize(value: &str) -> String {
     } else if value.matches('-').count() == 4 {
         u128::from_str_radix(&value.replace('-', ""), 16).unwrap().to_string()
     } else {
-        value.to_owned()
+        value.trim_end_matches(".0").to_owned()
     }
 }

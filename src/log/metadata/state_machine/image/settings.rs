@@ -19,7 +19,7 @@ const MAX_TOTAL_BYTES: usize = 2 << 20;
 pub(crate) struct Settings(SortedMap<String, String>);
 
 impl Settings {
-    #[cfg(feature = "wire")]
+    #[cfg(feature = "cluster")]
     pub(crate) fn get(&self, name: SettingName, entity: &str) -> Option<&str> {
         self.0.get(&name.key(entity)).map(String::as_str)
     }
@@ -74,11 +74,11 @@ impl fmt::Debug for Settings {
 }
 
 /// The name of a setting. It must not contain `/`.
-#[cfg(feature = "wire")]
+#[cfg(feature = "cluster")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SettingName(pub(crate) &'static str);
 
-#[cfg(feature = "wire")]
+#[cfg(feature = "cluster")]
 impl SettingName {
     fn key(self, entity: &str) -> String {
         format!("{}/{entity}", self.0)

@@ -1,8 +1,12 @@
 //! The server, client and request state that is passed to a handler.
 
+pub(super) mod quotas;
+
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use self::quotas::{Quota, QuotaType, QuotaUsage};
 use super::codes;
 use super::disconnect::Disconnect;
 use super::rejected_batches::RejectedBatches;
@@ -43,6 +47,9 @@ pub(super) struct Session {
     pub(super) config: Arc<ServerConfig>,
     pub(super) appender: LeaderAppender,
     pub(super) fetch_sessions: Arc<SessionCache>,
+    pub(super) quota_usage: Arc<QuotaUsage>,
+    /// The [`MonotonicTime`] at which the connection's latest throttle ends.
+    pub(super) throttled_until: Arc<AtomicU64>,
     pub(super) principal: String,
     pub(super) host: String,
     pub(super) rejected_batches: Arc<Mutex<RejectedBatches>>,
@@ -92,6 +99,24 @@ impl RequestContext {
     /// Returns the deadline that this request's calls to the controller and the coordinators share.
     pub(super) fn deadline(&self) -> MonotonicTime {
         self.started_at.after(CALL_TIMEOUT)
+    }
+
+    pub(super) fn quota(&self, quota_type: QuotaType) -> Option<Quota> {
+        let image = self.node().metadata().image();
+        Quota::find(image.settings(), quota_type, self.principal(), &self.client_id)
+    }
+
+    /// Counts `bytes` against `quota`. Returns the throttle time, for which the connection starts no other request.
+    pub(super) fn charge(&self, quota: Quota, bytes: usize) -> Duration {
+        let clock = self.node().clock();
+        let excess = self.session.quota_usage.record(quota, bytes, clock.as_ref());
+        // A muted connection may not notice that its client has left, so limit how long it can stay open.
+        let throttle_time = excess.min(self.config().idle_timeout);
+        if !throttle_time.is_zero() {
+            let until = clock.monotonic().after(throttle_time);
+            self.session.throttled_until.fetch_max(until.0, Ordering::Relaxed);
+        }
+        throttle_time
     }
 
     pub(super) fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
