@@ -5,18 +5,35 @@ use std::fmt::Display;
 
 use crate::util::random::Random;
 
+type Vocabulary = fn(&str) -> &'static [&'static str];
+
 pub(crate) struct Sampler {
     random: Random,
     /// Fields that this version lacks keep their defaults.
     pub(super) version: i16,
     pub(super) is_flexible: bool,
+    /// If set, integers are small, arrays have one element, and this function gives the strings for a field's path.
+    vocabulary: Option<Vocabulary>,
     path: Vec<String>,
     values: Vec<(String, String)>,
 }
 
 impl Sampler {
     pub(crate) fn new(seed: u64, version: i16, is_flexible: bool) -> Self {
-        Self { random: Random::seeded(seed), version, is_flexible, path: Vec::new(), values: Vec::new() }
+        Self {
+            random: Random::seeded(seed),
+            version,
+            is_flexible,
+            vocabulary: None,
+            path: Vec::new(),
+            values: Vec::new(),
+        }
+    }
+
+    /// Makes it likely that a message refers to topics, partitions and nodes that exist.
+    #[cfg(feature = "wire")]
+    pub(crate) fn set_vocabulary(&mut self, vocabulary: Vocabulary) {
+        self.vocabulary = Some(vocabulary);
     }
 
     /// Returns each recorded value with its path, such as `topics.0.name`.
@@ -41,7 +58,8 @@ impl Sampler {
     /// Passes random integers of decreasing bit width to `accept` until it returns `Some`, which means that the integer
     /// is valid for the field. Records that integer.
     pub(super) fn integer(&mut self, accept: &mut dyn FnMut(i128) -> Option<()>) {
-        for bits in [63, 31, 15, 7, 1] {
+        let widths: &[u32] = if self.vocabulary.is_some() { &[2, 1] } else { &[63, 31, 15, 7, 1] };
+        for &bits in widths {
             let candidate = self.random.below(1 << bits).into();
             if accept(candidate).is_some() {
                 self.record(&candidate);
@@ -51,6 +69,12 @@ impl Sampler {
     }
 
     pub(super) fn text(&mut self) -> String {
+        if let Some(vocabulary) = self.vocabulary {
+            let words = vocabulary(&self.path.join("."));
+            let index = usize::try_from(self.random.below(words.len() as u64)).unwrap_or(0);
+            self.record(&words[index]);
+            return words[index].to_owned();
+        }
         // Occasionally generate a string whose length prefix needs more than one byte.
         let repeats = if self.random.below(16) == 0 { 200 } else { 1 };
         let text = format!("s{}", self.random.below(1000)).repeat(repeats);
@@ -59,7 +83,7 @@ impl Sampler {
     }
 
     pub(super) fn array_length(&mut self) -> u64 {
-        let length = self.random.below(3);
+        let length = if self.vocabulary.is_some() { 1 } else { self.random.below(3) };
         if length == 0 {
             self.record(&"[]");
         }

@@ -8,6 +8,8 @@ mod segment;
 mod tiering;
 #[cfg(feature = "wire")]
 mod wire;
+#[cfg(feature = "wire")]
+mod wire_nodes;
 
 use bytes::Bytes;
 

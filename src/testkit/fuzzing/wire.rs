@@ -1,26 +1,28 @@
 //! Fuzzes a server's connections with the requests of Kafka clients.
 
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 
 use super::take_up_to;
-use crate::clock::ManualClock;
-use crate::config::TopicConfig;
-use crate::log::handle::Log;
+use super::wire_nodes::{CLUSTER_ID, Nodes, TOPIC};
 use crate::protocol::sampler::Sampler;
 use crate::protocol::{MESSAGE_TYPES, MessageType};
-use crate::storage::{Fault, MemoryStorage};
 use crate::types::NodeId;
 use crate::wire::operator::messages as operator;
 use crate::wire::{Connection, Disconnect, Server};
 
-/// The storage fails after this many operations, which bounds the time that creating partitions can take.
-const MAX_STORAGE_OPERATIONS: u64 = 20_000;
 /// The byte in the input that stands for the first API key of remote administration.
 const FIRST_OPERATOR_BYTE: u8 = 200;
+/// The first byte of an input for a cluster.
+const CLUSTER_BYTE: u8 = 199;
+/// The byte that stands for the newest version of a request.
+const NEWEST_VERSION: u8 = 255;
+
+// The sizes that have a special meaning.
+const RANDOM_BODY: u8 = 0;
+const PLAUSIBLE_BODY: u8 = 254;
+const RAW_INPUT: u8 = 255;
 
 /// The result of [`wire`].
 #[derive(Debug, Default)]
@@ -28,30 +30,28 @@ const FIRST_OPERATOR_BYTE: u8 = 200;
 pub struct WireReport {
     /// The number of requests that were rejected as malformed or unsupported.
     pub invalid_requests: usize,
+    /// The API key of each request that got a response, unless that reports the failure of an `AdminClient`'s request.
+    pub answered_keys: Vec<i16>,
 }
 
 /// Parses `bytes` as a sequence of requests, and sends them to a new log that has the topic `t`. Checks that every
-/// response decodes.
+/// response decodes. If the input starts with the byte 199, the log is node 0 of a cluster of three.
 ///
-/// A request is an API key, a version, a size and a body, where the first three have one byte each. If the size is 0,
-/// the next byte is the seed of a random, well-formed body. If it is 255, the rest of the input is sent without a
-/// header. The keys from 200 up stand for the requests of an `AdminClient`.
+/// A request is an API key, a version, a size and a body, where the first three have one byte each. The keys from 200
+/// up stand for the requests of an `AdminClient`, and version 255 for the newest one. Three sizes are special:
+///
+/// | Size | What follows |
+/// |--:|---|
+/// | 0 | The seed of a random, well-formed body |
+/// | 254 | The seed of a body with known names and small numbers, a position in that body, and the bits to flip there |
+/// | 255 | The rest of the input, which is sent without a header |
 #[expect(clippy::must_use_candidate, reason = "the fuzzer needs only the checks")]
-pub fn wire(mut bytes: &[u8]) -> WireReport {
-    let storage = MemoryStorage::new(0);
-    let clock = Arc::new(ManualClock::default());
-    let log = Log::builder("/log")
-        .storage(storage.shared())
-        .clock(Arc::clone(&clock) as _)
-        .seed(0)
-        .background_threads(false)
-        .disk_reserve_bytes(0)
-        .advertised_address("host", 9092)
-        .open()
-        .expect("the log should open");
-    log.create_topic("t", TopicConfig::new()).expect("the topic should be created");
-    storage.fail_from(MAX_STORAGE_OPERATIONS, Fault::Io);
-    let server = Server::builder(&log).auto_create_topics(true).build().expect("the server should be valid");
+pub fn wire(bytes: &[u8]) -> WireReport {
+    let (nodes, mut bytes) = match bytes {
+        [CLUSTER_BYTE, rest @ ..] => (Nodes::cluster(), rest),
+        _ => (Nodes::standalone(), bytes),
+    };
+    let server = Server::builder(nodes.first()).auto_create_topics(true).build().expect("the server should be valid");
     let mut report = WireReport::default();
     while let Some((&[key, version, size], rest)) = bytes.split_first_chunk() {
         bytes = rest;
@@ -59,24 +59,33 @@ pub fn wire(mut bytes: &[u8]) -> WireReport {
             Some(index) => operator::FIRST_KEY + i16::from(index),
             None => i16::from(key),
         };
-        let version = i16::from(version);
-        let is_raw = size == u8::MAX;
+        let version = match message_types().find(|other| other.api_key == key) {
+            Some(request) if version == NEWEST_VERSION => *request.format.versions.end(),
+            _ => i16::from(version),
+        };
+        let is_raw = size == RAW_INPUT;
         let frame = if is_raw {
             take_up_to(&mut bytes, usize::MAX).to_vec()
         } else {
-            let is_seed = size == 0;
-            let body_size = if is_seed { 1 } else { usize::from(size) };
-            let body = take_up_to(&mut bytes, body_size);
-            request_frame(key, version, body, is_seed)
+            request_frame(key, version, size, &mut bytes)
         };
-        let mut connection = server.accept("client").expect("the server should accept a connection");
-        match exchange(&mut connection, &frame) {
-            Ok(Some(response)) if !is_raw && !response.is_empty() => check_response(key, version, response),
-            Ok(None) => {
-                // Let a delayed response time out, or abandon it.
-                clock.advance(Duration::from_secs(1));
-                log.tick();
-                let _ = exchange(&mut connection, &[]);
+        // A node of a cluster can stop once its storage fails.
+        let Ok(mut connection) = server.accept("client") else { break };
+        let mut result = exchange(&mut connection, &frame);
+        // Let a delayed response arrive or time out, or abandon it.
+        nodes.run_until(&mut || {
+            if matches!(result, Ok(None)) {
+                result = exchange(&mut connection, &[]);
+            }
+            !matches!(result, Ok(None))
+        });
+        match result {
+            Ok(Some(response)) if !is_raw && !response.is_empty() => {
+                let body = check_response(key, version, response);
+                // The response to an operator starts with an optional failure, whose prefix is 1 if it is present.
+                if key < operator::FIRST_KEY || !body.starts_with(&[1]) {
+                    report.answered_keys.push(key);
+                }
             }
             Err(Disconnect::InvalidRequest(_)) => report.invalid_requests += 1,
             _ => {}
@@ -89,17 +98,48 @@ fn message_types() -> impl DoubleEndedIterator<Item = &'static MessageType> {
     MESSAGE_TYPES.iter().chain(operator::MESSAGE_TYPES)
 }
 
-/// Returns a request with its size and header. If `is_seed` is set, `body` is the seed from which to generate the body.
-fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> {
+/// Returns the strings that the server may know for the field at `path`.
+fn vocabulary(path: &str) -> &'static [&'static str] {
+    match path {
+        "cluster_id" => &[CLUSTER_ID],
+        "entries.0.ops.0.key" => &["producer_byte_rate", "consumer_byte_rate"],
+        "resources.0.resource_name" => &[TOPIC, "0"],
+        _ if path.ends_with("entity_type") => &["user", "client-id"],
+        _ if path.ends_with("configs.0.name") => &["retention.ms", "leader.replication.throttled.rate"],
+        _ if path.ends_with("value") => &["1"],
+        _ => &[TOPIC, TOPIC, TOPIC, "u"],
+    }
+}
+
+fn generate_body(request: &MessageType, version: i16, seed: u8, is_plausible: bool) -> Vec<u8> {
+    let mut sampler = Sampler::new(seed.into(), version, request.format.is_flexible(version));
+    if is_plausible {
+        sampler.set_vocabulary(vocabulary);
+    }
+    let mut message = (request.new)();
+    message.randomize(&mut sampler);
+    request.format.encode(&*message, version).body.concat()
+}
+
+/// Takes a request's body from `input`, and returns the request with its size and header.
+fn request_frame(key: i16, version: i16, size: u8, input: &mut &[u8]) -> Vec<u8> {
     let request = message_types().find(|other| other.api_key == key && other.format.versions.contains(&version));
     let is_flexible = request.is_some_and(|request| request.format.is_flexible(version));
-    let body = match (request, body) {
-        (Some(request), [seed]) if is_seed => {
-            let mut message = (request.new)();
-            message.randomize(&mut Sampler::new((*seed).into(), version, is_flexible));
-            request.format.encode(&*message, version).body.concat()
+    let input_size = match size {
+        RANDOM_BODY => 1,
+        PLAUSIBLE_BODY => 3,
+        _ => usize::from(size),
+    };
+    let body = match (request, size, take_up_to(input, input_size)) {
+        (Some(request), RANDOM_BODY, &[seed]) => generate_body(request, version, seed, /* is plausible */ false),
+        (Some(request), PLAUSIBLE_BODY, &[seed, position, bits]) => {
+            let mut body = generate_body(request, version, seed, /* is plausible */ true);
+            if let Some(position) = usize::from(position).checked_rem(body.len()) {
+                body[position] ^= bits;
+            }
+            body
         }
-        _ => body.to_vec(),
+        (_, _, body) => body.to_vec(),
     };
     // The correlation id is 0, the client id is empty, and there are no tagged fields.
     let zeros = vec![0; 6 + usize::from(is_flexible)];
@@ -108,7 +148,7 @@ fn request_frame(key: i16, version: i16, body: &[u8], is_seed: bool) -> Vec<u8> 
     [&size.to_be_bytes()[..], &frame].concat()
 }
 
-/// Sends `input` and returns all output, or `None` if a response is delayed.
+/// Sends `input` and returns all output, or `None` if the first response is delayed.
 fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Bytes>, Disconnect> {
     let context = &mut Context::from_waker(Waker::noop());
     let mut received = Vec::new();
@@ -122,12 +162,14 @@ fn exchange(connection: &mut Connection, mut input: &[u8]) -> Result<Option<Byte
             Poll::Ready(Some(mut output)) => output.write_to(&mut received).expect("a vector accepts all writes"),
             Poll::Ready(None) if input.is_empty() => return Ok(Some(received.into())),
             Poll::Ready(None) => {}
-            Poll::Pending => return Ok(None),
+            Poll::Pending if received.is_empty() => return Ok(None),
+            Poll::Pending => return Ok(Some(received.into())),
         }
     }
 }
 
-fn check_response(key: i16, version: i16, mut frame: Bytes) {
+/// Checks that a response decodes, and returns its body.
+fn check_response(key: i16, version: i16, mut frame: Bytes) -> Bytes {
     const API_VERSIONS: i16 = 18;
     // The table lists each request before its response, so search from the end.
     let response = message_types().rfind(|other| other.api_key == key).expect("the API key should be known");
@@ -139,6 +181,7 @@ fn check_response(key: i16, version: i16, mut frame: Bytes) {
     let has_tagged_fields = key != API_VERSIONS && response.format.is_flexible(version);
     frame.advance(4 + usize::from(has_tagged_fields));
     let mut message = (response.new)();
-    let decoded = response.format.decode(&mut *message, version, NodeId(0), &[frame], &[]);
+    let decoded = response.format.decode(&mut *message, version, NodeId(0), std::slice::from_ref(&frame), &[]);
     assert_eq!(decoded, Ok(()), "version {version} of {}", response.name);
+    frame
 }

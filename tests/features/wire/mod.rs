@@ -5,6 +5,7 @@ mod bad_input;
 pub(crate) mod client;
 mod failing_disks;
 mod fetch_sessions;
+mod fuzzing;
 mod groups;
 mod operator;
 mod quotas;
