@@ -145,3 +145,22 @@ fn second_process_on_a_copy_stops_without_disturbing_the_first() {
     assert_eq!(original.send(), 1);
     assert_eq!(founder.log.partition_states("orders").unwrap(), before);
 }
+
+#[test]
+fn first_process_outlasts_a_second_that_another_peer_has_accepted() {
+    const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+    let [restarted, other] = [0, 2].map(|id| listen(member(id).connection_timeout(PEER_TIMEOUT), ANY_PORT));
+    let original = listen(member(1).peer(NodeId(2), other.local_addr()), ANY_PORT);
+    wait_until(&original, |status| status.peers[&NodeId(2)].is_connected());
+    std::thread::sleep(4 * PEER_TIMEOUT);
+
+    // The original is rejected before the copy is.
+    let copy = listen(member(1).peer(NodeId(0), restarted.local_addr()), ANY_PORT);
+    wait_until(&copy, |status| status.peers[&NodeId(0)].is_connected());
+    original.set_peer(NodeId(0), restarted.local_addr()).unwrap();
+    expect_outgoing_error(&original, 0, "another process");
+    copy.set_peer(NodeId(2), other.local_addr()).unwrap();
+
+    wait_until(&original, |status| status.peers[&NodeId(0)].is_connected() || original.is_duplicate());
+    assert_eq!([original.is_duplicate(), copy.is_duplicate()], [false, true]);
+}

@@ -2,11 +2,11 @@
 
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
 use super::connection::{Connection, FrameWriter};
+use super::duplicates::DuplicateDetector;
 use super::handshake::{self, DUPLICATE_REASON, Response};
 use super::queue::{FrameQueue, Priority};
 use super::settings::{Settings, with_context};
@@ -28,8 +28,7 @@ struct Shared {
     to: NodeId,
     /// The addresses to try, in order.
     addresses: Vec<String>,
-    /// Shared by all links, which stop once it is set.
-    is_duplicate: Arc<AtomicBool>,
+    duplicates: Arc<DuplicateDetector>,
     priority: Priority,
     state: Mutex<State>,
     changed: Condvar,
@@ -42,7 +41,7 @@ struct State {
     socket: Option<Arc<TcpStream>>,
     /// The reason why the link is not connected, or `None` while it is.
     error: Option<String>,
-    /// The time at which the peer first rejected this process in favour of another, since it last accepted it.
+    /// The time since which the peer has rejected every attempt in favour of another process.
     duplicate_since: Option<MonotonicTime>,
     is_writing: bool,
     should_skip_backoff: bool,
@@ -65,11 +64,10 @@ impl Link {
         to: NodeId,
         addresses: Vec<String>,
         priority: Priority,
-        is_duplicate: Arc<AtomicBool>,
+        duplicates: Arc<DuplicateDetector>,
     ) -> io::Result<Self> {
         let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
-        let shared =
-            Arc::new(Shared { settings, to, addresses, is_duplicate, priority, state, changed: Condvar::new() });
+        let shared = Arc::new(Shared { settings, to, addresses, duplicates, priority, state, changed: Condvar::new() });
         let link = Self(Arc::clone(&shared));
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
         thread::Builder::new()
@@ -118,7 +116,7 @@ impl Shared {
         let Settings { initial_backoff, max_backoff, .. } = *self.settings;
         let mut backoff = initial_backoff;
         let mut random = Random::from_system();
-        while !self.state.lock().is_closed && !self.is_duplicate.load(Ordering::Relaxed) {
+        while !self.state.lock().is_closed && !self.duplicates.is_duplicate() {
             let error = match self.connect() {
                 Ok(writer) => {
                     backoff = initial_backoff;
@@ -182,6 +180,9 @@ impl Shared {
                 }
             }
         }
+        if !errors.iter().any(|error| error.contains(DUPLICATE_REASON)) {
+            self.state.lock().duplicate_since = None;
+        }
         errors.sort();
         Err(io::Error::other(errors.join("; ")))
     }
@@ -203,23 +204,16 @@ impl Shared {
         match handshake::initiate(connection, &self.settings, self.to, self.priority)? {
             Response::Accepted(writer) => {
                 self.state.lock().duplicate_since = None;
+                self.duplicates.record_acceptance(sent_at);
                 Ok(*writer)
             }
             Response::Rejected { reason, peer_timeout } => {
                 if reason.starts_with(DUPLICATE_REASON) {
-                    self.record_duplicate(sent_at, peer_timeout);
+                    let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
+                    self.duplicates.record_rejections(since, sent_at, peer_timeout);
                 }
                 Err(io::Error::other(format!("the peer rejected the connection: {reason}")))
             }
-        }
-    }
-
-    /// Stops all links once the other process is known to be alive. The connections of a machine that has lost power
-    /// would have ended within `peer_timeout`.
-    fn record_duplicate(&self, sent_at: MonotonicTime, peer_timeout: Duration) {
-        let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
-        if sent_at.since(since) > peer_timeout.saturating_mul(2) {
-            self.is_duplicate.store(true, Ordering::Relaxed);
         }
     }
 
@@ -230,7 +224,7 @@ impl Shared {
             if state.is_closed {
                 return Ok(());
             }
-            if self.is_duplicate.load(Ordering::Relaxed) {
+            if self.duplicates.is_duplicate() {
                 return Err(io::Error::other(format!("{DUPLICATE_REASON} node {}", self.settings.node)));
             }
             let frames = state.queue.pop_many(WRITE_BYTES);

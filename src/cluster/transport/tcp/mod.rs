@@ -11,6 +11,7 @@
 //! are nested, and no lock is held during blocking I/O.
 
 mod connection;
+mod duplicates;
 mod handshake;
 mod inbox;
 mod link;

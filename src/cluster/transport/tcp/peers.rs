@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::duplicates::DuplicateDetector;
 use super::handshake::{DUPLICATE_REASON, Request};
 use super::link::Link;
 use super::queue::Priority;
@@ -29,7 +30,7 @@ const MAX_PEERS: usize = 256;
 pub(super) struct Peers {
     settings: Arc<Settings>,
     state: RwLock<State>,
-    is_duplicate: Arc<AtomicBool>,
+    duplicates: Arc<DuplicateDetector>,
 }
 
 #[derive(Default)]
@@ -88,7 +89,7 @@ impl Drop for Incoming {
 
 impl Peers {
     pub(super) fn new(settings: Arc<Settings>) -> Self {
-        Self { settings, state: RwLock::default(), is_duplicate: Arc::default() }
+        Self { settings, state: RwLock::default(), duplicates: Arc::default() }
     }
 
     pub(super) fn set(&self, node: NodeId, address: &str) -> io::Result<()> {
@@ -153,7 +154,7 @@ impl Peers {
             self.settings.check_peer_address(node, address)?;
         }
         let start = |priority| {
-            Link::start(Arc::clone(&self.settings), node, candidates.clone(), priority, Arc::clone(&self.is_duplicate))
+            Link::start(Arc::clone(&self.settings), node, candidates.clone(), priority, Arc::clone(&self.duplicates))
         };
         let outgoing = [start(Priority::Control)?, start(Priority::Bulk)?];
         if let Some(peer) = state.peers.get_mut(&node) {
@@ -174,7 +175,7 @@ impl Peers {
     }
 
     pub(super) fn is_duplicate(&self) -> bool {
-        self.is_duplicate.load(Ordering::Relaxed)
+        self.duplicates.is_duplicate()
     }
 
     pub(super) fn advertised_address(&self) -> Option<String> {

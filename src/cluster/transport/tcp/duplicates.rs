@@ -1,0 +1,48 @@
+//! Decides when a process gives up because another one is connected with its node id.
+//!
+//! Each peer keeps the process that it accepted first. A peer that restarts may accept the second process, so both can
+//! be rejected at once. One must then stop even if most peers accept it, because a voter that runs twice can be part of
+//! two majorities. The process that has been connected for longer waits for longer, and so outlasts the other.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::clock::MonotonicTime;
+
+/// The number of connection timeouts for which every process waits. The connections of a machine that has lost power
+/// end within one.
+const MIN_TIMEOUTS: u32 = 2;
+/// The most connection timeouts that a process adds for the time that it has been connected.
+const MAX_EXTRA_TIMEOUTS: u32 = 4;
+
+/// Shared by all links of a transport.
+#[derive(Default)]
+pub(super) struct DuplicateDetector {
+    first_accepted_at: OnceLock<MonotonicTime>,
+    is_duplicate: AtomicBool,
+}
+
+impl DuplicateDetector {
+    /// Returns `true` once this process has given up. All links then stop.
+    pub(super) fn is_duplicate(&self) -> bool {
+        self.is_duplicate.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn record_acceptance(&self, now: MonotonicTime) {
+        self.first_accepted_at.get_or_init(|| now);
+    }
+
+    /// Records that a peer has rejected every attempt from `first` to `latest` in favour of another process.
+    pub(super) fn record_rejections(&self, first: MonotonicTime, latest: MonotonicTime, peer_timeout: Duration) {
+        let connected_for = match self.first_accepted_at.get() {
+            Some(&accepted_at) => first.since(accepted_at),
+            None => Duration::ZERO,
+        };
+        let extra = connected_for.min(peer_timeout.saturating_mul(MAX_EXTRA_TIMEOUTS));
+        let limit = peer_timeout.saturating_mul(MIN_TIMEOUTS).saturating_add(extra);
+        if latest.since(first) > limit {
+            self.is_duplicate.store(true, Ordering::Relaxed);
+        }
+    }
+}
