@@ -6,12 +6,12 @@ use std::time::Duration;
 use taffrail::admin::OffsetResetTarget;
 use taffrail::cluster::{ReassignmentPlan, RecoveryPlan, SurvivingData};
 use taffrail::error::{LogDirProblem, TierProblem};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tiering::MemoryObjectStore;
 use taffrail::{ClusterConfig, Error, Log, LogBuilder, NodeId, Offset, ReadOptions, Record, Result, TopicConfig};
 
-use crate::support::cluster::{DIRECTORY, TestCluster, active_nodes};
+use crate::support::cluster::{DIRECTORY, Faults, TestCluster, active_nodes};
 use crate::support::fault_stride;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,6 +64,28 @@ fn summary(plan: &RecoveryPlan) -> Vec<(&str, SurvivingData, Option<u64>)> {
 fn is_superseded(cluster: &TestCluster, node: u32) -> bool {
     let result = cluster.log(node).cluster().and_then(|admin| admin.describe());
     matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::Superseded, .. }))
+}
+
+#[track_caller]
+fn assert_never_starts_again(cluster: &TestCluster, node: u32) {
+    cluster.power_loss(node);
+    let result = cluster.try_restart(node, cluster.config().clone());
+    assert!(matches!(result, Err(Error::InvalidLogDir { reason: LogDirProblem::Superseded, .. })), "{result:?}");
+}
+
+/// Returns the name and the log end offset of each replica that was set aside.
+fn strays(storage: &MemoryStorage) -> Vec<String> {
+    let mut strays = Vec::new();
+    for entry in storage.list(DIRECTORY.as_ref()).unwrap() {
+        if entry.name.ends_with("-stray") {
+            let path = format!("{DIRECTORY}/{}", entry.name);
+            let partition = taffrail::Partition::builder(path).storage(storage.shared()).open().unwrap();
+            let (name, _) = entry.name.split_once('.').unwrap();
+            strays.push(format!("{name} {}", partition.log_end_offset()));
+        }
+    }
+    strays.sort();
+    strays
 }
 
 #[test]
@@ -136,10 +158,12 @@ fn former_majority_stops_and_its_ids_and_epochs_are_not_reused() {
 
     cluster.heal();
     cluster.run_until("the lost nodes stop", || [0, 2, 3].into_iter().all(|id| is_superseded(&cluster, id)));
-    cluster.restart(2);
-    cluster.restart(3);
-    cluster.run_for(Duration::from_millis(100));
-    assert!(is_superseded(&cluster, 2) && is_superseded(&cluster, 3));
+    cluster.isolate(1);
+    for id in [0, 2, 3] {
+        assert_never_starts_again(&cluster, id);
+    }
+    let error = recover(builder(&cluster.storage(2)), &[2]).unwrap_err();
+    assert!(error.to_string().contains("could create a second one"), "{error}");
     assert!(cluster.try_restart(2, new_config()).is_err());
     assert_eq!(send(&cluster, 1, "orders", "later"), 2);
     assert_eq!(cluster.values(1, "orders", 0), ["a", "new", "later"]);
@@ -284,4 +308,120 @@ fn recovery_takes_over_the_bucket_with_its_newer_topics_and_records() {
     cluster.kill(2);
     let error = recover(with_store(builder(&cluster.storage(2))), &[2]).unwrap_err();
     assert!(matches!(error, Error::Tier { problem: TierProblem::Fenced, .. }), "{error}");
+}
+
+#[test]
+fn replicas_that_stale_metadata_lacks_are_set_aside_despite_crashes() {
+    let cluster = TestCluster::builder(4).voters(1..=3).start();
+    create(&cluster, "grown", &[1]);
+    create(&cluster, "moved", &[1, 2]);
+    cluster.stop(1);
+    create(&cluster, "created", &[4]);
+    cluster.log(0).add_partitions("grown", 2).unwrap();
+    let admin = cluster.log(0).cluster().unwrap();
+    let moves = ReassignmentPlan::new().assign(("moved", 0), [4, 2].map(NodeId)).assign(("grown", 1), [NodeId(4)]);
+    admin.reassign(&moves).unwrap();
+    admin.wait_for_reassignments(TIMEOUT).unwrap();
+    send(&cluster, 0, "moved", "b");
+    cluster.stop(4);
+    for id in 0..=3 {
+        cluster.kill(id);
+    }
+    for id in [1, 4] {
+        recover(builder(&cluster.storage(id)), &[1, 4]).unwrap();
+    }
+    start(&cluster, &[1]);
+
+    let recovered = cluster.storage(4).snapshot();
+    for step in (0..).step_by(3 * fault_stride()) {
+        cluster.restore(4, recovered.snapshot());
+        cluster.try_restart(4, new_config()).unwrap();
+        let storage = cluster.storage(4);
+        storage.crash_at(storage.operation_count() + step);
+        cluster.run_until("node 4 crashes or joins", || {
+            storage.has_lost_power() || !cluster.log(4).list_topics().is_empty()
+        });
+        let is_finished = !storage.has_lost_power();
+        cluster.power_loss(4);
+        cluster.storage(4).clear_faults();
+        cluster.try_restart(4, new_config()).unwrap();
+        cluster.log(4).cluster().unwrap().wait_for_nodes(2, TIMEOUT).unwrap();
+        cluster.stop(4);
+        assert_eq!(strays(&cluster.storage(4)), ["created-0 1", "grown-1 0", "moved-0 2"], "step {step}");
+        if is_finished {
+            return;
+        }
+    }
+}
+
+#[test]
+fn plan_reports_losses_that_the_controller_has_not_recorded() {
+    let cluster = TestCluster::builder(3).voters(1..=3).start();
+    create(&cluster, "damaged", &[1]);
+    create(&cluster, "intact", &[1]);
+    let plan = |survivors| recover(builder(&cluster.storage(1).snapshot()), survivors).unwrap();
+    cluster.stop(1);
+    assert!(!plan(&[1]).may_have_lost_unsynced_writes);
+
+    // The node notices the missing file and restores it, but is killed before its report arrives.
+    let path = format!("{DIRECTORY}/damaged-0/partition.metadata");
+    cluster.storage(1).remove(path.as_ref()).unwrap();
+    cluster.set_faults(Faults { max_delay_ms: 20, ..Faults::NONE });
+    cluster.restart(1);
+    cluster.run_until("the replica is open", || cluster.storage(1).contents(&path).is_some());
+    cluster.kill(1);
+    let expected = [("damaged", SurvivingData::OutOfSync, Some(1)), ("intact", SurvivingData::InSync, Some(1))];
+    assert_eq!(summary(&plan(&[1])), expected);
+    let as_second = plan(&[2, 1]);
+    assert_eq!(as_second.incomplete_replicas, [("damaged", 0).into()]);
+    assert!(as_second.may_have_lost_unsynced_writes);
+
+    // A clean stop does not clear the suspicion unless the node has registered.
+    cluster.power_loss(1);
+    cluster.isolate(1);
+    cluster.restart(1);
+    cluster.stop(1);
+    assert!(plan(&[1]).may_have_lost_unsynced_writes);
+}
+
+#[test]
+fn one_frame_from_a_survivor_stops_all_lost_nodes_even_after_two_recoveries() {
+    let cluster = TestCluster::builder(3).voters(1..=3).start();
+    cluster.stop(1);
+    cluster.isolate(1);
+    recover(builder(&cluster.storage(1)), &[1]).unwrap();
+    start(&cluster, &[1]);
+    cluster.stop(1);
+    let plan = |cluster_id| builder(&cluster.storage(1)).plan_recovery(cluster_id, &[NodeId(1)]);
+    for (cluster_id, message) in [("new", "already recovered"), ("test", "must differ")] {
+        let error = plan(cluster_id).unwrap_err();
+        assert!(error.to_string().contains(message), "{error}");
+    }
+    plan("newer").unwrap().apply().unwrap();
+    cluster.try_restart(1, ClusterConfig::new("newer", [NodeId(1)])).unwrap();
+
+    cluster.storage(3).set_capacity(Some(cluster.storage(3).used_bytes()));
+    cluster.unblock(1, 2);
+    cluster.run_until("the lost nodes stop", || [0, 2, 3].into_iter().all(|id| is_superseded(&cluster, id)));
+    for id in [0, 2, 3] {
+        assert_never_starts_again(&cluster, id);
+    }
+    cluster.log(1).create_topic("orders", TopicConfig::new()).unwrap();
+}
+
+#[test]
+fn survivor_that_was_started_too_early_can_still_be_recovered() {
+    let cluster = TestCluster::builder(3).voters(1..=3).start();
+    create(&cluster, "orders", &[2]);
+    for id in 0..=3 {
+        cluster.kill(id);
+    }
+    recover(builder(&cluster.storage(1)), &[1, 2]).unwrap();
+    cluster.try_restart(1, new_config()).unwrap();
+    cluster.restart(2);
+    cluster.run_until("node 2 stops", || is_superseded(&cluster, 2));
+    assert_never_starts_again(&cluster, 2);
+    recover(builder(&cluster.storage(2)), &[1, 2]).unwrap();
+    start(&cluster, &[2]);
+    assert_eq!(send(&cluster, 1, "orders", "b"), 1);
 }

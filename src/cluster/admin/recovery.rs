@@ -50,10 +50,17 @@ pub struct RecoveryPlan {
     pub lost_nodes: Vec<NodeId>,
     /// All partitions, including internal ones, sorted.
     pub partitions: Vec<PartitionRecovery>,
-    /// The replicas in this directory that the metadata does not assign to the node. It may delete them when it starts.
+    /// The replicas in this directory that the metadata does not assign to the node. When it starts, it moves them to
+    /// directories whose names end in `-stray`.
     pub unassigned_replicas: Vec<TopicPartition>,
-    /// On any node but the new voter, all of its replicas. It may delete those that the voter's plan does not assign to it.
+    /// On any node but the new voter, all of its replicas. Those that the voter's plan does not assign to it are moved
+    /// like `unassigned_replicas`.
     pub unchecked_replicas: Vec<TopicPartition>,
+    /// The replicas in this directory that have lost records, although the voter may believe them to be in sync.
+    pub incomplete_replicas: Vec<TopicPartition>,
+    /// Whether this node has stopped uncleanly. If its machine or its disk failed, even its in-sync replicas may lack
+    /// committed records that were not synced.
+    pub may_have_lost_unsynced_writes: bool,
 }
 
 /// The effect of a [`ClusterRecovery`] on one partition.
@@ -79,8 +86,8 @@ pub struct PartitionRecovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SurvivingData {
-    /// A survivor was in sync. No committed record is lost, unless the cluster kept running without that node, or the
-    /// node lost unsynced writes.
+    /// A survivor was in sync. No committed record is lost, unless the cluster kept running without the new voter, or
+    /// that survivor's own plan lists the replica as incomplete or warns of unsynced writes.
     InSync,
     /// The survivors were not in sync. The records after the end of the best replica are lost.
     OutOfSync,
@@ -119,8 +126,8 @@ impl LogBuilder {
     /// # Errors
     ///
     /// - [`Error::InvalidLogDir`] if the directory has not joined a cluster.
-    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if the arguments do not fit the directory, or a tiered
-    ///   cluster has no object store.
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] if the arguments do not fit the directory, a tiered
+    ///   cluster has no object store, or the first survivor knows that its cluster was already recovered.
     /// - [`Error::Tier`] if the store fails, or its bucket belongs to another log.
     /// - [`Error::Locked`] if the node is running.
     /// - [`Error::Io`] or an error of kind [`Corruption`](crate::ErrorKind::Corruption) if the metadata is unreadable.
@@ -132,7 +139,13 @@ impl LogBuilder {
         let node = survivor.node_id;
         let log_id = survivor.log_id;
         let mut recovery = ClusterRecovery {
-            plan: RecoveryPlan { node, seen_metadata_version: survivor.applied_version(), ..RecoveryPlan::default() },
+            plan: RecoveryPlan {
+                node,
+                seen_metadata_version: survivor.applied_version(),
+                incomplete_replicas: survivor.incomplete_replicas()?,
+                may_have_lost_unsynced_writes: survivor.may_have_lost_unsynced_writes()?,
+                ..RecoveryPlan::default()
+            },
             survivor,
             image: None,
             #[cfg(feature = "tiering")]
@@ -221,11 +234,14 @@ impl ClusterRecovery {
                     && let Ok(status) = replica.status()
                 {
                     log_end_offset = Some(status.log_end_offset);
+                    if replica.check_no_loss().is_err() && !plan.incomplete_replicas.contains(&name) {
+                        plan.incomplete_replicas.push(name.clone());
+                    }
                 }
                 let mut readable = partition.state.replicas.clone();
                 readable.retain(|node| *node != plan.node || log_end_offset.is_some());
                 let mut intact = readable.clone();
-                intact.retain(|node| *node != plan.node || !self.survivor.is_incomplete(topic.id, index));
+                intact.retain(|node| *node != plan.node || !plan.incomplete_replicas.contains(&name));
                 plan.partitions.push(PartitionRecovery {
                     partition: name,
                     data: surviving_data(former.partition(topic.id, index), &readable, &intact),

@@ -50,11 +50,6 @@ impl ControllerConnection {
         self.locator.run(&self.executor, &self.router).await;
     }
 
-    /// Waits until a node reports that it was recovered from this cluster into a new one.
-    pub(super) async fn until_superseded(&self) {
-        self.router.until_superseded(&|log_id| self.locator.log_id() == Some(log_id)).await;
-    }
-
     /// Returns the deadline for a request that starts now.
     pub(super) fn request_deadline(&self) -> MonotonicTime {
         self.executor.now().after(self.config.request_timeout)

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::node_state::NodeState;
+use super::succession::is_superseded;
 use super::voter_storage::{LocalVoter, QuorumProtocol, VoterIdentity, VoterStorage, bootstrap_commands};
 use crate::clock::Clock;
 use crate::config::ClusterConfig;
@@ -184,6 +185,9 @@ impl ClusterDirectory {
         let state = NodeState::read_or_create(log_dir, random.uuid())?;
         if state.recovery.as_ref().is_some_and(|recovery| recovery.is_unfinished) {
             return Err(log_dir.error(LogDirProblem::UnfinishedRecovery));
+        }
+        if is_superseded(log_dir)? {
+            return Err(log_dir.error(LogDirProblem::Superseded));
         }
         let is_claimed = match log_dir.read_meta_properties()? {
             Some(meta) if meta.node_id != node_id => {

@@ -368,16 +368,21 @@ impl ControllerLocator {
         }
     }
 
-    /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
-    fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
+    /// Returns the ids of all nodes that this node has heard of, including its own.
+    pub(super) fn known_nodes(&self) -> SortedSet<NodeId> {
         let mut known = SortedSet::new();
         for node in self.feed.image().nodes() {
             known.insert(node.registration.id);
         }
         known.extend(&self.config.voters);
         known.extend(&self.stored_nodes);
+        known
+    }
+
+    /// Returns the non-voters to ask in this round. They can name the controller even if all `voters` were replaced.
+    fn other_nodes(&self, voters: &[NodeId], round: usize) -> Vec<NodeId> {
         let mut nodes = Vec::new();
-        for &node in &known {
+        for &node in &self.known_nodes() {
             if !voters.contains(&node) && node != self.env.node_id() {
                 nodes.push(node);
             }

@@ -31,6 +31,7 @@ mod quorum_host;
 mod replica_loader;
 mod service;
 mod shutdown;
+mod succession;
 #[cfg(feature = "tools")]
 mod survivor;
 mod topic_admin;
@@ -51,6 +52,7 @@ use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
 use self::quorum_host::QuorumHost;
 use self::replica_loader::ReplicaLoader;
+use self::succession::Succession;
 use self::topic_admin::TopicAdmin;
 use self::voter_storage::{LocalVoter, VoterStorage};
 use super::disk_monitor::DiskMonitor;
@@ -59,7 +61,7 @@ use super::replica_manager::{ControllerChannel, ReplicaManager, ReplicationFacto
 use super::rpc::router::Router;
 use crate::clock::MonotonicTime;
 use crate::config::ClusterConfig;
-use crate::error::{CloseReason, ClusterError, Error, LogDirProblem, Result};
+use crate::error::{CloseReason, ClusterError, Error, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
@@ -160,9 +162,6 @@ impl ClusterMember {
             peer_address: router.transport().advertised_address(),
         };
 
-        if let Some(recovery) = &state.recovery {
-            router.supersede(recovery.former_log_id);
-        }
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
         let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
@@ -184,6 +183,7 @@ impl ClusterMember {
             feed: Arc::clone(&feed),
             applied: state.applied,
         };
+        let succession = Succession::new(context, Arc::clone(&connection), Arc::clone(&feed), &state);
         let replica_loader = ReplicaLoader::new(Arc::clone(env), Arc::clone(log_manager), Arc::clone(replicas), state);
         let publisher = Arc::new(MetadataPublisher::new(
             Arc::clone(env),
@@ -218,13 +218,13 @@ impl ClusterMember {
             service,
             disk: Arc::clone(disk),
         });
-        let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory));
+        let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory, succession));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
         member
     }
 
     /// Runs registration, heartbeats and metadata updates. Marks the node as failed if the cluster rejects it.
-    async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory) {
+    async fn run(self: Arc<Self>, fetcher: MetadataFetcher, directory: ClusterDirectory, succession: Succession) {
         let executor = self.scheduler.executor();
         let _locator_task = executor.spawn_control(Arc::clone(&self.connection).track_controller());
         // Like the fetcher and the lifecycle, this future completes only with an error that excludes the node from the
@@ -244,11 +244,11 @@ impl ClusterMember {
             pending().await
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
-        let superseded = async {
-            self.connection.until_superseded().await;
-            Error::InvalidLogDir { path: self.env.directory().to_owned(), reason: LogDirProblem::Superseded }
-        };
-        let error = race(race(superseded, fetcher.run()), race(lifecycle, publish)).await;
+        let error = race(race(succession.run(), fetcher.run()), race(lifecycle, publish)).await;
+        // `error` may be another one, because a survivor's rejection also makes a request fail.
+        if succession.must_retire() {
+            succession.retire().await;
+        }
         trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
     }

@@ -15,6 +15,7 @@
 //!   4  count of registered nodes; for each: 4 node id
 //!   4  count of addresses; for each: 4 node id, 8 node epoch, string address
 //!  ..  only after a recovery: string former cluster id, 16 former metadata log id, 1 unfinished (0 or 1)
+//!  ..  only after several recoveries: 16 for the id of each earlier metadata log
 //! ```
 //!
 //! Files from earlier releases end before the count of voters or of addresses.
@@ -64,6 +65,17 @@ pub(super) struct Recovery {
     pub(super) former_cluster_id: String,
     pub(super) former_log_id: [u8; 16],
     pub(super) is_unfinished: bool,
+    /// The metadata logs that the directory left in earlier recoveries.
+    pub(super) earlier_log_ids: Vec<[u8; 16]>,
+}
+
+impl Recovery {
+    /// Returns the ids of all metadata logs that the directory has left, starting with the latest.
+    pub(super) fn superseded_log_ids(&self) -> Vec<[u8; 16]> {
+        let mut log_ids = vec![self.former_log_id];
+        log_ids.extend_from_slice(&self.earlier_log_ids);
+        log_ids
+    }
 }
 
 impl NodeState {
@@ -99,6 +111,11 @@ impl NodeState {
     /// Returns the last known voters, or else the configured ones.
     pub(super) fn known_voters<'a>(&'a self, config: &'a ClusterConfig) -> &'a [NodeId] {
         if self.voters.is_empty() { &config.voters } else { &self.voters }
+    }
+
+    /// Returns `true` if the directory was recovered, but has not applied any metadata of the new cluster yet.
+    pub(super) const fn is_newly_recovered(&self) -> bool {
+        self.recovery.is_some() && self.applied.version == 0
     }
 
     /// Records a start. Sets `may_have_lost_data` after an unclean shutdown, unless the boot id shows that the
@@ -151,6 +168,7 @@ impl NodeState {
             put_string(&recovery.former_cluster_id, &mut bytes);
             bytes.extend_from_slice(&recovery.former_log_id);
             bytes.push(recovery.is_unfinished.into());
+            bytes.extend_from_slice(recovery.earlier_log_ids.as_flattened());
         }
         write_framed(&*log_dir.storage, &log_dir.path(NODE_STATE_FILE), VERSION, &bytes)
     }
@@ -182,11 +200,16 @@ impl NodeState {
             state.addresses = read_addresses(&mut reader)?;
         }
         if !reader.remaining().is_empty() {
-            state.recovery = Some(Recovery {
+            let mut recovery = Recovery {
                 former_cluster_id: reader.string("the former cluster id")?.to_owned(),
                 former_log_id: reader.array("the former metadata log id")?,
                 is_unfinished: reader.flag("the unfinished flag")?,
-            });
+                earlier_log_ids: Vec::new(),
+            };
+            while !reader.remaining().is_empty() {
+                recovery.earlier_log_ids.push(reader.array("an earlier metadata log id")?);
+            }
+            state.recovery = Some(recovery);
         }
         reader.finish()?;
         Ok(state)

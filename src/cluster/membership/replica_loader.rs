@@ -85,10 +85,16 @@ impl ReplicaLoader {
     /// Also records the image's position, its nodes and `voters`. Once the log id is stored, a failure to record these
     /// is not an error and is retried later, because a node with a full or broken disk must still delete topics and
     /// learn of new leaders.
+    ///
+    /// The first image after a recovery must be recorded too. It may lack topics and moves that the former cluster
+    /// had, so the replicas that it does not assign are set aside first, instead of being deleted as strays.
     pub(super) fn record_metadata_log(&mut self, image: &MetadataImage, voters: Vec<NodeId>) -> Result<()> {
         // New replicas cannot be opened until the position is stored. If that failed last time, revisit all topics.
         self.has_stale_config |= self.has_stale_position;
-        if self.state.log_id.is_some() {
+        if self.state.is_newly_recovered() {
+            self.log_manager
+                .set_aside_unless(image, &|partition| partition.is_recovered() && self.is_assigned(partition))?;
+        } else if self.state.log_id.is_some() {
             let are_copies_removed = self.remove_earlier_copies(image);
             if !are_copies_removed {
                 self.has_stale_position = true;
@@ -104,7 +110,7 @@ impl ReplicaLoader {
             state.addresses = registered_addresses(image);
             state.nodes = image.nodes().map(|node| node.registration.id).collect();
         });
-        if self.state.log_id.is_none() {
+        if self.state.log_id.is_none() || self.state.is_newly_recovered() {
             return result;
         }
         self.has_stale_position = result.is_err();

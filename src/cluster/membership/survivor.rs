@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use super::node_state::{NodeState, Recovery};
+use super::succession::{SUPERSEDED_FILE, is_superseded};
 use super::voter_storage::VoterIdentity;
 use crate::clock::Clock;
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
@@ -21,7 +22,7 @@ use crate::log::metadata::state_machine::{MetadataImage, MetadataPosition};
 use crate::log::startup::check_no_unfinished_repair;
 use crate::log::state_machine::RaftStateMachine;
 use crate::partition::OffsetCheckpoints;
-use crate::types::{NodeId, TopicId};
+use crate::types::{NodeId, TopicId, TopicPartition};
 
 /// The locked directory of a surviving node.
 pub(crate) struct Survivor {
@@ -43,14 +44,21 @@ impl Survivor {
         let state = NodeState::read(&log_dir)?.ok_or_else(not_a_member)?;
         let meta = log_dir.read_meta_properties()?.ok_or_else(not_a_member)?;
         let recovery = match &state.recovery {
-            Some(earlier_attempt) if state.applied.version == 0 => earlier_attempt.clone(),
+            Some(earlier_attempt) if state.is_newly_recovered() => earlier_attempt.clone(),
             _ => Recovery {
                 former_cluster_id: meta.cluster_id.ok_or_else(not_a_member)?,
                 former_log_id: state.log_id.ok_or_else(not_a_member)?,
                 is_unfinished: true,
+                earlier_log_ids: state.recovery.as_ref().map(Recovery::superseded_log_ids).unwrap_or_default(),
             },
         };
-        if cluster_id == recovery.former_cluster_id {
+        if cluster_id == recovery.former_cluster_id && state.recovery.is_some() && !state.is_newly_recovered() {
+            let reason =
+                format!("this node was already recovered into {cluster_id:?}, and has joined it; just start it");
+            return Err(Error::InvalidConfig { setting: "cluster_id", reason });
+        }
+        let was_left_earlier = state.recovery.as_ref().is_some_and(|earlier| earlier.former_cluster_id == cluster_id);
+        if cluster_id == recovery.former_cluster_id || was_left_earlier {
             let reason = format!("must differ from {cluster_id:?}, because the new id shuts out the lost nodes");
             return Err(Error::InvalidConfig { setting: "cluster_id", reason });
         }
@@ -58,6 +66,14 @@ impl Survivor {
         let has_repeats = (0..survivors.len()).any(|index| survivors[..index].contains(&survivors[index]));
         if has_repeats || !survivors.contains(&node_id) {
             let reason = format!("must list each node once, including node {node_id}, which owns this directory");
+            return Err(Error::InvalidConfig { setting: "survivors", reason });
+        }
+        if survivors.first() == Some(&node_id) && is_superseded(&log_dir)? {
+            let reason = format!(
+                "node {node_id} has learned that its cluster was already recovered, so this could create a second \
+                 one; to continue anyway, delete {}",
+                log_dir.path(SUPERSEDED_FILE).display()
+            );
             return Err(Error::InvalidConfig { setting: "survivors", reason });
         }
         let log_id = derive_log_id(recovery.former_log_id, cluster_id, survivors);
@@ -77,9 +93,21 @@ impl Survivor {
         self.state.applied.version
     }
 
-    /// Returns whether a replica has lost data, and the controller may not have recorded that.
-    pub(crate) fn is_incomplete(&self, topic: TopicId, index: u32) -> bool {
-        self.state.incomplete.contains(&(topic, index))
+    /// Returns whether the node has stopped uncleanly, and the controller may not have recorded that.
+    pub(crate) fn may_have_lost_unsynced_writes(&self) -> Result<bool> {
+        let was_clean = self.log_dir.has_clean_shutdown_file()?;
+        Ok(self.state.may_have_lost_data || !was_clean)
+    }
+
+    /// Returns the replicas that have lost data, which the controller may not have recorded.
+    pub(crate) fn incomplete_replicas(&self) -> Result<Vec<TopicPartition>> {
+        let mut names = self.log_dir.list_partitions()?;
+        names.retain(|name| match self.log_dir.read_topic_id(name) {
+            Ok(Some(id)) => self.state.incomplete.contains(&(id, name.partition)),
+            // A starting node also takes a missing or unreadable topic id as a sign of lost files.
+            Ok(None) | Err(_) => !matches!(self.log_dir.is_partition(name), Ok(false)),
+        });
+        Ok(names)
     }
 
     /// Returns a number that is the same for all attempts to recover this node from its former cluster.
@@ -102,6 +130,13 @@ impl Survivor {
             self.replace_metadata_log(image, clock)?;
         } else if self.log_dir.has_metadata_log {
             VoterIdentity::invalidate(&self.log_dir)?;
+        }
+
+        // A survivor has this file if it was started before its recovery, but after that of another.
+        if is_superseded(&self.log_dir)? {
+            let path = self.log_dir.path(SUPERSEDED_FILE);
+            self.log_dir.storage.remove(&path).map_err(|error| Error::io("remove", path, error))?;
+            self.log_dir.sync()?;
         }
 
         let directory_id = TopicId(self.state.directory_id).to_string();

@@ -25,7 +25,7 @@ use super::metrics::LogMetrics;
 use super::space_reclaimer::SpaceReclaimer;
 use crate::config::{CleanerConfig, CorruptionPolicy, DiskQuota, JournalConfig, PartitionConfig};
 use crate::error::{CloseReason, Error, LogDirProblem, Result};
-use crate::log::metadata::state_machine::{MetadataImage, TopicImage, is_internal};
+use crate::log::metadata::state_machine::{MetadataImage, PartitionImage, TopicImage, is_internal};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Scheduler;
 #[cfg(feature = "tiering")]
@@ -380,6 +380,34 @@ impl LogManager {
             keep_first_error(&mut result, removed);
         }
         result
+    }
+
+    /// Sets aside all directories but those of the partitions in `image` that satisfy `is_kept`. No partition may be
+    /// open. Directories without a topic id are left to [`Self::remove_strays`], which never deletes their records.
+    pub(crate) fn set_aside_unless(
+        &self,
+        image: &MetadataImage,
+        is_kept: &dyn Fn(&PartitionImage) -> bool,
+    ) -> Result<()> {
+        let mut unassigned = Vec::new();
+        for name in self.log_dir.list_partitions()? {
+            let is_kept_as = |id| image.partition(id, name.partition).is_some_and(is_kept);
+            match self.read_corrected_topic_id(image, &name) {
+                Ok(Some(id)) if !is_kept_as(id) => unassigned.push((name, id)),
+                Ok(_) => {}
+                // Opening the replica reports the error, without holding up the others.
+                Err(_) if image.topic(&name.topic).is_some_and(|topic| is_kept_as(topic.id)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        for (name, _) in &unassigned {
+            self.checkpoints.remove(name);
+        }
+        self.checkpoints.save()?;
+        for (name, id) in &unassigned {
+            self.set_aside(name, *id, "the recovered cluster does not assign this replica to this node")?;
+        }
+        self.log_dir.sync()
     }
 
     /// Sets a directory aside if it comes from another log, or prepares its deletion if it is a stray.

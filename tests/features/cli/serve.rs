@@ -226,6 +226,9 @@ fn recovered_node_serves_its_records_under_the_new_cluster_id() {
     drop(server);
 
     assert!(workspace.ok(recover).contains("in-sync, 1 partition: complete"));
+    let output = workspace.run(recover).success();
+    assert!(output.stdout.contains("node 1 did not stop cleanly"));
+    assert!(output.stderr.contains("keep the lost nodes shut down"));
     let plan = workspace.run(&format!("{recover} --write --json")).success().json();
     let expected = serde_json::json!([{
         "topic": "orders", "partition": 0, "data": "in-sync", "log_end_offset": 1, "replicas": [1],

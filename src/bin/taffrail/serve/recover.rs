@@ -14,11 +14,14 @@ use crate::{Result, directory};
 const CONSEQUENCES: [(SurvivingData, &str); 3] = [
     (
         SurvivingData::InSync,
-        "complete, unless the cluster kept running without the survivor, or it lost unsynced writes",
+        "complete, unless the cluster kept running without this voter, or a survivor's plan has a warning",
     ),
     (SurvivingData::OutOfSync, "the records after the end of the best surviving replica are lost"),
     (SurvivingData::NoReplica, "all records are lost"),
 ];
+
+const LOST_NODES_WARNING: &str = "warning: keep the lost nodes shut down; they stop for good once one of them reaches a \
+    survivor, but until then they can accept writes that the new cluster never gets";
 
 /// Make a new cluster from the survivors, after the majority of the voters is lost for good
 ///
@@ -54,16 +57,22 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         let RecoveryPlan { node, seen_metadata_version, .. } = plan;
         out.text(format_args!("node {node} has seen metadata up to version {seen_metadata_version}"))?;
         out.text(format_args!(
-            "it keeps the replicas that the plan of node {voter} lists for it, and may delete others"
+            "it keeps the replicas that the plan of node {voter} lists for it, and sets the others aside"
         ))?;
         for name in &plan.unchecked_replicas {
-            out.text(format_args!("check {name}; unless that plan lists node {node} as a replica, copy it first"))?;
+            out.text(format_args!(
+                "check {name}; unless that plan lists node {node} as a replica, it moves to *-stray"
+            ))?;
         }
     } else if plan.is_repeated {
         out.text("an earlier attempt has already replaced the metadata")?;
     } else {
         print_plan(plan, out)?;
     }
+    if !out.json {
+        print_local_losses(plan, out)?;
+    }
+    note(LOST_NODES_WARNING);
     if *write {
         recovery.apply()?;
         note(format_args!("recovered; start the node with --cluster-id {cluster_id} --voters {voter}"));
@@ -83,17 +92,34 @@ fn print_plan(plan: &RecoveryPlan, out: Output) -> Result<()> {
         }
     }
     out.text(format_args!(
-        "metadata: any changes after version {metadata_version} are lost, such as new topics or settings"
+        "metadata: any changes after version {metadata_version} are lost, such as new topics or a longer retention"
     ))?;
     if seen_metadata_version > metadata_version {
         out.text(format_args!("warning: the cluster had reached at least version {seen_metadata_version}"))?;
     }
     for name in &plan.unassigned_replicas {
-        out.text(format_args!("warning: {name} is not assigned to this node, which may delete it; copy it first"))?;
+        out.text(format_args!("warning: {name} is not assigned to this node, which moves it to *-stray"))?;
+    }
+    if plan.partitions.iter().any(|row| row.partition.topic == "__transaction_state") {
+        out.text("if __transaction_state may have lost records, use new transactional ids, because epochs can repeat")?;
     }
     out.text(format_args!("node {node} becomes the only voter; lost nodes: [{}]", join(&plan.lost_nodes)))?;
     out.text("replication factors and min.insync.replicas are lowered to the number of remaining replicas")?;
     out.text("unclean.leader.election.enable is turned off for topics with several remaining replicas")?;
+    Ok(())
+}
+
+fn print_local_losses(plan: &RecoveryPlan, out: Output) -> Result<()> {
+    let node = plan.node;
+    for name in &plan.incomplete_replicas {
+        out.text(format_args!("warning: the replica of {name} on node {node} has lost data"))?;
+    }
+    if plan.may_have_lost_unsynced_writes {
+        out.text(format_args!(
+            "warning: node {node} did not stop cleanly; if its machine or disk failed, even in-sync replicas may lack \
+             their last records"
+        ))?;
+    }
     Ok(())
 }
 
@@ -129,6 +155,8 @@ fn to_json(plan: &RecoveryPlan, write: bool) -> Value {
         "is_repeated": plan.is_repeated,
         "lost_nodes": ids(&plan.lost_nodes),
         "partitions": partitions,
+        "may_have_lost_unsynced_writes": plan.may_have_lost_unsynced_writes,
+        "incomplete_replicas": plan.incomplete_replicas.iter().map(ToString::to_string).collect::<Value>(),
         "unchecked_replicas": plan.unchecked_replicas.iter().map(ToString::to_string).collect::<Value>(),
         "unassigned_replicas": plan.unassigned_replicas.iter().map(ToString::to_string).collect::<Value>(),
     })

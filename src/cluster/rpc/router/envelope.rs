@@ -12,7 +12,7 @@
 //! u32  length of the cluster id, then the cluster id
 //! ```
 //!
-//! A rejection ends here, or after the 16-byte id of the metadata log from whose cluster the sender was recovered.
+//! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
 //! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
 //! *session*, in which it remembers that caller's outstanding calls. The checksum also covers record batches, because
@@ -35,6 +35,7 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MAX_FRAME_BYTES - (1 << 20);
 /// The session id of a caller that has not been given one yet.
 pub(super) const NO_SESSION: u64 = 0;
 const MAX_CLUSTER_ID_BYTES: usize = 1 << 16;
+const MAX_FORMER_LOG_IDS: usize = 1024;
 
 // The values of a frame's `kind` field.
 const REJECTION: u8 = 0;
@@ -58,7 +59,7 @@ pub(super) struct Envelope {
 }
 
 /// Identifies a call. The callee copies it into its replies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CallId {
     /// A random id that changes each time the calling node starts.
     pub(super) incarnation: u64,
@@ -158,7 +159,7 @@ pub(super) enum Decoded {
         call: CallId,
         version: u16,
         cluster_id: String,
-        former_log_id: Option<[u8; 16]>,
+        former_log_ids: Vec<[u8; 16]>,
     },
 }
 
@@ -212,11 +213,9 @@ impl Envelope {
 }
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
-pub(super) fn encode_rejection(call: CallId, cluster_id: &str, former_log_id: Option<[u8; 16]>) -> Frame {
+pub(super) fn encode_rejection(call: CallId, cluster_id: &str, former_log_ids: &[[u8; 16]]) -> Frame {
     let mut header = start_header(REJECTION, call, cluster_id);
-    if let Some(log_id) = former_log_id {
-        header.put_slice(&log_id);
-    }
+    header.put_slice(former_log_ids.as_flattened());
     seal(header, Vec::new())
 }
 
@@ -277,11 +276,17 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     let mut call = CallId { incarnation, correlation_id, session: NO_SESSION, is_bulk };
     let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
     if kind == REJECTION {
+        let mut former_log_ids = Vec::new();
+        while former_log_ids.len() < MAX_FORMER_LOG_IDS
+            && let Some(log_id) = reader.array()
+        {
+            former_log_ids.push(log_id);
+        }
         return Some(Decoded::Rejection {
             call,
             version,
             cluster_id: String::from_utf8(cluster_id).ok()?,
-            former_log_id: reader.array(),
+            former_log_ids,
         });
     }
     if version != VERSION || cluster_id != own_cluster_id.as_bytes() {

@@ -83,10 +83,10 @@ pub(crate) struct Router {
     outbound: Mutex<SortedMap<NodeId, Outbound>>,
     /// Wakes the calls that wait because too many others are outstanding.
     call_ended: Notify,
-    /// The metadata log of the cluster from which this node was recovered. Rejections name it.
-    former_log_id: Mutex<Option<[u8; 16]>>,
-    /// The metadata log that the latest such rejection from another node has named.
-    superseded_log_id: Mutex<Option<[u8; 16]>>,
+    /// The metadata logs of the clusters that this node knows to be superseded. Rejections name them.
+    former_log_ids: Mutex<Vec<[u8; 16]>>,
+    /// The metadata logs that the latest such rejection from another node has named.
+    superseded_log_ids: Mutex<Vec<[u8; 16]>>,
     superseded: Notify,
     is_closed: AtomicBool,
     malformed_frames: AtomicU64,
@@ -121,8 +121,8 @@ impl Router {
             inbound: Mutex::new(Inbound::new(incarnation)),
             outbound: Mutex::default(),
             call_ended: Notify::default(),
-            former_log_id: Mutex::default(),
-            superseded_log_id: Mutex::default(),
+            former_log_ids: Mutex::default(),
+            superseded_log_ids: Mutex::default(),
             superseded: Notify::default(),
             is_closed: AtomicBool::new(false),
             malformed_frames: AtomicU64::new(0),
@@ -189,18 +189,31 @@ impl Router {
         &self.transport
     }
 
-    /// Tells the nodes that still follow `former_log_id`, whenever they call, that their cluster was superseded.
-    pub(crate) fn supersede(&self, former_log_id: [u8; 16]) {
-        *self.former_log_id.lock() = Some(former_log_id);
+    /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
+    pub(crate) fn supersede(&self, former_log_ids: Vec<[u8; 16]>) {
+        *self.former_log_ids.lock() = former_log_ids;
     }
 
-    /// Waits until another node claims to [supersede](Self::supersede) this node's metadata log.
-    pub(crate) async fn until_superseded(&self, is_own_log: &(dyn Fn([u8; 16]) -> bool + Sync)) {
-        let is_superseded = || {
-            let log_id = *self.superseded_log_id.lock();
-            log_id.is_some_and(is_own_log)
-        };
-        self.superseded.until_true(is_superseded).await;
+    /// Sends a rejection that belongs to no call, so that `to` learns of the [superseded](Self::supersede) logs.
+    pub(crate) fn announce_superseded(&self, to: NodeId) {
+        if to != self.env.node_id() {
+            self.reject(to, CallId::default());
+        }
+    }
+
+    fn reject(&self, to: NodeId, call: CallId) {
+        let rejection = envelope::encode_rejection(call, self.cluster_id(), &self.former_log_ids.lock());
+        self.transport.send(to, rejection);
+    }
+
+    /// Returns `true` if another node has reported that this metadata log is [superseded](Self::supersede).
+    pub(crate) fn is_superseded(&self, log_id: [u8; 16]) -> bool {
+        self.superseded_log_ids.lock().contains(&log_id)
+    }
+
+    /// Returns the notification that fires after each such report.
+    pub(crate) const fn superseded(&self) -> &Notify {
+        &self.superseded
     }
 
     /// Returns a backoff that starts at the cluster's `retry_backoff`.
@@ -308,12 +321,11 @@ impl Router {
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
-                let rejection = envelope::encode_rejection(call, self.cluster_id(), *self.former_log_id.lock());
-                self.transport.send(from, rejection);
+                self.reject(from, call);
             }
-            Some(Decoded::Rejection { call, version, cluster_id, former_log_id }) => {
-                if former_log_id.is_some() {
-                    *self.superseded_log_id.lock() = former_log_id;
+            Some(Decoded::Rejection { call, version, cluster_id, former_log_ids }) => {
+                if !former_log_ids.is_empty() {
+                    *self.superseded_log_ids.lock() = former_log_ids;
                     self.superseded.notify();
                 }
                 self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });

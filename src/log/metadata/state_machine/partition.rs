@@ -52,6 +52,9 @@ pub(crate) struct Reassignment {
 }
 
 impl PartitionImage {
+    /// The recovery of a cluster allows for this many elections per partition that the survivor has not seen.
+    pub(super) const SKIPPED_LEADER_EPOCHS: i32 = 1_000_000;
+
     /// Creates a partition whose replicas are all in sync.
     pub(super) fn new(leader: NodeId, followers: &[NodeId], leader_epoch: LeaderEpoch) -> Self {
         let mut replicas = vec![leader];
@@ -88,6 +91,11 @@ impl PartitionImage {
     pub(crate) fn was_added_after(&self, node: NodeId, version: u64) -> bool {
         let Some(reassignment) = &self.reassignment else { return false };
         reassignment.added.get(&node).is_some_and(|added_version| *added_version > version)
+    }
+
+    /// In a recovered cluster, returns `false` for a partition that was created after the recovery.
+    pub(crate) const fn is_recovered(&self) -> bool {
+        self.state.leader_epoch.0 >= Self::SKIPPED_LEADER_EPOCHS
     }
 
     /// Returns `true` if `node` is in the ISR or the ELR, or is an untrusted replica.

@@ -9,8 +9,6 @@ use crate::types::{LeaderEpoch, NodeId, PartitionState, ProducerId};
 
 /// Allows for a billion blocks of ids that the survivor has not seen.
 const SKIPPED_PRODUCER_IDS: i64 = 1 << 40;
-/// Allows for this many elections per partition that the survivor has not seen.
-const SKIPPED_LEADER_EPOCHS: i32 = 1_000_000;
 
 impl MetadataImage {
     /// Returns the metadata of a new cluster that has only the nodes `survivors`.
@@ -106,7 +104,7 @@ fn recover_partition(topic: &TopicImage, index: u32, data_nodes: &[NodeId]) -> R
     let Some((&first, others)) = replicas.split_first() else {
         return Err(invalid("all are client-only, but one must be able to hold replicas".to_owned()));
     };
-    let Some(epoch) = previous.leader_epoch.0.checked_add(SKIPPED_LEADER_EPOCHS) else {
+    let Some(epoch) = previous.leader_epoch.0.checked_add(PartitionImage::SKIPPED_LEADER_EPOCHS) else {
         return Err(invalid(format!("the leader epochs of {}-{index} are exhausted", topic.name)));
     };
     let mut partition = PartitionImage::new(first, others, LeaderEpoch(epoch));

@@ -235,7 +235,7 @@ impl MetadataImage {
     }
 
     /// Returns the nodes that were unregistered, with their directory ids.
-    pub(super) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, [u8; 16]> {
+    pub(crate) const fn unregistered_nodes(&self) -> &SortedMap<NodeId, [u8; 16]> {
         &self.unregistered_nodes
     }
 

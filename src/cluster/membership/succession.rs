@@ -1,0 +1,108 @@
+//! Stops the nodes of a cluster that was *superseded*, which means that its survivors were recovered into a new one.
+//!
+//! A survivor names its former metadata logs whenever it rejects a frame, and also sends such rejections to the lost
+//! nodes unasked. A node that follows one of those logs marks its directory, stops, and tells the rest of its cluster.
+
+use std::future::pending;
+use std::sync::Arc;
+
+use super::MemberContext;
+use super::connection::ControllerConnection;
+use super::node_state::NodeState;
+use crate::cluster::rpc::router::Router;
+use crate::error::{Error, LogDirProblem, Result};
+use crate::log::manager::log_dir::LogDir;
+use crate::log::manager::log_manager::LogManager;
+use crate::log::metadata::feed::MetadataFeed;
+use crate::log::runtime::executor::race;
+use crate::storage::checkpoint::write_atomically;
+use crate::storage::directory::file_exists;
+use crate::util::trace;
+
+/// Keeps a node of a superseded cluster from starting. It is empty, so that it fits on a full disk.
+pub(super) const SUPERSEDED_FILE: &str = "superseded.taffrail";
+
+/// This node's part in stopping a superseded cluster, as a survivor or as a lost node.
+pub(super) struct Succession {
+    connection: Arc<ControllerConnection>,
+    router: Arc<Router>,
+    feed: Arc<MetadataFeed>,
+    log_manager: Arc<LogManager>,
+    is_survivor: bool,
+}
+
+impl Succession {
+    pub(super) fn new(
+        context: &MemberContext<'_>,
+        connection: Arc<ControllerConnection>,
+        feed: Arc<MetadataFeed>,
+        state: &NodeState,
+    ) -> Self {
+        let router = Arc::clone(context.router);
+        let log_manager = Arc::clone(context.log_manager);
+        if let Some(recovery) = &state.recovery {
+            router.supersede(recovery.superseded_log_ids());
+        }
+        Self { connection, router, feed, log_manager, is_survivor: state.recovery.is_some() }
+    }
+
+    /// Returns only if this node's own cluster was superseded.
+    pub(super) async fn run(&self) -> Error {
+        let superseded = self.router.superseded().until_true(|| self.must_retire());
+        race(superseded, self.notify_lost_nodes()).await;
+        self.log_manager.log_dir().error(LogDirProblem::Superseded)
+    }
+
+    pub(super) fn must_retire(&self) -> bool {
+        self.connection.locator().log_id().is_some_and(|log_id| self.router.is_superseded(log_id))
+    }
+
+    /// Never returns. The lost nodes may have no reason to call this one, for example if it was not a voter.
+    async fn notify_lost_nodes(&self) {
+        if !self.is_survivor {
+            return pending().await;
+        }
+        loop {
+            for &node in self.feed.image().unregistered_nodes().keys() {
+                self.router.announce_superseded(node);
+            }
+            self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
+        }
+    }
+
+    /// Marks the directory, and starts to tell the other nodes, which may not reach any survivor.
+    pub(super) async fn retire(self) {
+        let executor = Arc::clone(self.connection.executor());
+        let log_manager = Arc::clone(&self.log_manager);
+        // The node must stop even if its disk does not respond.
+        let deadline = executor.now().after(self.connection.config().heartbeat_interval);
+        executor.spawn_control(self.notify_own_cluster()).detach();
+        let marked = executor.run_blocking(move || mark_superseded(log_manager.log_dir()));
+        executor.timeout_at(deadline, marked).await;
+    }
+
+    async fn notify_own_cluster(self) {
+        let locator = self.connection.locator();
+        let Some(log_id) = locator.log_id() else { return };
+        self.router.supersede(vec![log_id]);
+        loop {
+            for &node in &locator.known_nodes() {
+                self.router.announce_superseded(node);
+            }
+            self.connection.executor().sleep(self.connection.config().heartbeat_interval).await;
+        }
+    }
+}
+
+/// Returns whether the directory's node has learned that its cluster was superseded.
+pub(super) fn is_superseded(log_dir: &LogDir) -> Result<bool> {
+    file_exists(&*log_dir.storage, &log_dir.path(SUPERSEDED_FILE))
+}
+
+fn mark_superseded(log_dir: &LogDir) {
+    if let Err(error) = write_atomically(&*log_dir.storage, &log_dir.path(SUPERSEDED_FILE), &[]) {
+        trace::warn(&log_dir.directory, || {
+            format!("failed to mark the directory as superseded; do not start this node again: {error}")
+        });
+    }
+}
