@@ -346,6 +346,11 @@ impl ClusterMember {
 
     /// Returns the text that follows "timed out waiting for" in the error of [`Self::wait_for_nodes`].
     fn describe_missing_nodes(&self, count: usize) -> String {
+        for error in self.env.background_errors().list() {
+            if matches!(error, Error::Cluster(ClusterError::UnsupportedProtocol { .. })) {
+                return format!("the other nodes: {error}");
+            }
+        }
         let image = self.publisher.image();
         let node_id = self.env.node_id();
         let active: Vec<_> = image.active_nodes().iter().map(|id| id.0).collect();

@@ -12,6 +12,9 @@
 //! u32  length of the cluster id, then the cluster id
 //! ```
 //!
+//! A caller starts with its highest version, and a reply has the version of its call. A rejection has the sender's
+//! closest version instead, with which the caller continues if it can.
+//!
 //! A rejection ends with the 16-byte ids of any metadata logs whose clusters were recovered into new ones.
 //!
 //! Version 1 continues with a `u64` session id and the fields of the [`Body`]. The callee gives each caller a
@@ -19,6 +22,7 @@
 //! their own CRC excludes the base offset and the leader epoch.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -27,7 +31,8 @@ use crc_fast::{CrcAlgorithm, Digest};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
 use crate::protocol::{Encoded, Request};
 
-pub(super) const VERSION: u16 = 1;
+/// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
+pub(super) const VERSIONS: RangeInclusive<u16> = 1..=1;
 /// The limit on one node's outstanding calls to another, over all API keys.
 pub(super) const MAX_WINDOW_LEN: usize = 16_384;
 /// The size of the largest request or response. The rest of a frame is reserved for the envelope.
@@ -61,6 +66,8 @@ pub(super) struct Envelope {
 /// Identifies a call. The callee copies it into its replies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct CallId {
+    /// The protocol version of the frame.
+    pub(super) version: u16,
     /// A random id that changes each time the calling node starts.
     pub(super) incarnation: u64,
     pub(super) session: u64,
@@ -157,7 +164,6 @@ pub(super) enum Decoded {
     /// The sender found this node's call incompatible with its own version or cluster id.
     Rejection {
         call: CallId,
-        version: u16,
         cluster_id: String,
         former_log_ids: Vec<[u8; 16]>,
     },
@@ -214,7 +220,8 @@ impl Envelope {
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
 pub(super) fn encode_rejection(call: CallId, cluster_id: &str, former_log_ids: &[[u8; 16]]) -> Frame {
-    let mut header = start_header(REJECTION, call, cluster_id);
+    let version = call.version.clamp(*VERSIONS.start(), *VERSIONS.end());
+    let mut header = start_header(REJECTION, CallId { version, ..call }, cluster_id);
     header.put_slice(former_log_ids.as_flattened());
     seal(header, Vec::new())
 }
@@ -223,7 +230,7 @@ fn start_header(kind: u8, call: CallId, cluster_id: &str) -> Vec<u8> {
     let mut header = Vec::with_capacity(160);
     // A placeholder for the checksum, which `seal` fills in.
     header.put_u32(0);
-    header.put_u16(VERSION);
+    header.put_u16(call.version);
     header.put_u8(kind);
     header.put_u64(call.incarnation);
     header.put_u64(call.correlation_id);
@@ -273,7 +280,7 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     let is_bulk = kind & BULK_FLAG != 0;
     let incarnation = reader.u64()?;
     let correlation_id = reader.u64()?;
-    let mut call = CallId { incarnation, correlation_id, session: NO_SESSION, is_bulk };
+    let mut call = CallId { version, incarnation, correlation_id, session: NO_SESSION, is_bulk };
     let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
     if kind == REJECTION {
         let mut former_log_ids = Vec::new();
@@ -282,14 +289,9 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
         {
             former_log_ids.push(log_id);
         }
-        return Some(Decoded::Rejection {
-            call,
-            version,
-            cluster_id: String::from_utf8(cluster_id).ok()?,
-            former_log_ids,
-        });
+        return Some(Decoded::Rejection { call, cluster_id: String::from_utf8(cluster_id).ok()?, former_log_ids });
     }
-    if version != VERSION || cluster_id != own_cluster_id.as_bytes() {
+    if !VERSIONS.contains(&version) || cluster_id != own_cluster_id.as_bytes() {
         return Some(Decoded::Incompatible(call));
     }
     call.session = reader.u64()?;

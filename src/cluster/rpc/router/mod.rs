@@ -38,7 +38,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use self::envelope::{
-    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSION, payload_len,
+    Body, CallId, Decoded, Envelope, MAX_PAYLOAD_BYTES, Query, RawResponse, Reply, VERSIONS, payload_len,
 };
 use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
@@ -271,16 +271,20 @@ impl Router {
                 self.env.check_open()?;
                 Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
             }
-            // The peer has the same protocol version, so the cluster ids must differ.
-            Outcome::Rejected { version: VERSION, cluster_id } => Err(Error::Data(DataError::InconsistentClusterId {
-                path: self.env.directory().to_owned(),
-                found: format!("cluster {}", self.cluster_id()),
-                expected: format!("cluster {cluster_id} (from node {to})"),
-            })),
-            Outcome::Rejected { version, .. } => Err(Error::Cluster(ClusterError::UnsupportedProtocol {
-                node: to,
-                feature: format!("protocol version {VERSION} (it uses version {version})"),
-            })),
+            // The nodes have a protocol version in common, so the cluster ids must differ.
+            Outcome::Rejected { version, cluster_id } if VERSIONS.contains(&version) => {
+                Err(Error::Data(DataError::InconsistentClusterId {
+                    path: self.env.directory().to_owned(),
+                    found: format!("cluster {}", self.cluster_id()),
+                    expected: format!("cluster {cluster_id} (from node {to})"),
+                }))
+            }
+            Outcome::Rejected { version, .. } => {
+                // Most callers are background tasks that retry without reporting anything.
+                let error = unsupported_version(to, version);
+                self.env.background_errors().report("reach another node", &error);
+                Err(error)
+            }
         }
     }
 
@@ -323,12 +327,12 @@ impl Router {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
                 self.reject(from, call);
             }
-            Some(Decoded::Rejection { call, version, cluster_id, former_log_ids }) => {
+            Some(Decoded::Rejection { call, cluster_id, former_log_ids }) => {
                 if !former_log_ids.is_empty() {
                     *self.superseded_log_ids.lock() = former_log_ids;
                     self.superseded.notify();
                 }
-                self.on_rejection(from, call, Outcome::Rejected { version, cluster_id });
+                self.on_rejection(from, call, cluster_id);
             }
             None => {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
@@ -336,12 +340,17 @@ impl Router {
         }
     }
 
-    fn on_rejection(&self, from: NodeId, call: CallId, outcome: Outcome) {
+    fn on_rejection(&self, from: NodeId, call: CallId, cluster_id: String) {
         if call.incarnation != self.incarnation {
             return;
         }
         let mut outbound = self.outbound.lock();
         let Some(peer) = outbound.get_mut(&from) else { return };
+        if VERSIONS.contains(&call.version) && cluster_id == self.cluster_id() {
+            peer.set_version(call.version);
+            return;
+        }
+        let outcome = Outcome::Rejected { version: call.version, cluster_id };
         if let Some(waker) = peer.finish(call.correlation_id, outcome) {
             waker.wake();
         }
@@ -525,6 +534,16 @@ fn new_incarnation(env: &Environment) -> u64 {
     let now = env.now();
     let seed = mix_seed(env.next_seed(), now.wall.0.cast_unsigned());
     mix_seed(seed.rotate_left(32), now.monotonic.0)
+}
+
+/// Returns the error for a node whose `closest` protocol version is outside [`VERSIONS`].
+fn unsupported_version(node: NodeId, closest: u16) -> Error {
+    let feature = if closest < *VERSIONS.start() {
+        format!("protocol version {} (it is older, and supports up to version {closest})", VERSIONS.start())
+    } else {
+        format!("protocol version {} (it is newer, and needs at least version {closest})", VERSIONS.end())
+    };
+    Error::Cluster(ClusterError::UnsupportedProtocol { node, feature })
 }
 
 fn check_size(payload: &Encoded) -> Result<()> {

@@ -6,7 +6,7 @@
 use std::task::{Poll, Waker};
 
 use super::envelope::{
-    Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, Window,
+    Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, VERSIONS, Window,
 };
 use crate::clock::MonotonicTime;
 use crate::protocol::is_bulk;
@@ -21,6 +21,8 @@ pub(super) const MAX_CALLS_PER_API: usize = 256;
 pub(super) struct Outbound {
     /// This node's incarnation: a random id that changes each time it starts.
     incarnation: u64,
+    /// The protocol version of the frames for this peer.
+    version: u16,
     session: u64,
     next_id: u64,
     calls: SortedMap<u64, Call>,
@@ -58,7 +60,12 @@ pub(super) struct Effects {
 
 impl Outbound {
     pub(super) const fn new(incarnation: u64) -> Self {
-        Self { incarnation, session: NO_SESSION, next_id: 0, calls: SortedMap::new() }
+        Self { incarnation, version: *VERSIONS.end(), session: NO_SESSION, next_id: 0, calls: SortedMap::new() }
+    }
+
+    /// Switches to another protocol version. The outstanding calls continue as if their frames had been lost.
+    pub(super) const fn set_version(&mut self, version: u16) {
+        self.version = version;
     }
 
     /// Starts a call and returns its first envelope, or `None` if too many calls are outstanding.
@@ -192,7 +199,13 @@ impl Outbound {
 
     fn envelope(&self, correlation_id: u64, query: Query) -> Envelope {
         let is_bulk = self.calls.get(&correlation_id).is_some_and(|call| is_bulk(call.request.api_key));
-        let call = CallId { incarnation: self.incarnation, session: self.session, correlation_id, is_bulk };
+        let call = CallId {
+            version: self.version,
+            incarnation: self.incarnation,
+            session: self.session,
+            correlation_id,
+            is_bulk,
+        };
         Envelope { call, body: Body::Query(query) }
     }
 }

@@ -37,6 +37,15 @@ fn unknown_protocol_version_is_rejected() {
 }
 
 #[test]
+fn call_continues_with_the_version_in_a_rejection() {
+    let pair = Pair::connected();
+    pair.routers[&CALLER].with_peer(CALLEE, |peer| peer.set_version(99));
+    pair.finish(&pair.call(CALLEE, echo(1, 0))).unwrap();
+    assert_eq!(*pair.started.lock(), [1]);
+    assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
+}
+
+#[test]
 fn unknown_api_key_is_rejected() {
     let pair = Pair::new();
     let result = pair.finish(&pair.call(CALLEE, OtherRequest::default()));

@@ -112,7 +112,7 @@ fn probe(inbound: &mut Inbound, call: CallId) -> Reply {
 
 /// Returns the id of the session's first call.
 fn open_session(inbound: &mut Inbound, incarnation: u64) -> CallId {
-    let call = CallId { incarnation, session: NO_SESSION, correlation_id: 0, is_bulk: false };
+    let call = CallId { version: 1, incarnation, session: NO_SESSION, correlation_id: 0, is_bulk: false };
     let Reply::NewSession(session) = probe(inbound, call) else { panic!("expected a new session") };
     CallId { session, ..call }
 }
