@@ -11,7 +11,7 @@
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
 //! 6. [Operations](operations): lag, metrics, errors and limits; the [runbook], the [command-line tool](cli) and
 //!    [moving to Kafka](moving_to_kafka)
-//! 7. [File formats](file_formats): the directory structure and byte layouts
+//! 7. [File formats](file_formats): the directory structure and byte layouts; [compatibility] between releases
 //! 8. [Architecture](architecture): the components, and the path of one record
 //! 9. [Performance](performance): benchmark results and how to reproduce them
 //! 10. [Testing](testing): running the tests and reproducing a failure
@@ -102,6 +102,10 @@ pub mod moving_to_kafka {}
 /// [durability]: durability
 #[doc = include_str!("file_formats.md")]
 pub mod file_formats {}
+
+/// [file formats]: file_formats
+#[doc = include_str!("compatibility.md")]
+pub mod compatibility {}
 
 #[doc = include_str!("architecture.md")]
 pub mod architecture {}
