@@ -32,6 +32,8 @@
 
 mod cleaner;
 #[cfg(feature = "log")]
+pub(crate) mod client_overrides;
+#[cfg(feature = "log")]
 mod cluster;
 mod disk_quota;
 #[cfg(feature = "log")]
@@ -590,14 +592,14 @@ impl PartitionConfig {
     pub(crate) fn validate(&self) -> Result<()> {
         check_size_limit("segment_bytes", self.segment_bytes)?;
         check_size_limit("max_message_bytes", self.max_message_bytes)?;
-        if self.segment_index_bytes < 24 {
+        if self.segment_index_bytes < MIN_INDEX_BYTES {
             let reason =
                 format!("must be at least 24 bytes (two time index entries), got {}", self.segment_index_bytes);
             return Err(invalid_setting("segment_index_bytes", reason));
         }
         let limits_timestamps = self.max_timestamp_before.is_some() || self.max_timestamp_after.is_some();
         if self.timestamp_type == TimestampType::LogAppendTime && limits_timestamps {
-            let reason = "LogAppendTime cannot be combined with max_timestamp_before or max_timestamp_after";
+            let reason = "LogAppendTime cannot be combined with `max_timestamp_before` or `max_timestamp_after`";
             return Err(invalid_setting("timestamp_type", reason));
         }
         if !self.min_cleanable_dirty_ratio.is_valid() {
@@ -606,7 +608,7 @@ impl PartitionConfig {
         if let Some(max_lag) = self.max_compaction_lag
             && (max_lag.is_zero() || max_lag < self.min_compaction_lag)
         {
-            let reason = "must be greater than zero and at least min_compaction_lag";
+            let reason = "must be greater than zero and at least `min_compaction_lag`";
             return Err(invalid_setting("max_compaction_lag", reason));
         }
         self.retention.validate().map_err(|reason| invalid_setting("retention", reason))?;
@@ -628,7 +630,9 @@ impl PartitionConfig {
 
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
-const MIN_SEGMENT_BYTES: u32 = 70;
+pub(crate) const MIN_SEGMENT_BYTES: u32 = 70;
+/// The lowest valid `segment_index_bytes`.
+pub(crate) const MIN_INDEX_BYTES: u32 = 24;
 
 /// Checks the range of `segment_bytes` or `max_message_bytes`.
 fn check_size_limit(setting: &'static str, bytes: u32) -> Result<()> {

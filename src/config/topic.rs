@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::client_overrides::ClientOverrides;
 use super::{CleanupPolicy, Durability, HighWatermarkMode, PartitionConfig, Ratio, Retention, TimestampType};
 #[cfg(doc)]
 use crate::error::DataError;
@@ -52,6 +53,7 @@ pub struct TopicConfig {
     /// Kafka's `file.delete.delay.ms`. It is stored but has no effect, because a deleted segment stays readable until
     /// its last reader is done.
     pub(super) file_delete_delay_ms: u64,
+    pub(crate) client_overrides: ClientOverrides,
     #[cfg(feature = "tiering")]
     pub(crate) tiering: super::TopicTiering,
 }
@@ -78,6 +80,7 @@ impl TopicConfig {
             max_unsynced_age: None,
             max_unsynced_records: None,
             file_delete_delay_ms: 60_000,
+            client_overrides: ClientOverrides::new(),
             #[cfg(feature = "tiering")]
             tiering: super::TopicTiering::DEFAULT,
         }
@@ -136,7 +139,7 @@ impl TopicConfig {
     /// Sets the codec for producers that do not set their own (Kafka: `compression.type`). Default: unset
     /// (Kafka's `producer`), so such producers do not compress.
     ///
-    /// Unlike a Kafka broker, the log does not recompress appended batches.
+    /// The batches of Kafka clients are converted to this codec, as in Kafka. Those of embedded producers are not.
     #[doc(alias = "compression.type")]
     pub const fn compression(mut self, compression: Compression) -> Self {
         self.compression = Some(compression);

@@ -4,6 +4,8 @@ use std::any::Any;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+#[cfg(feature = "wire")]
+use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 #[cfg(doc)]
@@ -124,6 +126,8 @@ pub struct LogBuilder {
     /// `None` until a setting for clusters is changed.
     pub(crate) opener: Option<Box<dyn NodeOpener>>,
     client_address: Option<(String, u16)>,
+    #[cfg(feature = "wire")]
+    retention_check_interval: Duration,
 }
 
 /// Holds the cluster settings of a [`LogBuilder`], and opens the node with them. It is a trait so that this module does
@@ -230,6 +234,19 @@ impl LogBuilder {
         self
     }
 
+    /// Sets how often records are deleted for their age (Kafka: `log.retention.check.interval.ms`). Default: every
+    /// second, which is also the minimum.
+    ///
+    /// With Kafka's five minutes, consumers usually get to read records that are already too old when they are written.
+    /// The first check runs within 30 seconds. The interval does not apply to size limits, on a full disk, or with a
+    /// disk quota.
+    #[cfg(feature = "wire")]
+    #[doc(alias = "log.retention.check.interval.ms")]
+    pub const fn retention_check_interval(mut self, interval: Duration) -> Self {
+        self.retention_check_interval = interval;
+        self
+    }
+
     /// Opens the log, creating the directory if it does not exist.
     ///
     /// After an unclean shutdown the partitions are recovered, in parallel if background threads are enabled.
@@ -265,6 +282,8 @@ impl LogBuilder {
     pub(crate) fn open_after(mut self, prepare: &mut dyn FnMut(&NodeOptions) -> Result<()>) -> Result<Log> {
         let opener = self.opener.take();
         let client_address = self.client_address.take();
+        #[cfg(feature = "wire")]
+        let retention_check_interval = self.retention_check_interval;
         let options = self.into_options();
         prepare(&options)?;
         #[cfg(feature = "tools")]
@@ -273,6 +292,8 @@ impl LogBuilder {
             Some(opener) => opener.open(options, client_address.as_ref())?,
             None => Node::open(options)?,
         };
+        #[cfg(feature = "wire")]
+        node.retention().set_check_interval(retention_check_interval);
         let inner = LogInner {
             node,
             #[cfg(feature = "tools")]
@@ -333,6 +354,8 @@ impl Log {
             tier: super::tier::remote::TierOptions::default(),
             opener: None,
             client_address: None,
+            #[cfg(feature = "wire")]
+            retention_check_interval: Duration::ZERO,
         }
     }
 

@@ -86,7 +86,7 @@ impl Partition {
 
     /// Runs [`Self::maintain`] with a reading of the partition's clock that the caller has already taken.
     pub(crate) fn maintain_at(&self, now: ClockReading) -> Result<MaintenanceReport> {
-        self.maintain_with_group_progress(now, None)
+        self.maintain_with_group_progress(now, None, /* checks_age */ true)
     }
 
     /// Runs [`Self::maintain`] with the committed offsets of the consumer groups that retention waits for.
@@ -94,6 +94,7 @@ impl Partition {
         &self,
         now: ClockReading,
         progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
     ) -> Result<MaintenanceReport> {
         let inner = &*self.inner;
         inner.health.check_writable()?;
@@ -133,7 +134,7 @@ impl Partition {
         let deletes_by_age = !writer.is_follower() && RetentionPolicy::from(writer.config()).max_age.is_some();
         drop(writer);
 
-        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress)?;
+        report.deleted_segments = inner.retention.apply_retention(wall.earliest, progress, checks_age)?;
         self.update_retention_stall(deletes_by_age, wall.latest);
         report.compaction = inner.cleaner.compact_unmanaged(now);
         Ok(report)

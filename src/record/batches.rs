@@ -85,6 +85,23 @@ impl Batches {
         Ok(batches)
     }
 
+    /// Like [`parse`](Self::parse) for the first batch only, which is decompressed into at least `capacity` bytes.
+    #[cfg(feature = "log")]
+    pub(crate) fn parse_first(bytes: Bytes, max_decompressed_bytes: usize, capacity: usize) -> Result<Self> {
+        let invalid = |reason| Error::InvalidBatch { position: 0, reason };
+        let header = BatchHeader::parse(&bytes).map_err(invalid)?;
+        let batch = batch_slice(&bytes, 0, &header).map_err(invalid)?;
+        verify_checksum(batch, &header).map_err(invalid)?;
+        let decompressed = validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes, capacity)
+            .map_err(|rejection| rejection.into_error(invalid))?;
+        Ok(Self {
+            size_bytes: batch.len(),
+            decompressed_bytes: decompressed.as_ref().map_or(0, Bytes::len),
+            entries: vec![BatchEntry { header, start: 0, decompressed }],
+            bytes,
+        })
+    }
+
     /// Validates the checksum and records of the batch at byte `start` and adds it, decompressing it if necessary. Adds
     /// nothing on error.
     #[inline]
@@ -96,7 +113,8 @@ impl Batches {
     ) -> std::result::Result<(), BatchError> {
         let batch = batch_slice(&self.bytes, start, &header)?;
         verify_checksum(batch, &header)?;
-        let decompressed = validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes)?;
+        let decompressed =
+            validate_payload(&header, &batch[HEADER_BYTES..], max_decompressed_bytes, /* capacity */ 0)?;
         self.size_bytes += batch.len();
         self.decompressed_bytes += decompressed.as_ref().map_or(0, Bytes::len);
         self.entries.push(BatchEntry { header, start, decompressed });
@@ -379,6 +397,7 @@ fn validate_payload(
     header: &BatchHeader,
     payload: &[u8],
     max_decompressed_bytes: usize,
+    capacity: usize,
 ) -> std::result::Result<Option<Bytes>, BatchError> {
     if header.record_count == 0 {
         return Ok(None); // Kafka also ignores the payload of an empty batch.
@@ -388,7 +407,7 @@ fn validate_payload(
         validate_records(header, payload)?;
         return Ok(None);
     }
-    let records = compression::decompress(codec, payload, max_decompressed_bytes)?;
+    let records = compression::decompress(codec, payload, max_decompressed_bytes, capacity)?;
     validate_records(header, &records)?;
     Ok(Some(Bytes::from(records)))
 }

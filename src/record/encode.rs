@@ -264,7 +264,7 @@ impl fmt::Debug for BatchEncoder {
 
 /// Fills in the length and checksum, and writes the header at the start of `batch`.
 #[inline]
-fn write_header(batch: &mut [u8], mut header: BatchHeader) -> BatchHeader {
+pub(super) fn write_header(batch: &mut [u8], mut header: BatchHeader) -> BatchHeader {
     header.length = u32::try_from(batch.len() - LOG_OVERHEAD).unwrap_or(u32::MAX);
     if let Some(header_bytes) = batch.first_chunk_mut::<HEADER_BYTES>() {
         header.write(header_bytes);

@@ -225,7 +225,8 @@ fn find_end_of_epoch(partition: &Partition, epoch: LeaderEpoch) -> Option<(Leade
 }
 
 pub(super) async fn delete_records(context: RequestContext, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let mut topics = Vec::with_capacity(request.topics.len());
+    // Start all deletions before waiting for any, so that the followers learn of them together.
+    let mut started = Vec::with_capacity(request.topics.len());
     for wanted in request.topics {
         let topic = context.topic(Operation::Delete, &wanted.name);
         let mut partitions = Vec::with_capacity(wanted.partitions.len());
@@ -240,9 +241,32 @@ pub(super) async fn delete_records(context: RequestContext, request: DeleteRecor
             };
             partitions.push(result);
         }
-        topics.push(DeleteRecordsTopicResult { name: wanted.name, partitions });
+        started.push((topic, DeleteRecordsTopicResult { name: wanted.name, partitions }));
+    }
+
+    let deadline = context.started_at.after(request.timeout);
+    let mut topics = Vec::with_capacity(started.len());
+    for (topic, mut result) in started {
+        for partition in &mut result.partitions {
+            let (Ok(topic), Some(start)) = (&topic, partition.low_watermark) else { continue };
+            let replicated = until_deleted(topic, partition.partition_index, start);
+            let replicated = context.executor().timeout_at(deadline, replicated).await;
+            if let Err(error) = replicated.unwrap_or(Err(codes::REQUEST_TIMED_OUT)) {
+                partition.low_watermark = None;
+                partition.error = Some(codes::for_partition(&error));
+            }
+        }
+        topics.push(result);
     }
     DeleteRecordsResponse { topics, ..DeleteRecordsResponse::default() }
+}
+
+/// Waits for the in-sync followers, so that the records below `start` do not reappear under the next leader.
+async fn until_deleted(topic: &Topic, index: u32, start: Offset) -> Result<()> {
+    match topic.replica(index)?.cluster() {
+        Some(replica) => replica.until_deleted(start).await,
+        None => Ok(()),
+    }
 }
 
 /// Deletes the records before `offset`, or before the high watermark if it is −1. Returns the new log start offset.

@@ -36,6 +36,7 @@ use crate::protocol::{
 use crate::record::batches::Batches;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
+use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Acks, TopicId};
 
 /// Earlier versions carry message sets, which record batches replaced in Kafka 0.11. The server still advertises those
@@ -136,6 +137,7 @@ fn check_batches<'a>(
                         topic_id: target.topic.id,
                         leader_epoch: None,
                         deadline,
+                        recompression: recompression(&target.topic, &batch.records),
                     };
                     batches.push((Arc::clone(replica), batch.records.clone(), options));
                     submitted.push(SubmittedBatch { key, records: &batch.records });
@@ -151,6 +153,17 @@ fn check_batches<'a>(
         response.responses.push(TopicProduceResponse { name, topic_id: data.topic_id, partition_responses });
     }
     CheckedRequest { response, batches, submitted }
+}
+
+/// Returns the topic's codec, if it has one and the batch has another.
+fn recompression(topic: &Topic, batch: &[u8]) -> Option<Recompression> {
+    let codec = topic.config.compression?;
+    let header = BatchHeader::parse(batch).ok()?;
+    if header.compression() == codec {
+        return None;
+    }
+    let level = topic.config.client_overrides.get(&format!("compression.{codec}.level"));
+    Some(Recompression { codec, level: level.and_then(|level| level.parse().ok()) })
 }
 
 /// A request with `acks=0` has no response, so only closing the connection can report a failure.

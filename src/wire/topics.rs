@@ -2,18 +2,16 @@
 //!
 //! Each entry of a request is authorized, checked, and sent to the controller as a command. The entries run
 //! concurrently, and succeed or fail independently.
-//!
-//! The controller always chooses the replicas of a new partition. If a client specifies them, the partition is created
-//! first, and then reassigned.
 
 use super::admin::Budget;
+use super::configs::topic::TopicSettings;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes, configs};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{ClusterError, Error, Result};
-use crate::log::metadata::state_machine::{Command, Reply};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
+use crate::log::metadata::state_machine::{self, Command, Reply};
 use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
     CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
@@ -73,15 +71,25 @@ async fn create_topic(
 ) -> Result<CreatedTopic> {
     authorize_creation(context, &topic.name)?;
     admin::reject_duplicate(duplicates, &&topic.name)?;
-    let (mut config, assignments) = new_config(context, topic)?;
+    let name = &topic.name;
+    let id = context.node().env().new_topic_id();
+    let (mut config, assignments) = match new_config(context, topic) {
+        Ok(checked) => checked,
+        Err(error) => {
+            // Clients that create a topic unless it exists expect an error about the name to take precedence.
+            admin::sync_metadata(context).await;
+            admin::validate(context, Command::CreateTopic { name: name.clone(), id, config: TopicConfig::new() })?;
+            return Err(error);
+        }
+    };
     take_partitions(budget, config.partitions)?;
+    let command =
+        |assignments| Command::CreateAssignedTopic { name: name.clone(), id, config: config.clone(), assignments };
     if validate_only {
-        let id = context.node().env().new_topic_id();
-        admin::validate(context, Command::CreateTopic { name: topic.name.clone(), id, config: config.clone() })?;
+        admin::validate(context, command(assignments))?;
         return Ok(CreatedTopic { id: None, config });
     }
-    let id = create(context, &topic.name, config.clone()).await?;
-    assign(context, &topic.name, 0, assignments).await?;
+    execute_assigned(context, name, 0, assignments, command).await?;
     // The controller fills in the default replication factor.
     if let Ok(created) = context.node().local_topics().get_by_id(id) {
         config = created.config.clone();
@@ -111,6 +119,7 @@ fn describe_created(
         let entries = configs::describe_topic(context, &config).into_iter().map(|entry| CreatableTopicConfigs {
             name: entry.name,
             value: entry.value,
+            read_only: entry.read_only,
             config_source: entry.config_source,
             ..Default::default()
         });
@@ -122,10 +131,25 @@ fn describe_created(
 /// Returns the configuration of a new topic, and the replicas of each partition if the client chose them.
 fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(TopicConfig, Vec<Vec<NodeId>>)> {
     let mut config = context.config().topic_defaults.clone();
+    // The settings depend on the replication factor, but Kafka reports their errors first.
+    let assignments = apply_counts(context, topic, &mut config);
+    let mut settings = TopicSettings::without_overrides(context, config);
     for entry in &topic.configs {
-        config = configs::set(config, &entry.name, entry.value.as_deref())?;
+        let value = entry.value.as_ref().ok_or_else(|| configs::topic::invalid(&entry.name, "it needs a value"))?;
+        settings.set(&entry.name, value)?;
     }
+    let config = settings.to_config()?;
+    // Too many partitions have an error code of their own.
+    config.clone().partitions(1).validate()?;
+    Ok((config, assignments?))
+}
 
+/// Sets the partition count and the replication factor. Returns the replicas that the client chose.
+fn apply_counts(
+    context: &RequestContext,
+    topic: &CreatableTopic,
+    config: &mut TopicConfig,
+) -> Result<Vec<Vec<NodeId>>> {
     let mut partitions = topic.num_partitions;
     let mut factor = topic.replication_factor;
     let by_index: SortedMap<_, _> =
@@ -142,7 +166,7 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
         if !is_consecutive {
             return Err(invalid_assignment("the partitions must be numbered consecutively from 0"));
         }
-        check_assignments(context, &assignments, first.len())?;
+        check_assignments(context, &assignments, count, u32::try_from(first.len()).unwrap_or(u32::MAX))?;
         partitions = Some(count);
         factor = i16::try_from(first.len()).unwrap_or(i16::MAX);
     }
@@ -156,7 +180,8 @@ fn new_config(context: &RequestContext, topic: &CreatableTopic) -> Result<(Topic
     if factor != DEFAULT_REPLICATION_FACTOR {
         config.replication_factor = Some(check_replication_factor(context, factor)?);
     }
-    Ok((config, assignments))
+
+    Ok(assignments)
 }
 
 fn check_replication_factor(context: &RequestContext, factor: i16) -> Result<u32> {
@@ -177,34 +202,37 @@ fn take_partitions(budget: &Budget, count: u32) -> Result<()> {
     Ok(())
 }
 
-fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], factor: usize) -> Result<()> {
-    let image = context.node().metadata().image();
+fn check_assignments(context: &RequestContext, assignments: &[Vec<NodeId>], count: u32, factor: u32) -> Result<()> {
     let env = context.node().env();
-    let mut nodes: SortedSet<_> = image.assignable_nodes().map(|node| node.registration.id).collect();
-    if env.cluster().is_none() {
-        nodes.insert(env.node_id());
-    }
-    for replicas in assignments {
-        let usable: SortedSet<_> = replicas.iter().filter(|node| nodes.contains(node)).collect();
-        let is_valid = factor > 0 && replicas.len() == factor && usable.len() == factor;
-        if !is_valid {
-            return Err(invalid_assignment(
-                "every partition needs the same number of replicas, on different nodes that exist",
-            ));
-        }
-    }
-    Ok(())
+    let nodes = match env.cluster() {
+        Some(_) => context.node().metadata().image().assignable_nodes().map(|node| node.registration.id).collect(),
+        None => vec![env.node_id()],
+    };
+    state_machine::check_assignments(assignments, count, factor, &nodes)
 }
 
 fn invalid_assignment(reason: &str) -> Error {
     Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() })
 }
 
-/// Reassigns the new, empty partitions to the replicas that the client chose. `first` is the index of the partition
-/// that gets the first assignment.
-async fn assign(context: &RequestContext, name: &str, first: u32, assignments: Vec<Vec<NodeId>>) -> Result<()> {
-    if assignments.is_empty() || context.node().env().cluster().is_none() {
-        return Ok(());
+/// Runs a command that creates the partitions from the index `first` onwards, with the replicas that the client chose.
+async fn execute_assigned(
+    context: &RequestContext,
+    name: &str,
+    first: u32,
+    assignments: Vec<Vec<NodeId>>,
+    command: impl Fn(Vec<Vec<NodeId>>) -> Command,
+) -> Result<()> {
+    match admin::execute(context, name, command(assignments.clone())).await {
+        Err(Error::Cluster(ClusterError::InvalidRequest { .. })) if !assignments.is_empty() => {}
+        result => return result,
+    }
+    // The controller runs an earlier version, which accepts assignments only for existing partitions.
+    let reply = admin::call(context, name, command(Vec::new())).await?;
+    if matches!(reply, Reply::PartitionsAdded { previous_count } if previous_count != first) {
+        return Err(invalid_assignment(
+            "the partitions were added without their assignments, because another request changed their number",
+        ));
     }
     let targets = (first..).zip(assignments).map(|(index, replicas)| ((name, index).into(), Some(replicas)));
     admin::execute(context, name, Command::AlterReassignments { targets: targets.collect(), throttle: None }).await
@@ -226,7 +254,13 @@ pub(super) async fn delete_topics(context: RequestContext, request: DeleteTopics
             Err(error) => Err(error),
         };
         let (error, error_message) = codes::fields(&deleted);
-        DeletableTopicResult { name: topic_with_name.name, topic_id: topic.topic_id, error, error_message }
+        DeletableTopicResult {
+            name: topic_with_name.name,
+            topic_id: topic.topic_id,
+            error,
+            error_message,
+            was_missing: false,
+        }
     });
     DeleteTopicsResponse { responses: responses.await, ..DeleteTopicsResponse::default() }
 }
@@ -241,9 +275,12 @@ async fn delete_topic(context: &RequestContext, topic: &mut DeleteTopicState) ->
         (None, Some(id)) => {
             let name = context.topic_by_id(Operation::Delete, id)?.name.to_string();
             // Delete by id, because this node's metadata may be stale and the name may already belong to another topic.
-            let deleted = admin::execute(context, &name, Command::DeleteTopicById { id }).await;
+            let deleted = admin::call(context, &name, Command::DeleteTopicById { id }).await;
             topic.name = Some(name);
-            deleted
+            match deleted? {
+                Reply::Conflict => Err(Error::Protocol(ProtocolError::UnknownTopicId { id })),
+                _ => Ok(()),
+            }
         }
         _ => Err(Error::invalid_request("specify either the name or the id of a topic")),
     }
@@ -273,32 +310,25 @@ async fn add_partitions(
     validate_only: bool,
 ) -> Result<()> {
     let CreatePartitionsTopic { name, count, assignments } = topic;
-    let config = admin::topic_config(context, Operation::Alter, name)?;
     admin::reject_duplicate(duplicates, &name)?;
+    let config = admin::topic_config(context, Operation::Alter, name)?;
     let added = count.saturating_sub(config.partitions);
     take_partitions(budget, added)?;
 
     let mut replicas = Vec::new();
-    if let Some(assignments) = assignments {
-        if added > 0 && assignments.len() != added as usize {
-            return Err(invalid_assignment("there must be one assignment for each new partition"));
-        }
+    // If no partitions would be added, the controller rejects the count.
+    if let Some(assignments) = assignments
+        && added > 0
+    {
         replicas = assignments.iter().map(|entry| entry.broker_ids.clone()).collect();
+        check_assignments(context, &replicas, added, config.replication_factor.unwrap_or(1))?;
     }
-    check_assignments(context, &replicas, config.replication_factor.unwrap_or(1) as usize)?;
 
-    let command = Command::AddPartitions { name: name.clone(), total: *count };
+    let command = |assignments| Command::AddAssignedPartitions { name: name.clone(), total: *count, assignments };
     if validate_only {
-        return admin::validate(context, command);
+        return admin::validate(context, command(replicas));
     }
-    let reply = admin::call(context, name, command).await?;
-    let expected_reply = Reply::PartitionsAdded { previous_count: config.partitions };
-    if !replicas.is_empty() && reply != expected_reply {
-        return Err(invalid_assignment(
-            "the partitions were added without their assignments, because another request changed their number",
-        ));
-    }
-    assign(context, name, config.partitions, replicas).await
+    execute_assigned(context, name, config.partitions, replicas, command).await
 }
 
 pub(super) async fn elect_leaders(context: RequestContext, request: ElectLeadersRequest) -> ElectLeadersResponse {

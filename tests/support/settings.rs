@@ -22,7 +22,7 @@ pub const CHANGES: &[(&str, &str)] = &[
     ("retention.bytes", "1011"),
     ("retention.ms", "-1"),
     ("retention.ms", "31536000000"),
-    ("segment.bytes", "1012"),
+    ("segment.bytes", "2001012"),
     ("segment.index.bytes", "1013"),
     ("segment.ms", "1014"),
     ("taffrail.checkpoint.interval.ms", "1015"),

@@ -129,6 +129,8 @@ impl ProduceClient {
                     topic_id: to.topic_id,
                     leader_epoch: Some(to.leader.epoch),
                     deadline: self.executor.now().after(self.request_timeout),
+                    #[cfg(feature = "wire")]
+                    recompression: None,
                 };
                 self.appender.append(replica, batch, options)
             }

@@ -14,9 +14,9 @@ use crate::log::metadata::state_machine::{Command, MetadataImage, Reply};
 use crate::log::state_machine::StateMachine;
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResource, AlterPartitionReassignmentsRequest, ConfigEntry, CordonNodeRequest,
-    CreatableTopic, CreatePartitionsRequest, CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState,
-    DeleteTopicsRequest, ElectLeadersRequest, ElectLeadersTopic, ReassignablePartition, ReassignableTopic,
-    UnregisterBrokerRequest, group_by_topic,
+    CreatableReplicaAssignment, CreatableTopic, CreatePartitionsAssignment, CreatePartitionsRequest,
+    CreatePartitionsTopic, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest, ElectLeadersRequest,
+    ElectLeadersTopic, ReassignablePartition, ReassignableTopic, Request, UnregisterBrokerRequest, group_by_topic,
 };
 use crate::types::{NodeId, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -51,17 +51,28 @@ impl TopicAdmin<'_> {
 
     async fn send(&self, command: Command) -> Result<Reply> {
         match command {
-            Command::CreateTopic { name, id, config } => self.create(name, id, &config, /* is internal */ false).await,
+            Command::CreateTopic { name, id, config } => {
+                self.create(name, id, &config, &[], /* is internal */ false).await
+            }
+            Command::CreateAssignedTopic { name, id, config, assignments } => {
+                self.create(name, id, &config, &assignments, /* is internal */ false).await
+            }
             Command::EnsureInternalTopic { name, id, config } => {
-                self.create(name, id, &config, /* is internal */ true).await
+                self.create(name, id, &config, &[], /* is internal */ true).await
             }
             Command::EnsureTopic { name, id, config } => self.ensure(name, id, config).await,
             Command::DeleteTopic { name } => {
                 let (id, _) = self.look_up(&name).await?;
-                self.delete(id).await
+                match self.delete(id).await? {
+                    Reply::Conflict => Err(Error::UnknownTopic { name }),
+                    reply => Ok(reply),
+                }
             }
             Command::DeleteTopicById { id } => self.delete(id).await,
-            Command::AddPartitions { name, total } => self.add_partitions(name, total).await,
+            Command::AddPartitions { name, total } => self.add_partitions(&name, total, &[]).await,
+            Command::AddAssignedPartitions { name, total, assignments } => {
+                self.add_partitions(&name, total, &assignments).await
+            }
             Command::SetTopicConfig { name, config } => self.set_config(name, None, &config).await,
             Command::UpdateTopicConfig { name, fingerprint, config } => {
                 self.set_config(name, Some(fingerprint), &config).await
@@ -106,12 +117,19 @@ impl TopicAdmin<'_> {
         Ok(Reply::LeadersElected { count: response.elected_count })
     }
 
-    async fn create(&self, name: String, id: TopicId, config: &TopicConfig, is_internal: bool) -> Result<Reply> {
+    async fn create(
+        &self,
+        name: String,
+        id: TopicId,
+        config: &TopicConfig,
+        assignments: &[Vec<NodeId>],
+        is_internal: bool,
+    ) -> Result<Reply> {
         let replication_factor = match config.replication_factor {
             Some(factor) => i16::try_from(factor).unwrap_or(i16::MAX),
             None => -1,
         };
-        let topic = CreatableTopic {
+        let mut topic = CreatableTopic {
             name,
             num_partitions: Some(config.partitions),
             replication_factor,
@@ -120,6 +138,9 @@ impl TopicAdmin<'_> {
             topic_id: Some(id),
             is_internal,
         };
+        for (partition_index, replicas) in (0..).zip(assignments) {
+            topic.assignments.push(CreatableReplicaAssignment { partition_index, broker_ids: replicas.clone() });
+        }
         let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
         let response = self.connection.call(&request, self.deadline).await?;
         let result = single_result(response.topics)?;
@@ -130,7 +151,7 @@ impl TopicAdmin<'_> {
     async fn ensure(&self, name: String, id: TopicId, config: TopicConfig) -> Result<Reply> {
         // This repeats only if the existing topic is deleted concurrently.
         loop {
-            match self.create(name.clone(), id, &config, /* is internal */ false).await {
+            match self.create(name.clone(), id, &config, &[], /* is internal */ false).await {
                 Err(Error::TopicExists { .. }) => self.sync().await?,
                 result => return result,
             }
@@ -146,24 +167,56 @@ impl TopicAdmin<'_> {
     async fn delete(&self, id: TopicId) -> Result<Reply> {
         let topics = vec![DeleteTopicState { name: None, topic_id: Some(id) }];
         let request = DeleteTopicsRequest { topics, ..Default::default() };
-        let response = self.connection.call(&request, self.deadline).await?;
+        let (response, is_retry) = self.call_noting_retry(&request).await?;
         let result = single_result(response.responses)?;
         check_error_field(result.error)?;
-        Ok(Reply::Done)
+        if result.was_missing && !is_retry { Ok(Reply::Conflict) } else { Ok(Reply::Done) }
     }
 
-    async fn add_partitions(&self, name: String, total: u32) -> Result<Reply> {
-        let (_, previous_count) = self.look_up(&name).await?;
-        let topics = vec![CreatePartitionsTopic { name, count: total, assignments: None }];
-        let request = CreatePartitionsRequest { topics, ..Default::default() };
-        let response = self.connection.call(&request, self.deadline).await?;
+    async fn add_partitions(&self, name: &str, total: u32, assignments: &[Vec<NodeId>]) -> Result<Reply> {
+        let (_, previous_count) = self.look_up(name).await?;
+        let mut topic = CreatePartitionsTopic { name: name.to_owned(), count: total, assignments: None };
+        for replicas in assignments {
+            topic.assignments.get_or_insert_default().push(CreatePartitionsAssignment { broker_ids: replicas.clone() });
+        }
+        let request = CreatePartitionsRequest { topics: vec![topic], ..Default::default() };
+        let (response, is_retry) = self.call_noting_retry(&request).await?;
         match single_result(response.results)?.error {
             // An earlier attempt may have added the partitions before its response was lost.
-            Some(Error::Request(RequestError::InvalidPartitions { partitions, .. }))
-                if previous_count < total && partitions == total => {}
+            Some(error @ Error::Request(RequestError::InvalidPartitions { partitions, .. }))
+                if is_retry && previous_count < total && partitions == total =>
+            {
+                self.sync().await?;
+                if !self.has_assignments(name, previous_count, assignments) {
+                    return Err(error);
+                }
+            }
             error => check_error_field(error)?,
         }
         Ok(Reply::PartitionsAdded { previous_count })
+    }
+
+    /// Returns `true` if the partitions from the index `first` onwards have these replicas.
+    fn has_assignments(&self, name: &str, first: u32, assignments: &[Vec<NodeId>]) -> bool {
+        let image = self.publisher.image();
+        for (index, replicas) in (first as usize..).zip(assignments) {
+            match image.topic(name).and_then(|topic| topic.partitions.get(index)) {
+                Some(partition) if partition.state.replicas == *replicas => {}
+                _ => return false,
+            }
+        }
+        true
+    }
+
+    /// Returns the response, and whether the controller may also have executed an earlier attempt.
+    async fn call_noting_retry<R: Request + Sync>(&self, request: &R) -> Result<(R::Response, bool)> {
+        match self.connection.call_once(request, self.deadline).await {
+            Ok(response) => return Ok((response, false)),
+            Err(error) if !is_unavailable(&error) => return Err(error),
+            Err(_) => {}
+        }
+        let response = self.connection.call(request, self.deadline).await?;
+        Ok((response, true))
     }
 
     async fn alter_reassignments(
@@ -217,7 +270,7 @@ fn encode_config(config: &TopicConfig) -> Result<Vec<ConfigEntry>> {
     // Validate before encoding, because an invalid value may have no exact representation as text.
     config.validate()?;
     Ok(config
-        .settings()
+        .stored_settings()
         .into_iter()
         .map(|(name, value)| ConfigEntry { name: name.to_owned(), value: Some(value) })
         .collect())

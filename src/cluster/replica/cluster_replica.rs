@@ -136,6 +136,7 @@ struct State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct WatchedOffsets {
     log_start: Offset,
+    low_watermark: Offset,
     high_watermark: Offset,
     last_stable: Offset,
 }
@@ -240,8 +241,13 @@ impl ClusterReplica {
         let next_probe = state.log.writes.next_probe();
 
         let log = self.partition.log_state();
+        let low_watermark = match &state.role {
+            Role::Leader(leader) => leader.low_watermark(log.log_start),
+            _ => log.log_start,
+        };
         let offsets = WatchedOffsets {
             log_start: log.log_start,
+            low_watermark,
             high_watermark: log.high_watermark,
             last_stable: log.last_stable,
         };
@@ -598,6 +604,17 @@ impl ClusterReplica {
             self.wake();
             leader.on_fetch(log, session, fetch, self.executor.now())
         })
+    }
+
+    /// Waits until every in-sync replica has deleted the records below `offset`. Fails if this one stops leading.
+    #[cfg(feature = "wire")]
+    pub(crate) async fn until_deleted(&self, offset: Offset) -> Result<()> {
+        let check = || match self.with_leader(None, |leader, _| Ok(leader.low_watermark(offset))) {
+            Ok(low_watermark) if low_watermark < offset => None,
+            Ok(_) => Some(Ok(())),
+            Err(error) => Some(Err(error)),
+        };
+        self.changed.until(check).await
     }
 
     /// Removes the partition from a follower's fetch session.

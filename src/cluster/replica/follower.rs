@@ -201,7 +201,8 @@ impl Follower {
         };
         let synced_offset = log.partition.synced_offset();
         self.reported_synced_offset = synced_offset;
-        let caught_up_epoch = log.partition.caught_up_epoch(&log.partition.log_state(), position.durable_offset);
+        let offsets = log.partition.log_state();
+        let caught_up_epoch = log.partition.caught_up_epoch(&offsets, position.durable_offset);
         let stays_out_of_isr = log.writes.stands_aside();
         self.reported_standing_aside = stays_out_of_isr;
         if !stays_out_of_isr {
@@ -210,6 +211,7 @@ impl Follower {
         Some(PartitionFetch {
             leader_epoch: self.epoch,
             position,
+            log_start: offsets.log_start,
             synced_offset,
             caught_up_epoch,
             max_bytes: MAX_FETCH_BYTES,

@@ -143,6 +143,17 @@ impl LeaderReplica {
         self.followers.get(&node).map(|follower| follower.fetch_offset)
     }
 
+    /// Returns the lowest log start offset in the ISR. `log_start` is the leader's.
+    pub(super) fn low_watermark(&self, log_start: Offset) -> Offset {
+        let mut lowest = log_start;
+        for (node, follower) in &self.followers {
+            if follower.log_start < lowest && (self.state.isr.contains(node) || self.proposed_members.contains(node)) {
+                lowest = follower.log_start;
+            }
+        }
+        lowest
+    }
+
     pub(super) const fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
@@ -332,6 +343,7 @@ impl LeaderReplica {
             follower.replicated_offset = Offset::ZERO;
             follower.fetch_offset = Offset::ZERO;
         }
+        follower.log_start = fetch.log_start;
         follower.entry =
             Some(SessionEntry { session: Arc::clone(session), fetch, decision: Some(decision), announced: None });
         session.changed.push(log.id);
@@ -439,6 +451,7 @@ impl SessionLink {
 #[derive(Debug, Default)]
 struct RemoteReplica {
     fetch_offset: Offset,
+    log_start: Offset,
     /// The offset below which the follower has synced all records, or zero if its log does not match the leader's.
     replicated_offset: Offset,
     /// The value of [`Self::confirmed_at`] when the partition last left a session.

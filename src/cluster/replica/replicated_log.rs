@@ -69,6 +69,8 @@ pub(crate) struct Divergence {
 pub(crate) struct PartitionFetch {
     pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) position: FetchPosition,
+    /// The follower's log start offset. In a tiered partition, `position` has the start of its local segments.
+    pub(crate) log_start: Offset,
     /// The follower has synced the records below this offset to disk. `position.durable_offset` can be higher, because
     /// records count as durable once they are written if the topic requires no syncs.
     pub(crate) synced_offset: Offset,

@@ -19,12 +19,14 @@ pub(super) fn next_session_epoch(epoch: i32) -> i32 {
 }
 
 pub(super) fn encode_fetch(partition: u32, fetch: &PartitionFetch) -> FetchPartition {
+    let has_evicted = fetch.log_start < fetch.position.log_start_offset;
     FetchPartition {
         partition,
         current_leader_epoch: Some(fetch.leader_epoch),
         fetch_offset: fetch.position.offset.to_i64(),
         last_fetched_epoch: fetch.position.last_fetched_epoch,
         log_start_offset: Some(fetch.position.log_start_offset),
+        tiered_log_start_offset: if has_evicted { Some(fetch.log_start) } else { None },
         partition_max_bytes: fetch.max_bytes,
         durable_offset: Some(fetch.position.durable_offset),
         synced_offset: Some(fetch.synced_offset),
@@ -47,6 +49,7 @@ pub(super) fn decode_fetch(fetch: &FetchPartition) -> Result<PartitionFetch> {
     Ok(PartitionFetch {
         leader_epoch,
         position,
+        log_start: fetch.tiered_log_start_offset.unwrap_or(position.log_start_offset),
         synced_offset,
         caught_up_epoch: fetch.caught_up_epoch,
         max_bytes: fetch.partition_max_bytes,

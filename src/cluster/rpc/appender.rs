@@ -21,6 +21,8 @@ use crate::partition::{AppendInfo, AppendOrigin, DecompressionSlots, Partition};
 use crate::record::builder::BatchBuilder;
 use crate::record::control::TransactionVersion;
 use crate::record::header::BatchHeader;
+#[cfg(feature = "wire")]
+use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Acks, LeaderEpoch, Sequence, TopicId};
 
 /// Validates and appends batches, verifies their transactions, and waits for the required acknowledgement.
@@ -43,6 +45,9 @@ pub(crate) struct AppendOptions {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Limits the wait for the transaction coordinator.
     pub(crate) deadline: MonotonicTime,
+    /// Set if the batch must be converted to the codec of its topic.
+    #[cfg(feature = "wire")]
+    pub(crate) recompression: Option<Recompression>,
 }
 
 /// One attempt to have a batch acknowledged. After it is dropped, the batch may still be committed.
@@ -105,6 +110,13 @@ impl LeaderAppender {
     }
 
     fn append_untrusted(&self, replica: &Arc<Replica>, batch: &[u8], options: &AppendOptions) -> Result<Attempt> {
+        #[cfg(feature = "wire")]
+        let converted = match options.recompression {
+            Some(target) => Some(replica.partition().recompress(batch, target, &self.decompression_slots)?),
+            None => None,
+        };
+        #[cfg(feature = "wire")]
+        let batch = converted.as_deref().unwrap_or(batch);
         let appended = replica.partition().append_encoded(
             batch,
             AppendOrigin::VerifiedClient,

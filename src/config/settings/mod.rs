@@ -4,6 +4,7 @@
 //! [`Unsupported`]. A [`Lookup`] searches such tables for one key. No value is silently ignored: an unsupported
 //! property is accepted with at most one value, usually Kafka's default.
 
+mod overrides;
 #[cfg(feature = "serde")]
 mod serialization;
 #[cfg(test)]

@@ -47,8 +47,10 @@ impl Admin<'_> {
     /// tries to create their directories every time it is opened.
     fn prepare_new_partitions(&self, guard: &mut AdminGuard<'_>, topic: &str, command: &Command) -> Result<()> {
         let total = match command {
-            Command::CreateTopic { config, .. } | Command::EnsureTopic { config, .. } => config.partitions,
-            Command::AddPartitions { total, .. } => *total,
+            Command::CreateTopic { config, .. }
+            | Command::CreateAssignedTopic { config, .. }
+            | Command::EnsureTopic { config, .. } => config.partitions,
+            Command::AddPartitions { total, .. } | Command::AddAssignedPartitions { total, .. } => *total,
             _ => return Ok(()),
         };
         if check_allowed_topic_name(topic).is_err() {
@@ -72,8 +74,8 @@ impl Admin<'_> {
         }
         // Check the disk space first, because a committed partition count cannot be reduced. If the topic has records
         // and its new partitions cannot be created, the log would fail to open.
-        let grows_existing_topic =
-            matches!(command, Command::AddPartitions { .. }) && current_count > 0 && current_count < total;
+        let adds_partitions = matches!(command, Command::AddPartitions { .. } | Command::AddAssignedPartitions { .. });
+        let grows_existing_topic = adds_partitions && current_count > 0 && current_count < total;
         if grows_existing_topic && total <= MAX_PARTITIONS {
             self.log_dir.check_space_for_partitions(total - current_count)?;
         }

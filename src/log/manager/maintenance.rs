@@ -83,8 +83,9 @@ impl Maintenance {
         let errors = self.env.background_errors();
         // Apply pending configuration changes before retention deletes anything.
         self.controller.reconcile();
-        self.retention.maintain_partitions(now, self.log_manager.reclaimer());
         let reserve = self.log_manager.reserve();
+        let is_reserve_used = !reserve.is_complete();
+        self.retention.maintain_partitions(now, self.log_manager.reclaimer(), is_reserve_used);
         if !reserve.is_complete()
             && let Err(error) = self.run_if_open(|| reserve.refill())
         {

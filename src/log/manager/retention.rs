@@ -5,6 +5,7 @@
 //! limit.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Route, Target, Topic, Topics};
 use super::metrics::report_retention_metrics;
@@ -32,16 +33,44 @@ struct QuotaCandidate<'t> {
     end_offset: Offset,
 }
 
+/// The schedule for applying the age limits. By default, every pass applies them.
+#[derive(Default)]
+struct AgeChecks {
+    interval: Duration,
+    next: MonotonicTime,
+}
+
+impl AgeChecks {
+    /// Returns `true` if a check is due, and then schedules the next one.
+    fn take_due(&mut self, now: MonotonicTime) -> bool {
+        if now < self.next {
+            return false;
+        }
+        self.next = now.after(self.interval);
+        true
+    }
+}
+
 /// Runs retention, and notifies subscribers when it deletes records despite a hold.
 pub(crate) struct RetentionManager {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     groups: Box<dyn HoldingGroups>,
+    age_checks: Mutex<AgeChecks>,
 }
 
 impl RetentionManager {
     pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, groups: Box<dyn HoldingGroups>) -> Self {
-        Self { env, topics, groups }
+        Self { env, topics, groups, age_checks: Mutex::default() }
+    }
+
+    /// Implements [`LogBuilder::retention_check_interval`](crate::LogBuilder::retention_check_interval).
+    #[cfg(feature = "wire")]
+    pub(crate) fn set_check_interval(&self, interval: Duration) {
+        /// Kafka's `log.initial.task.delay.ms`. It ensures that a node that restarts often still deletes records.
+        const MAX_INITIAL_DELAY: Duration = Duration::from_secs(30);
+        let next = self.env.clock().monotonic().after(interval.min(MAX_INITIAL_DELAY));
+        *self.age_checks.lock() = AgeChecks { interval, next };
     }
 
     /// Returns a queue that receives a [`RetentionLoss`] whenever a standalone log deletes records despite a hold.
@@ -54,13 +83,16 @@ impl RetentionManager {
 
     /// Runs retention and the other periodic work of every open partition. Then frees space by compaction if necessary,
     /// and enforces the disk quota.
-    pub(crate) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer) {
+    pub(crate) fn maintain_partitions(&self, now: ClockReading, reclaimer: &SpaceReclaimer, is_reserve_used: bool) {
+        let is_check_due = self.age_checks.lock().take_due(now.monotonic);
+        let is_disk_full = is_reserve_used || reclaimer.has_failed_append();
+        let checks_age = is_check_due || is_disk_full || reclaimer.quota().is_some();
         let topics = self.topics.snapshot();
         let held_groups = held_groups(&topics);
         let group_offsets = self.groups.take_offsets(&held_groups, now.monotonic);
         for topic in topics.values() {
             for partition in topic.local_partitions() {
-                self.maintain_partition(topic, partition, &group_offsets, now);
+                self.maintain_partition(topic, partition, &group_offsets, now, checks_age);
             }
         }
         #[cfg(feature = "tiering")]
@@ -82,6 +114,7 @@ impl RetentionManager {
         partition: &Partition,
         group_offsets: &HeldGroupOffsets,
         now: ClockReading,
+        checks_age: bool,
     ) {
         let errors = self.env.background_errors();
         // Report a failed producer snapshot first, because the maintenance below retries it and clears the error.
@@ -89,7 +122,7 @@ impl RetentionManager {
             errors.report("store a producer snapshot", &error);
         }
         let progress = group_offsets.min_committed(topic, partition.name());
-        match partition.maintain_with_group_progress(now, progress) {
+        match partition.maintain_with_group_progress(now, progress, checks_age) {
             Ok(report) => {
                 report_retention_metrics(topic, &report.deleted_segments);
                 self.report_losses(group_offsets, topic, partition, &report.deleted_segments);

@@ -144,6 +144,11 @@ impl SpaceReclaimer {
         self.excess_after_compaction(now, &rolled)
     }
 
+    /// Returns `true` if an append has lacked space since the last call to [`Self::maintain`].
+    pub(crate) fn has_failed_append(&self) -> bool {
+        self.has_failed_append.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of bytes by which the log will exceed its quota even after the next pass. Retention may
     /// delete that many bytes of records.
     fn excess_after_compaction(&self, now: ClockReading, rolled: &RolledPartitions) -> u64 {

@@ -105,7 +105,7 @@ impl PartitionRetention {
         writer.check_leader(/* expected epoch */ None)?;
         if !writer.config().cleanup_policy.deletes() {
             return Err(Error::Request(RequestError::CleanupPolicyMismatch {
-                reason: "delete_records requires a cleanup policy that includes delete",
+                reason: "`delete_records` requires a cleanup policy that includes delete",
             }));
         }
         let requested = offset.unwrap_or_else(|| self.published.high_watermark());
@@ -153,20 +153,21 @@ impl PartitionRetention {
         self.delete_oldest_segments(writer, &vec![DeletionReason::Manual; count], start)
     }
 
-    /// Deletes the segments that exceed the retention limits.
+    /// Deletes the segments that exceed the retention limits. The age limit applies only if `checks_age` is set.
     pub(crate) fn apply_retention(
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
         #[cfg(feature = "tiering")]
-        if let Some(deleted) = self.apply_tiered_retention(now, progress)? {
+        if let Some(deleted) = self.apply_tiered_retention(now, progress, checks_age)? {
             return Ok(deleted);
         }
         let mut writer = self.lock_writer()?;
         self.pending_deletes.prune();
-        let mut plan = self.deletion_plan(&writer, now, progress)?;
+        let mut plan = self.deletion_plan(&writer, now, progress, checks_age)?;
         // Sync the new records before deleting old ones, or a power loss could leave the log with neither.
         if !plan.is_empty() && self.flusher.needs_flush() {
             drop(writer);
@@ -174,7 +175,7 @@ impl PartitionRetention {
             writer = self.lock_writer()?;
             // Plan again, because the lock was released. Newer appends are unsynced, so they must not enlarge the plan.
             let count = plan.len();
-            plan = self.deletion_plan(&writer, now, progress)?;
+            plan = self.deletion_plan(&writer, now, progress, checks_age)?;
             plan.truncate(count);
         }
         let start = self.published.view().log_start();
@@ -270,10 +271,14 @@ impl PartitionRetention {
         writer: &Writer,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
     ) -> Result<rules::DeletionPlan> {
         let config = writer.config();
         // A follower deletes only what is below the leader's log start offset.
-        let policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
+        let mut policy = if writer.is_follower() { RetentionPolicy::default() } else { RetentionPolicy::from(config) };
+        if !checks_age {
+            policy.max_age = None;
+        }
         let view = self.published.view();
         let summaries = summaries_of(&view, self.published.log_end());
         let age = config.retention.age.unwrap_or_default();

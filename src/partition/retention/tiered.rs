@@ -28,11 +28,16 @@ impl<'a> TieredRetention<'a> {
     }
 
     /// Applies the local retention, and then the topic's. Returns what the latter has deleted.
-    fn apply(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
+    fn apply(
+        &self,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
+    ) -> Result<Vec<DeletedSegment>> {
         self.local.pending_deletes().prune();
         // A failed eviction must not keep retention from freeing space.
         let evicted = self.apply_local_retention(now);
-        let deleted = self.delete_expired(now, progress)?;
+        let deleted = self.delete_expired(now, progress, checks_age)?;
         // Deletions must be reported, so the error then waits for the next attempt.
         if deleted.is_empty() {
             evicted?;
@@ -40,10 +45,15 @@ impl<'a> TieredRetention<'a> {
         Ok(deleted)
     }
 
-    fn delete_expired(&self, now: Timestamp, progress: Option<GroupProgress<'_>>) -> Result<Vec<DeletedSegment>> {
+    fn delete_expired(
+        &self,
+        now: Timestamp,
+        progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
+    ) -> Result<Vec<DeletedSegment>> {
         let local = self.local;
         let log_end = local.published.log_end();
-        let (remote, mut reasons) = self.deletion_plan(now, progress)?;
+        let (remote, mut reasons) = self.deletion_plan(now, progress, checks_age)?;
         if reasons.is_empty() {
             return Ok(Vec::new());
         }
@@ -79,10 +89,14 @@ impl<'a> TieredRetention<'a> {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
     ) -> Result<(Vec<RemoteSpan>, DeletionPlan)> {
         let writer = self.local.lock_writer()?;
         let is_following = writer.is_follower() || self.tier.config.access == BucketAccess::ReadReplica;
-        let policy = if is_following { RetentionPolicy::default() } else { RetentionPolicy::from(writer.config()) };
+        let mut policy = if is_following { RetentionPolicy::default() } else { RetentionPolicy::from(writer.config()) };
+        if !checks_age {
+            policy.max_age = None;
+        }
         let mut limits = self.local.deletion_limits();
         limits.group_hold = GroupHold::from_config(writer.config(), progress, limits.high_watermark);
         let (view, offsets) = self.local.published.load();
@@ -162,10 +176,11 @@ impl PartitionRetention {
         &self,
         now: Timestamp,
         progress: Option<GroupProgress<'_>>,
+        checks_age: bool,
     ) -> Result<Option<Vec<DeletedSegment>>> {
         self.health.check_writable()?;
         let Some(tiered) = TieredRetention::new(self) else { return Ok(None) };
-        tiered.apply(now, progress).map(Some)
+        tiered.apply(now, progress, checks_age).map(Some)
     }
 
     /// Implements [`crate::Partition::adopt_log_start`].

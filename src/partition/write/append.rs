@@ -17,6 +17,8 @@ use crate::partition::producers::state_manager::ProducerCheck;
 use crate::partition::replica::role::LeadershipId;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
+#[cfg(feature = "wire")]
+use crate::record::rewrite::recompression::Recompression;
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
 /// The most times that an append is retried after the log has freed space. Other appends can take that space first.
@@ -158,6 +160,17 @@ impl Partition {
         let ValidatedBatch { header, mut bytes, append_time } = validator.validate(batch)?;
         let expected = AppendPreconditions { log_end: None, leader_epoch };
         self.append_bytes(ProducerCheck::Batch(origin), expected, &header, &mut bytes, append_time)
+    }
+
+    /// Converts an untrusted batch to another codec, for [`Self::append_encoded`].
+    #[cfg(feature = "wire")]
+    pub(crate) fn recompress(
+        &self,
+        batch: &[u8],
+        target: Recompression,
+        slots: &DecompressionSlots,
+    ) -> Result<Vec<u8>> {
+        LogValidator { settings: &self.inner.settings, clock: &*self.inner.clock, slots }.recompress(batch, target)
     }
 
     /// Appends a batch and clears the builder.

@@ -19,6 +19,15 @@ pub(crate) struct DecompressionSlots {
 }
 
 impl DecompressionSlots {
+    /// Returns the initial size of the buffer for a batch that may decompress to `limit` bytes.
+    ///
+    /// A large batch gets a buffer so large that the allocator maps it separately, and unmaps it when it is freed. Only
+    /// the pages that are written use memory. Smaller buffers, up to 32 MiB with glibc, would stay in the heap of each
+    /// thread that has received a decompression bomb.
+    pub(crate) fn buffer_capacity(limit: usize) -> usize {
+        if limit > SMALL_BATCH_BYTES { limit.clamp(33 << 20, 64 << 20) } else { 0 }
+    }
+
     /// Calls `decode` once or twice, with a limit on the decompressed size of at most `max_bytes`. Blocks while no slot
     /// is free. If all are taken, `hash` selects the one to wait for.
     pub(crate) fn run<T>(&self, hash: usize, max_bytes: usize, decode: impl Fn(usize) -> Result<T>) -> Result<T> {

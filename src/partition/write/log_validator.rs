@@ -11,6 +11,8 @@ use crate::error::{Error, RequestError, Result};
 use crate::partition::settings::AtomicSettings;
 use crate::record::batches::Batches;
 use crate::record::header::{self, BatchHeader};
+#[cfg(feature = "wire")]
+use crate::record::rewrite::recompression::Recompression;
 use crate::types::{Compression, Timestamp};
 
 /// Checks client batches against the record format and a partition's settings.
@@ -37,12 +39,13 @@ struct TimestampRange {
 
 impl LogValidator<'_> {
     pub(crate) fn validate(&self, bytes: &[u8]) -> Result<ValidatedBatch> {
-        let mut header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
-        self.settings.check_batch_size(&header)?;
-        check_header(&header, bytes.len())?;
+        let mut header = self.parse_header(bytes)?;
         let append_time = if self.settings.uses_log_append_time() { Some(self.clock.wall()) } else { None };
         let copy = Bytes::copy_from_slice(bytes);
-        let decode = |max_bytes| self.check_records(&Batches::parse(copy.clone(), max_bytes)?);
+        let decode = |max_bytes| {
+            let capacity = DecompressionSlots::buffer_capacity(max_bytes);
+            self.check_records(&Batches::parse_first(copy.clone(), max_bytes, capacity)?)
+        };
         let max_bytes = self.settings.max_decompressed_bytes();
         let timestamps = match header.compression() {
             Compression::None => decode(max_bytes)?,
@@ -63,6 +66,26 @@ impl LogValidator<'_> {
             }
         }
         Ok(ValidatedBatch { header, bytes, append_time })
+    }
+
+    /// Converts a batch to another codec. As in Kafka, it must be within the size limit before and after. The result
+    /// has yet to be validated.
+    #[cfg(feature = "wire")]
+    pub(crate) fn recompress(&self, bytes: &[u8], target: Recompression) -> Result<Vec<u8>> {
+        self.parse_header(bytes)?;
+        self.slots.run(bytes.len(), self.settings.max_decompressed_bytes(), |limit| {
+            let converted = target.apply(bytes, limit, DecompressionSlots::buffer_capacity(limit))?;
+            // Reject an oversized result before it leaves the slot, which bounds the memory.
+            self.parse_header(&converted)?;
+            Ok(converted)
+        })
+    }
+
+    fn parse_header(&self, bytes: &[u8]) -> Result<BatchHeader> {
+        let header = BatchHeader::parse(bytes).map_err(|reason| Error::InvalidBatch { position: 0, reason })?;
+        self.settings.check_batch_size(&header)?;
+        check_header(&header, bytes.len())?;
+        Ok(header)
     }
 
     /// Checks the keys. Returns the smallest and the largest timestamp, or `None` if no record has one.

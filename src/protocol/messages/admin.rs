@@ -88,6 +88,8 @@ structs! {
         topic_id: Option<TopicId> [versions 6..=6],
         error: Option<Error>,
         error_message: Option<String> [versions 5..=6],
+        /// Whether the topic had already been deleted, possibly by an earlier attempt of this request.
+        was_missing: bool [tag 10000],
     }
 
     struct CreatePartitionsRequest {

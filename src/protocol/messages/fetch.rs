@@ -100,6 +100,8 @@ structs! {
         caught_up_epoch: Option<LeaderEpoch> [tag 10002],
         /// Whether the follower must stay out of the ISR, because its writes fail.
         stays_out_of_isr: bool [tag 10020],
+        /// A follower's log start offset, if `log_start_offset` is only the start of its local segments.
+        tiered_log_start_offset: Option<Offset> [tag 10021],
         /// Whether a consumer expects this node to be an in-sync follower rather than the leader (KIP-392).
         from_follower: bool [tag 10030],
     }

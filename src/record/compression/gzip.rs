@@ -18,6 +18,14 @@ const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 pub(super) struct Encoder(Option<Compress>);
 
 impl Encoder {
+    #[cfg(feature = "wire")]
+    pub(super) fn with_level(level: i32) -> Self {
+        match u32::try_from(level) {
+            Ok(level @ 1..=9) => Self(Some(Compress::new(Level::new(level), /* zlib_header */ false))),
+            _ => Self::default(),
+        }
+    }
+
     pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
         let deflate = self.0.get_or_insert_with(|| Compress::new(Level::new(6), /* zlib_header */ false));
         deflate.reset();
@@ -52,8 +60,8 @@ fn saturating_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
-    let mut out = Vec::new();
+pub(super) fn decompress(input: &[u8], limit: usize, capacity: usize) -> Result<Vec<u8>, BatchError> {
+    let mut out = Vec::with_capacity(capacity);
     let mut bounded = MultiGzDecoder::new(input).take((limit as u64).saturating_add(1));
     bounded.read_to_end(&mut out).map_err(|error| Compression::Gzip.corrupt_error(error))?;
     if out.len() > limit { Err(Compression::Gzip.limit_error(limit)) } else { Ok(out) }

@@ -73,10 +73,10 @@ fn block_size(size: usize) -> u32 {
     u32::try_from(size).unwrap_or(UNCOMPRESSED_BIT - 1)
 }
 
-pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
+pub(super) fn decompress(input: &[u8], limit: usize, capacity: usize) -> Result<Vec<u8>, BatchError> {
     let mut rest = input;
     let frame = FrameHeader::read(&mut rest)?;
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(capacity);
     while let Some(block) = frame.read_block(&mut rest)? {
         frame.append_block(&block, limit, &mut out)?;
     }

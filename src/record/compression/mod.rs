@@ -93,6 +93,27 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
+    /// Creates a compressor that uses `level` for `codec`, if that codec has levels.
+    #[cfg(feature = "wire")]
+    #[allow(
+        unused_mut,
+        clippy::match_single_binding,
+        clippy::single_match,
+        clippy::unnecessary_wraps,
+        reason = "depends on the enabled codecs"
+    )]
+    pub(super) fn with_level(codec: Compression, level: Option<i32>) -> Result<Self, BatchError> {
+        let mut compressor = Self::default();
+        match (codec, level) {
+            #[cfg(feature = "gzip")]
+            (Compression::Gzip, Some(level)) => compressor.gzip = gzip::Encoder::with_level(level),
+            #[cfg(feature = "zstd")]
+            (Compression::Zstd, Some(level)) => compressor.zstd = zstd::Encoder::with_level(level)?,
+            _ => {}
+        }
+        Ok(compressor)
+    }
+
     /// Compresses `input` into `out` at position `start` and returns the end position. `out` grows as needed and never
     /// shrinks.
     #[cold]
@@ -123,19 +144,25 @@ impl Compressor {
     }
 }
 
-/// Decompresses `input`, failing if the output exceeds `limit` bytes.
-pub(super) fn decompress(codec: Compression, input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
+/// Decompresses `input`, failing if the output exceeds `limit` bytes. The buffer starts with at least `capacity` bytes.
+#[allow(unused_variables, reason = "`capacity` is unused when no codec is enabled")]
+pub(super) fn decompress(
+    codec: Compression,
+    input: &[u8],
+    limit: usize,
+    capacity: usize,
+) -> Result<Vec<u8>, BatchError> {
     match codec {
         Compression::None if input.len() > limit => Err(codec.limit_error(limit)),
         Compression::None => Ok(input.to_vec()),
         #[cfg(feature = "gzip")]
-        Compression::Gzip => gzip::decompress(input, limit),
+        Compression::Gzip => gzip::decompress(input, limit, capacity),
         #[cfg(feature = "snappy")]
-        Compression::Snappy => snappy::decompress(input, limit),
+        Compression::Snappy => snappy::decompress(input, limit, capacity),
         #[cfg(feature = "lz4")]
-        Compression::Lz4 => lz4::decompress(input, limit),
+        Compression::Lz4 => lz4::decompress(input, limit, capacity),
         #[cfg(feature = "zstd")]
-        Compression::Zstd => zstd::decompress(input, limit),
+        Compression::Zstd => zstd::decompress(input, limit, capacity),
         #[allow(unreachable_patterns, reason = "unreachable when all codecs are enabled")]
         _ => Err(codec.disabled_error()),
     }

@@ -42,8 +42,8 @@ impl Encoder {
     }
 }
 
-pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
-    let mut out = Vec::new();
+pub(super) fn decompress(input: &[u8], limit: usize, capacity: usize) -> Result<Vec<u8>, BatchError> {
+    let mut out = Vec::with_capacity(capacity);
     let Some(mut blocks) = input.strip_prefix(&MAGIC) else {
         append_block(input, limit, &mut out)?;
         return Ok(out);

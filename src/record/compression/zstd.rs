@@ -31,10 +31,15 @@ thread_local! {
 pub(super) struct Encoder(Option<CCtx<'static>>);
 
 impl Encoder {
+    #[cfg(feature = "wire")]
+    pub(super) fn with_level(level: i32) -> Result<Self, BatchError> {
+        Ok(Self(Some(new_context(level)?)))
+    }
+
     pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {
         let context = match &mut self.0 {
             Some(context) => context,
-            none => none.insert(new_context()?),
+            none => none.insert(new_context(LEVEL)?),
         };
         let space = ensure_space(out, start, compress_bound(input.len()));
         let size = context.compress2(space, input).map_err(zstd_error)?;
@@ -42,20 +47,20 @@ impl Encoder {
     }
 }
 
-fn new_context() -> Result<CCtx<'static>, BatchError> {
+fn new_context(level: i32) -> Result<CCtx<'static>, BatchError> {
     let mut context =
         CCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))?;
-    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
+    context.set_parameter(CParameter::CompressionLevel(level)).map_err(zstd_error)?;
     Ok(context)
 }
 
-pub(super) fn decompress(input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
+pub(super) fn decompress(input: &[u8], limit: usize, min_capacity: usize) -> Result<Vec<u8>, BatchError> {
     DECODER.with_borrow_mut(|slot| {
         let context = match slot {
             Some(context) => context,
             none => none.insert(new_decompression_context()?),
         };
-        decompress_with(context, input, limit)
+        decompress_with(context, input, limit, min_capacity)
     })
 }
 
@@ -63,13 +68,19 @@ fn new_decompression_context() -> Result<DCtx<'static>, BatchError> {
     DCtx::try_create().ok_or_else(|| Compression::Zstd.corrupt_error("cannot allocate a zstd context"))
 }
 
-fn decompress_with(context: &mut DCtx<'static>, input: &[u8], limit: usize) -> Result<Vec<u8>, BatchError> {
+fn decompress_with(
+    context: &mut DCtx<'static>,
+    input: &[u8],
+    limit: usize,
+    min_capacity: usize,
+) -> Result<Vec<u8>, BatchError> {
     let declared_size = match get_frame_content_size(input) {
         Ok(Some(size)) => usize::try_from(size).unwrap_or(0),
         Ok(None) | Err(_) => 0,
     };
     let size_hint = declared_size.min(MAX_SIZE_HINT);
-    let mut capacity = size_hint.max(input.len().saturating_mul(ESTIMATED_EXPANSION)).min(limit);
+    let estimate = size_hint.max(input.len().saturating_mul(ESTIMATED_EXPANSION)).min(limit);
+    let mut capacity = estimate.max(min_capacity);
     loop {
         let mut out = Vec::with_capacity(capacity);
         match context.decompress(&mut out, input) {

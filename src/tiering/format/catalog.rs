@@ -98,7 +98,7 @@ fn put_topic(topic: &CatalogTopic, out: &mut Vec<u8>) {
     if let Some(tier) = topic.tier {
         out.put_slice(&tier.0);
     }
-    let mut settings = topic.config.settings();
+    let mut settings = topic.config.stored_settings();
     settings.push(("num.partitions", topic.config.partitions.to_string()));
     if let Some(replicas) = topic.config.replication_factor {
         settings.push(("replication.factor", replicas.to_string()));
@@ -122,7 +122,11 @@ fn read_topic(reader: &mut FieldReader<'_>) -> Result<CatalogTopic, String> {
     for _ in 0..reader.u32("the count of settings")? {
         let key = reader.string("the key of a setting")?;
         let value = reader.string("the value of a setting")?;
-        config = config.set(key, value).map_err(describe)?;
+        if matches!(key, "num.partitions" | "replication.factor") {
+            config = config.set(key, value).map_err(describe)?;
+        } else {
+            config.apply_stored(key, value).map_err(describe)?;
+        }
     }
     config.validate().map_err(describe)?;
     Ok(CatalogTopic { name, id, tier, config })

@@ -1,34 +1,29 @@
 //! Handles `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`.
 //!
-//! Unlike in Kafka, a topic stores a value for every setting, not only its overrides. A value is reported as a default
-//! if it equals both this crate's default and the server's default for new topics. Any other value is reported as an
-//! override. A client that sends the overrides back with `AlterConfigs` therefore changes nothing.
-//!
 //! For a broker, only the replication throttles and the read-only settings that tools ask for are reported.
 
+mod definitions;
 mod node;
 mod throttles;
+pub(super) mod topic;
 
+use self::topic::TopicSettings;
 use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use super::{admin, codes};
 use crate::config::TopicConfig;
 use crate::error::{Error, Result};
-use crate::log::metadata::state_machine::{Command, Reply, default_min_isr};
+use crate::log::metadata::state_machine::{Command, Reply};
 use crate::protocol::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, ConfigSynonym,
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, DescribeConfigsResult, DescribedConfig,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
 };
-use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::collections::SortedSet;
 
 // Resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
-
-// The sources of a value.
-const DYNAMIC_TOPIC_CONFIG: i8 = 1;
-const DEFAULT_CONFIG: i8 = 5;
 
 // The operations of `IncrementalAlterConfigs`.
 const SET: i8 = 0;
@@ -75,34 +70,7 @@ pub(super) async fn describe_configs(
 }
 
 pub(super) fn describe_topic(context: &RequestContext, config: &TopicConfig) -> Vec<DescribedConfig> {
-    let mut differences = config.differences(&TopicConfig::new());
-    differences.extend(config.differences(&context.config().topic_defaults));
-    let describe = |name: &str, value: String| {
-        let is_changed = differences.iter().any(|difference| difference.setting == name);
-        DescribedConfig {
-            name: name.to_owned(),
-            value: Some(value),
-            config_source: if is_changed { DYNAMIC_TOPIC_CONFIG } else { DEFAULT_CONFIG },
-            ..DescribedConfig::default()
-        }
-    };
-    let mut entries = Vec::new();
-    for (name, value) in config.all_settings() {
-        entries.push(describe(name, value.unwrap_or_else(|| value_if_unset(name))));
-    }
-    for (name, value) in TopicConfig::fixed_settings() {
-        entries.push(describe(name, value.to_owned()));
-    }
-    entries
-}
-
-/// Returns the value that Kafka's clients expect for a setting that is not set.
-fn value_if_unset(name: &str) -> String {
-    match name {
-        "compression.type" => "producer".to_owned(),
-        "min.insync.replicas" => "1".to_owned(),
-        _ => i64::MAX.to_string(),
-    }
+    TopicSettings::of(context, config).describe()
 }
 
 /// The treatment of the settings that a request does not name.
@@ -115,9 +83,10 @@ enum OtherSettings {
 /// Replaces all settings of each resource.
 pub(super) async fn alter_configs(context: RequestContext, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let resources = request.resources.into_iter().map(|resource| {
-        let changes = resource.configs.into_iter().map(|entry| {
-            let config_operation = if entry.value.is_some() { SET } else { DELETE };
-            AlterableConfig { name: entry.name, config_operation, value: entry.value }
+        let changes = resource.configs.into_iter().map(|entry| AlterableConfig {
+            name: entry.name,
+            config_operation: SET,
+            value: entry.value,
         });
         let resource_type = resource.resource_type;
         let resource_name = resource.resource_name;
@@ -178,11 +147,19 @@ async fn alter_resource(
     let name = &resource.resource_name;
     // The controller reports a conflict if the topic's config no longer has the fingerprint of `current`. This node's
     // metadata then includes the conflicting change, so the next attempt builds on it.
+    let mut previous = None;
     loop {
         let current = admin::topic_config(context, Operation::AlterConfigs, name)?;
         admin::reject_duplicate(duplicates, &(TOPIC, name))?;
         let config = altered_config(context, &current, &resource.configs, other_settings)?;
-        let command = Command::UpdateTopicConfig { name: name.clone(), fingerprint: current.fingerprint(), config };
+        // A conflict without a change means that one of the two nodes dropped the overrides under an earlier version.
+        let fingerprint = if previous.as_ref() == Some(&current) {
+            current.fingerprint()
+        } else {
+            current.fingerprint_with_overrides()
+        };
+        previous = Some(current);
+        let command = Command::UpdateTopicConfig { name: name.clone(), fingerprint, config };
         if validate_only {
             return admin::validate(context, command);
         }
@@ -200,68 +177,22 @@ fn altered_config(
     changes: &[AlterableConfig],
     other_settings: OtherSettings,
 ) -> Result<TopicConfig> {
-    let defaults = &context.config().topic_defaults;
-    let base = match other_settings {
-        OtherSettings::Keep => current,
-        OtherSettings::Reset => defaults,
-    };
-    let mut config = apply_changes(base, defaults, changes)?;
-    config.partitions = current.partitions;
-    config.replication_factor = current.replication_factor;
-    // To a cluster's controller, an unset minimum ISR means "unchanged". To delete the setting, send its default.
-    let names_min_isr = changes.iter().any(|change| change.name == "min.insync.replicas");
-    let deletes_min_isr = names_min_isr && config.min_insync_replicas.is_none();
-    if deletes_min_isr && context.node().env().cluster().is_some() {
-        config.min_insync_replicas = config.replication_factor.map(default_min_isr);
-    }
-    Ok(config)
-}
-
-/// Returns the settings of `base` with the changes applied. A deleted setting gets its value from `defaults`.
-fn apply_changes(base: &TopicConfig, defaults: &TopicConfig, changes: &[AlterableConfig]) -> Result<TopicConfig> {
     let duplicates = admin::duplicates(changes.iter().map(|change| &change.name));
-    let mut settings: SortedMap<&str, _> = base.all_settings().collect();
-    for AlterableConfig { name, config_operation, value } in changes {
-        admin::reject_duplicate(&duplicates, &name)?;
-        let value = match (*config_operation, value) {
-            (DELETE, _) => defaults.all_settings().find(|(other, _)| other == name).and_then(|(_, value)| value),
-            (SET, Some(value)) => Some(value.clone()),
-            (APPEND | SUBTRACT, Some(value)) if name == "cleanup.policy" => {
-                let current = settings.get(name.as_str()).and_then(Option::as_deref).unwrap_or_default();
-                let mut policies: SortedSet<_> = current.split(',').collect();
-                let given: SortedSet<_> = value.split(',').map(str::trim).collect();
-                if *config_operation == APPEND {
-                    policies.extend(given);
-                } else {
-                    policies.retain(|policy| !given.contains(policy));
-                }
-                let policies: Vec<_> = policies.into_iter().collect();
-                Some(policies.join(","))
-            }
-            (APPEND | SUBTRACT, Some(_)) => {
-                return Err(codes::with_message(&codes::INVALID_CONFIG, "only cleanup.policy is a list"));
-            }
-            _ => return Err(Error::invalid_request("a change needs a known operation and a value")),
-        };
-        settings.insert(name, value);
+    let mut settings = TopicSettings::of(context, current);
+    if matches!(other_settings, OtherSettings::Reset) {
+        settings.reset();
     }
-    let mut config = TopicConfig::new();
-    for (name, value) in &settings {
-        if let Some(value) = value {
-            config = set(config, name, Some(value))?;
+    for change in changes {
+        admin::reject_duplicate(&duplicates, &&change.name)?;
+    }
+    for AlterableConfig { name, config_operation, value } in changes {
+        match (*config_operation, value) {
+            (DELETE, _) => settings.delete(name),
+            (SET, Some(value)) => settings.set(name, value)?,
+            (APPEND, Some(items)) => settings.append(name, items)?,
+            (SUBTRACT, Some(items)) => settings.subtract(name, items)?,
+            _ => return Err(Error::invalid_request("a change needs a known operation and a value")),
         }
     }
-    Ok(config)
-}
-
-/// Applies one setting from a request.
-pub(super) fn set(config: TopicConfig, name: &str, value: Option<&str>) -> Result<TopicConfig> {
-    let invalid = |reason| Err(codes::with_message(&codes::INVALID_CONFIG, format_args!("{name} {reason}")));
-    if matches!(name, "num.partitions" | "replication.factor") {
-        return invalid("is not a setting of a topic");
-    }
-    match value {
-        Some(value) => config.set(name, value),
-        None => invalid("needs a value"),
-    }
+    settings.to_config()
 }

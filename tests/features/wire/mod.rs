@@ -14,6 +14,7 @@ mod security;
 mod settings;
 mod tiering;
 mod tools;
+mod topics;
 mod transactions;
 
 use std::sync::Arc;

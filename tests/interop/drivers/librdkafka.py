@@ -105,7 +105,7 @@ def new_cluster(server, scenario, directory):
         def command(self, node):
             return [word for word in super().command(node) if auto_create or word != "--auto-create-topics"]
 
-    # Some tests write records that are years old. Kafka takes minutes to apply retention, and taffrail one second.
+    # Some tests write records that are years old. They would fail if a retention check fell within them.
     arguments = ("--set", "retention.ms=-1", "--group-session-timeout", f"{GROUP_SESSION_TIMEOUT_MS}ms")
     return Configured(directory, nodes=3, partitions=4, arguments=arguments)
 

@@ -25,7 +25,7 @@ def cluster(tmp_path_factory):
         cluster.start()
         create_topics(cluster, ["local"])
         tiering = {"remote.storage.enable": "true", "local.retention.bytes": 0, "remote.upload.interval.ms": 100}
-        create_topics(cluster, ["tiered"], config=tiering | {"segment.bytes": 3000})
+        create_topics(cluster, ["tiered"], config=tiering | {"internal.segment.bytes": 3000})
         client = producer(cluster, transactional_id="writer")
         for transaction in range(TRANSACTIONS):
             client.begin_transaction()

@@ -70,6 +70,9 @@ pub(crate) struct Arguments {
     /// Remove a member of a KIP-848 group after it has been silent for this long; classic members choose their own
     #[arg(long, value_name = "TIME", default_value = "45s", value_parser = parse_timeout)]
     group_session_timeout: Duration,
+    /// How often records are deleted for their age
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
+    retention_check_interval: Duration,
     /// Create a topic when a client first asks for it
     #[arg(long, help_heading = "New topics")]
     auto_create_topics: bool,
@@ -162,6 +165,7 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let builder = directory::builder(dir, &tiering.store)?
         .tiering(tiering.config())
         .groups(groups)
+        .retention_check_interval(arguments.retention_check_interval)
         .advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)

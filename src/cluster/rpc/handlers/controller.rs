@@ -312,11 +312,12 @@ impl Handler {
                 Some(id) => Ok(Command::DeleteTopicById { id }),
                 None => Err(Error::invalid_request("the topic id is missing")),
             };
-            let error = self.try_execute(command).await?.err();
+            let reply = self.try_execute(command).await?;
             response.responses.push(DeletableTopicResult {
                 name: topic.name,
                 topic_id: topic.topic_id,
-                error,
+                was_missing: matches!(reply, Ok(Reply::Conflict)),
+                error: reply.err(),
                 error_message: None,
             });
         }
@@ -327,12 +328,12 @@ impl Handler {
         reject_if(request.validate_only, "validate_only")?;
         let mut response = CreatePartitionsResponse::default();
         for topic in request.topics {
-            let command = if topic.assignments.is_some() {
-                Err(unsupported("a manual assignment"))
-            } else {
-                Ok(Command::AddPartitions { name: topic.name.clone(), total: topic.count })
-            };
-            let error = self.try_execute(command).await?.err();
+            let mut assignments = Vec::new();
+            for assignment in topic.assignments.as_deref().unwrap_or_default() {
+                assignments.push(assignment.broker_ids.clone());
+            }
+            let command = Command::AddAssignedPartitions { name: topic.name.clone(), total: topic.count, assignments };
+            let error = self.try_execute(Ok(command)).await?.err();
             response.results.push(CreatePartitionsTopicResult { name: topic.name, error, error_message: None });
         }
         Ok(response)
@@ -436,7 +437,11 @@ fn isr_change(topic_id: TopicId, data: &AlterPartitionData) -> IsrChange {
 }
 
 fn create_command(topic: &CreatableTopic) -> Result<Command> {
-    reject_if(!topic.assignments.is_empty(), "a manual assignment")?;
+    let mut assignments = Vec::new();
+    for assignment in &topic.assignments {
+        reject_if(assignment.partition_index as usize != assignments.len(), "an assignment that is out of order")?;
+        assignments.push(assignment.broker_ids.clone());
+    }
     let name = topic.name.clone();
     let id = topic.topic_id.ok_or_else(|| Error::invalid_request("the topic id is missing"))?;
     let config =
@@ -444,7 +449,7 @@ fn create_command(topic: &CreatableTopic) -> Result<Command> {
     if topic.is_internal && is_internal(&name) {
         Ok(Command::EnsureInternalTopic { name, id, config })
     } else {
-        Ok(Command::CreateTopic { name, id, config })
+        Ok(Command::CreateAssignedTopic { name, id, config, assignments })
     }
 }
 
@@ -462,7 +467,7 @@ fn decode_config(partitions: u32, replication_factor: Option<u32>, entries: &[Co
     let mut config = TopicConfig::new().partitions(partitions);
     config.replication_factor = replication_factor;
     for entry in entries {
-        config = config.set(&entry.name, entry.value.as_deref().unwrap_or_default())?;
+        config.apply_stored(&entry.name, entry.value.as_deref().unwrap_or_default())?;
     }
     Ok(config)
 }

@@ -62,6 +62,8 @@ impl ProduceHandler {
                     topic_id,
                     leader_epoch,
                     deadline,
+                    #[cfg(feature = "wire")]
+                    recompression: None,
                 };
                 let attempt: Attempt = match self.append(data, options) {
                     Ok(attempt) => attempt,

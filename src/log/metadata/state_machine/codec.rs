@@ -344,7 +344,7 @@ fn put_optional_offset(offset: Option<Offset>, into: &mut Vec<u8>) {
 }
 
 pub(super) fn put_config(config: &TopicConfig, into: &mut Vec<u8>) {
-    let settings = config.settings();
+    let settings = config.stored_settings();
     into.extend_from_slice(&config.partitions.to_be_bytes());
     into.extend_from_slice(&config.replication_factor.unwrap_or(0).to_be_bytes());
     let setting_count = u16::try_from(settings.len()).unwrap_or(u16::MAX);
@@ -368,7 +368,7 @@ pub(super) fn read_config(reader: &mut FieldReader<'_>) -> DecodeResult<TopicCon
             return Err(NEEDS_TIERING.to_owned());
         }
         let value = reader.string("the setting value")?;
-        config.apply(name, value).map_err(|error| error.to_string())?;
+        config.apply_stored(name, value).map_err(|error| error.to_string())?;
     }
     check_counts(&config)?;
     Ok(config)

@@ -31,16 +31,21 @@ pub(crate) enum Command {
     },
     /// Creates a topic. In a cluster, a retry with the same name and id succeeds.
     CreateTopic { name: String, id: TopicId, config: TopicConfig },
+    /// Like `CreateTopic`, with the replicas of each partition in a cluster. If there are none, they are chosen.
+    CreateAssignedTopic { name: String, id: TopicId, config: TopicConfig, assignments: Vec<Vec<NodeId>> },
     /// Creates a topic, or checks that the existing one has the same partition count.
     EnsureTopic { name: String, id: TopicId, config: TopicConfig },
     /// Creates an internal topic unless it already exists.
     EnsureInternalTopic { name: String, id: TopicId, config: TopicConfig },
     /// Deletes a topic and its records.
     DeleteTopic { name: String },
-    /// Deletes a topic if it still exists. A retry cannot delete a newer topic with the same name.
+    /// Deletes a topic, or replies with [`Reply::Conflict`] if it no longer exists. A retry cannot delete a newer topic
+    /// with the same name.
     DeleteTopicById { id: TopicId },
     /// Increases a topic's partition count to `total`.
     AddPartitions { name: String, total: u32 },
+    /// Like `AddPartitions`, with the replicas of each new partition in a cluster. If there are none, they are chosen.
+    AddAssignedPartitions { name: String, total: u32, assignments: Vec<Vec<NodeId>> },
     /// Replaces a topic's configuration. The partition count must not change. In a cluster, the replication factor must
     /// not change either, and an unset replication factor or minimum ISR size keeps its current value.
     SetTopicConfig { name: String, config: TopicConfig },

@@ -12,7 +12,7 @@ use super::{
 use crate::clock::MonotonicTime;
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{DataError, Error, RequestError, Result, TransactionError};
-use crate::types::{ProducerId, TopicId};
+use crate::types::{NodeId, ProducerId, TopicId};
 
 pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Command) -> ControllerResult {
     match command {
@@ -28,15 +28,18 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
             Ok((events, reply))
         }
         // A topic with the same name and id was created by an earlier attempt of this command.
-        Command::CreateTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
+        Command::CreateAssignedTopic { name, id, .. } | Command::EnsureTopic { name, id, .. }
             if image.is_cluster() && image.topic_name(id) == Some(name.as_str()) =>
         {
             Ok((Vec::new(), Reply::Created { id }))
         }
         Command::CreateTopic { name, id, config } => {
+            decide(image, now, Command::CreateAssignedTopic { name, id, config, assignments: Vec::new() })
+        }
+        Command::CreateAssignedTopic { name, id, config, assignments } => {
             check_name_and_id(image, &name, id)?;
             reject_internal(&name)?;
-            create_topic(image, name, id, config)
+            create_topic(image, name, id, config, assignments)
         }
         Command::EnsureTopic { name, id, config } => match image.topic(&name) {
             Some(topic) => compare_with_existing(image, topic, config),
@@ -44,21 +47,18 @@ pub(super) fn decide(image: &mut MetadataImage, now: MonotonicTime, command: Com
         },
         Command::EnsureInternalTopic { name, id, config } => match image.topic(&name) {
             Some(topic) => Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: Vec::new() })),
-            None => create_topic(image, name, id, config),
+            None => create_topic(image, name, id, config, Vec::new()),
         },
         Command::DeleteTopic { name } => delete_topic(existing_topic(image, &name)?),
         Command::DeleteTopicById { id } => match image.topic_by_id(id) {
             Some(topic) => delete_topic(topic),
-            None => Ok((Vec::new(), Reply::Done)),
+            None => Ok((Vec::new(), Reply::Conflict)),
         },
-        Command::AddPartitions { name, total } => add_partitions(image, existing_topic(image, &name)?, total),
+        Command::AddPartitions { name, total } => add_partitions(image, &name, total, Vec::new()),
+        Command::AddAssignedPartitions { name, total, assignments } => add_partitions(image, &name, total, assignments),
         Command::SetTopicConfig { name, config } => set_topic_config(image, existing_topic(image, &name)?, config),
         Command::UpdateTopicConfig { name, fingerprint, config } => {
-            let topic = existing_topic(image, &name)?;
-            if topic.config.fingerprint() != fingerprint {
-                return Ok((Vec::new(), Reply::Conflict));
-            }
-            set_topic_config(image, topic, config)
+            update_topic_config(image, existing_topic(image, &name)?, &fingerprint, config)
         }
         Command::ImportTopic { name, id, partitions } => import_topic(image, name, id, partitions),
         Command::CompleteDeletion { id } => Ok((complete_deletion(image, id), Reply::Done)),
@@ -148,7 +148,13 @@ fn format_cluster(image: &MetadataImage, cluster_id: String) -> ControllerResult
     }
 }
 
-fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicConfig) -> ControllerResult {
+fn create_topic(
+    image: &MetadataImage,
+    name: String,
+    id: TopicId,
+    config: TopicConfig,
+    assignments: Vec<Vec<NodeId>>,
+) -> ControllerResult {
     check_name_and_id(image, &name, id)?;
     check_portable_topic_name(&name).map_err(|reason| Error::InvalidName { name: name.clone(), reason })?;
     if let Some(existing) = image.topics().find(|topic| names_collide(&topic.name, &name)) {
@@ -161,7 +167,7 @@ fn create_topic(image: &MetadataImage, name: String, id: TopicId, config: TopicC
         check_single_replica(&config)?;
         config
     };
-    let partitions_event = replicated_topics::create_partitions(image, id, &config, 0..config.partitions)?;
+    let partitions_event = replicated_topics::create_partitions(image, id, &config, 0..config.partitions, assignments)?;
     let mut events = vec![Event::TopicCreated { name, id, config, imported: false }];
     if let Some(event) = partitions_event {
         events.push(event);
@@ -228,7 +234,8 @@ fn compare_with_existing(image: &MetadataImage, topic: &TopicImage, config: Topi
     Ok((Vec::new(), Reply::AlreadyExists { id: topic.id, differences: topic.config.differences(&config) }))
 }
 
-fn add_partitions(image: &MetadataImage, topic: &TopicImage, total: u32) -> ControllerResult {
+fn add_partitions(image: &MetadataImage, name: &str, total: u32, assignments: Vec<Vec<NodeId>>) -> ControllerResult {
+    let topic = existing_topic(image, name)?;
     reject_internal(&topic.name)?;
     if total <= topic.config.partitions {
         return Err(invalid_partitions(topic, total));
@@ -236,10 +243,24 @@ fn add_partitions(image: &MetadataImage, topic: &TopicImage, total: u32) -> Cont
     topic.config.clone().partitions(total).validate()?;
     let previous_count = topic.config.partitions;
     let mut events = vec![Event::PartitionsAdded { id: topic.id, total }];
-    if let Some(event) = replicated_topics::create_partitions(image, topic.id, &topic.config, previous_count..total)? {
+    let indexes = previous_count..total;
+    if let Some(event) = replicated_topics::create_partitions(image, topic.id, &topic.config, indexes, assignments)? {
         events.push(event);
     }
     Ok((events, Reply::PartitionsAdded { previous_count }))
+}
+
+fn update_topic_config(
+    image: &MetadataImage,
+    topic: &TopicImage,
+    fingerprint: &str,
+    config: TopicConfig,
+) -> ControllerResult {
+    // Earlier versions send the fingerprint without overrides.
+    if topic.config.fingerprint_with_overrides() != fingerprint && topic.config.fingerprint() != fingerprint {
+        return Ok((Vec::new(), Reply::Conflict));
+    }
+    set_topic_config(image, topic, config)
 }
 
 fn set_topic_config(image: &MetadataImage, topic: &TopicImage, config: TopicConfig) -> ControllerResult {

@@ -79,9 +79,9 @@ pub(crate) use node::{NodeImage, NodeStatus};
 pub(crate) use partition::{PartitionImage, Reassignment};
 pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
 #[cfg(feature = "wire")]
-pub(crate) use replicated_topics::default_min_isr;
-#[cfg(feature = "wire")]
 pub(crate) use replicated_topics::default_replication_factor;
+#[cfg(feature = "wire")]
+pub(crate) use replicated_topics::{check_assignments, default_min_isr};
 
 /// The events and the reply of an accepted command.
 type ControllerResult = Result<(Vec<Event>, Reply)>;

@@ -189,18 +189,25 @@ fn update_replica_counts(image: &MetadataImage, topic: &TopicImage) -> Vec<Event
         return Vec::new();
     }
 
-    let previous_default = default_min_isr(topic.replication_factor());
-    let default = default_min_isr(factor);
-    let raises_min_isr = default > previous_default
-        && default > topic.min_insync_replicas()
-        && topic.partitions.iter().all(|partition| partition.target_replicas().len() >= default as usize);
-    let min_isr = if raises_min_isr { default } else { topic.min_insync_replicas() };
+    let wanted = wanted_min_isr(topic, factor);
+    let raises_min_isr = wanted > topic.min_insync_replicas()
+        && topic.partitions.iter().all(|partition| partition.target_replicas().len() >= wanted as usize);
+    let min_isr = if raises_min_isr { wanted } else { topic.min_insync_replicas() };
     let config = topic.config.clone().replication_factor(factor).min_insync_replicas(min_isr);
     let mut events = vec![Event::ConfigChanged { id: topic.id, config }];
     if raises_min_isr && let Some(event) = leadership::change_min_isr(image, topic, min_isr) {
         events.push(event);
     }
     events
+}
+
+/// Returns the minimum ISR size that the topic should have at least, once its replication factor is `factor`.
+fn wanted_min_isr(topic: &TopicImage, factor: u32) -> u32 {
+    if let Some(requested) = topic.config.requested_min_insync_replicas() {
+        return requested.min(factor);
+    }
+    let default = default_min_isr(factor);
+    if default > default_min_isr(topic.replication_factor()) { default } else { topic.min_insync_replicas() }
 }
 
 pub(super) fn cordon(image: &MetadataImage, node: NodeId, is_cordoned: bool) -> ControllerResult {

@@ -87,12 +87,13 @@ pub(super) fn inherit_replica_counts(topic: &TopicImage, mut config: TopicConfig
 }
 
 /// Assigns replicas to the new partitions in `indexes`. The defaults in `config` must already be filled in. Returns
-/// `None` in a standalone log.
+/// `None` in a standalone log. If `assignments` is empty, the controller chooses the replicas.
 pub(super) fn create_partitions(
     image: &MetadataImage,
     id: TopicId,
     config: &TopicConfig,
     indexes: Range<u32>,
+    mut assignments: Vec<Vec<NodeId>>,
 ) -> Result<Option<Event>> {
     if !image.is_cluster() {
         return Ok(None);
@@ -107,7 +108,12 @@ pub(super) fn create_partitions(
 
     let min_isr = config.min_insync_replicas.unwrap_or(1);
     let active_nodes = image.active_nodes();
-    let assignments = placement::place(image, id, count, requested);
+    if assignments.is_empty() {
+        assignments = placement::place(image, id, count, requested);
+    } else {
+        let nodes: Vec<_> = image.assignable_nodes().map(|node| node.registration.id).collect();
+        check_assignments(&assignments, count, requested, &nodes)?;
+    }
     let mut partitions = Vec::new();
     for (index, replicas) in indexes.zip(assignments) {
         // Every assignment starts with its preferred leader.
@@ -118,6 +124,26 @@ pub(super) fn create_partitions(
         partitions.push((index, partition));
     }
     Ok(Some(Event::PartitionsChanged { id, partitions }))
+}
+
+/// Checks that there are `count` assignments, each of which lists `replication_factor` different members of `nodes`.
+pub(crate) fn check_assignments(
+    assignments: &[Vec<NodeId>],
+    count: u32,
+    replication_factor: u32,
+    nodes: &[NodeId],
+) -> Result<()> {
+    let invalid = |reason: &str| Err(Error::Cluster(ClusterError::InvalidReassignment { reason: reason.to_owned() }));
+    if assignments.len() != count as usize {
+        return invalid("there must be one assignment for each new partition");
+    }
+    for replicas in assignments {
+        let usable = nodes.iter().filter(|node| replicas.contains(node)).count();
+        if usable == 0 || usable != replicas.len() || usable != replication_factor as usize {
+            return invalid("every partition needs the same number of replicas, on different nodes that exist");
+        }
+    }
+    Ok(())
 }
 
 pub(crate) fn default_replication_factor(image: &MetadataImage) -> u32 {

@@ -3,6 +3,8 @@
 //! A *bare* error has a code and no strings. Use one for each partition of a request, so that a long name in the
 //! request is not copied many times.
 
+mod wording;
+
 use crate::error::{ClusterError, Error, ErrorKind, Result};
 pub(super) use crate::protocol::error_code as of;
 
@@ -91,11 +93,13 @@ pub(super) fn with_message(error: &Error, message: impl std::fmt::Display) -> Er
 
 /// Returns the text for a response's `error_message`, or `None` if the error is bare.
 pub(super) fn message(error: &Error) -> Option<String> {
-    let mut text = match error {
+    let text = match error {
         Error::Remote { message, .. } => message.clone(),
         Error::Cluster(ClusterError::InvalidRequest { reason }) => reason.clone(),
+        Error::InvalidConfig { setting, reason } => format!("invalid setting {}: {reason}", wording::name(setting)),
         _ => error.to_string(),
     };
+    let mut text = wording::for_clients(&text[..text.floor_char_boundary(2 * MAX_MESSAGE_BYTES)]);
     text.truncate(text.floor_char_boundary(MAX_MESSAGE_BYTES));
     if text.is_empty() { None } else { Some(text) }
 }

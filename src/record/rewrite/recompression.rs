@@ -1,0 +1,40 @@
+//! Converts a Kafka client's batch to the codec of its topic.
+
+use crate::error::{Error, Result};
+use crate::record::BatchError;
+use crate::record::compression::{Compressor, decompress};
+use crate::record::encode::write_header;
+use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::types::Compression;
+
+/// The codec in which a topic stores the batches of Kafka clients.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Recompression {
+    pub(crate) codec: Compression,
+    /// `None` for the codec's default. Only gzip and zstd have levels.
+    pub(crate) level: Option<i32>,
+}
+
+impl Recompression {
+    /// Returns `batch` in this codec. Verifies its checksum, but not its records. They may decompress to `limit` bytes,
+    /// into a buffer of at least `capacity` bytes.
+    pub(crate) fn apply(self, batch: &[u8], limit: usize, capacity: usize) -> Result<Vec<u8>> {
+        let converted = self.convert(batch, limit, capacity);
+        converted.map_err(|rejection| rejection.into_error(|reason| Error::InvalidBatch { position: 0, reason }))
+    }
+
+    fn convert(self, batch: &[u8], limit: usize, capacity: usize) -> std::result::Result<Vec<u8>, BatchError> {
+        let mut header = BatchHeader::parse(batch)?;
+        verify_checksum(batch, &header)?;
+        let payload = batch.get(HEADER_BYTES..).unwrap_or_default();
+        let records = decompress(header.compression(), payload, limit, capacity)?;
+        let mut out = Vec::with_capacity(capacity);
+        let mut compressor = Compressor::with_level(self.codec, self.level)?;
+        let end = compressor.compress(self.codec, &records, &mut out, HEADER_BYTES)?;
+        out.truncate(end);
+        header.set_uncompressed();
+        header.attributes |= self.codec.attribute();
+        write_header(&mut out, header);
+        Ok(out)
+    }
+}

@@ -1,0 +1,154 @@
+//! The types and ranges of Kafka's topic settings, as in its `LogConfig`.
+
+use std::ops::RangeInclusive;
+
+use self::Definition::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas};
+use crate::config::settings::{ParseResult, parse_bool};
+
+const MAX_INT: i64 = i32::MAX as i64;
+const MAX_LONG: i64 = i64::MAX;
+
+/// The values that Kafka accepts for a setting.
+pub(super) enum Definition {
+    Boolean,
+    Int(RangeInclusive<i64>),
+    Long(RangeInclusive<i64>),
+    GzipLevel,
+    Ratio,
+    OneOf(&'static [&'static str]),
+    CleanupPolicies,
+    /// `*`, or a list of `partition:node`.
+    Replicas,
+}
+
+impl Definition {
+    /// Returns `None` if Kafka has no topic setting with this name.
+    pub(super) fn of(name: &str) -> Option<Self> {
+        let definition = match name {
+            "cleanup.policy" => CleanupPolicies,
+            "compression.gzip.level" => GzipLevel,
+            "compression.lz4.level" => Int(1..=17),
+            "compression.type" => OneOf(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]),
+            "compression.zstd.level" => Int(-131_072..=22),
+            "delete.retention.ms"
+            | "file.delete.delay.ms"
+            | "flush.ms"
+            | "message.timestamp.after.max.ms"
+            | "message.timestamp.before.max.ms"
+            | "min.compaction.lag.ms"
+            | "segment.jitter.ms" => Long(0..=MAX_LONG),
+            "errors.deadletterqueue.group.enable"
+            | "preallocate"
+            | "remote.log.copy.disable"
+            | "remote.log.delete.on.disable"
+            | "remote.storage.enable"
+            | "unclean.leader.election.enable" => Boolean,
+            "flush.messages" | "max.compaction.lag.ms" | "segment.ms" => Long(1..=MAX_LONG),
+            "follower.replication.throttled.replicas" | "leader.replication.throttled.replicas" => Replicas,
+            "index.interval.bytes" | "max.message.bytes" => Int(0..=MAX_INT),
+            "internal.segment.bytes" => Int(i32::MIN.into()..=MAX_INT),
+            "local.retention.bytes" | "local.retention.ms" => Long(-2..=MAX_LONG),
+            "max.decompressed.message.bytes" => Int(1..=2_147_483_639),
+            "message.timestamp.type" => OneOf(&["CreateTime", "LogAppendTime"]),
+            "min.cleanable.dirty.ratio" => Ratio,
+            "min.insync.replicas" => Int(1..=MAX_INT),
+            "remote.copy.lag.bytes" | "remote.copy.lag.ms" | "retention.ms" => Long(-1..=MAX_LONG),
+            "retention.bytes" => Long(i64::MIN..=MAX_LONG),
+            "segment.bytes" => Int(1 << 20..=MAX_INT),
+            "segment.index.bytes" => Int(4..=MAX_INT),
+            _ => return None,
+        };
+        Some(definition)
+    }
+
+    /// Returns the `config_type` for `DescribeConfigs`.
+    pub(super) const fn type_code(&self) -> i8 {
+        match self {
+            Boolean => 1,
+            OneOf(_) => 2,
+            Int(_) | GzipLevel => 3,
+            Long(_) => 5,
+            Ratio => 6,
+            CleanupPolicies | Replicas => 7,
+        }
+    }
+
+    pub(super) const fn is_list(&self) -> bool {
+        matches!(self, CleanupPolicies | Replicas)
+    }
+
+    /// Validates a value, and returns it as Kafka describes it: ` +5` becomes `5`, and `TRUE` becomes `true`.
+    pub(super) fn normalize(&self, value: &str) -> ParseResult<String> {
+        let value = trim(value);
+        match self {
+            Boolean => Ok(parse_bool(value)?.to_string()),
+            Int(range) | Long(range) => normalize_number(value, range),
+            GzipLevel if value.parse() == Ok(-1) => Ok("-1".to_owned()),
+            GzipLevel => normalize_number(value, &(1..=9)),
+            Ratio => normalize_ratio(value),
+            OneOf(names) if names.contains(&value) => Ok(value.to_owned()),
+            OneOf(names) => Err(format!("expected one of {names:?}, got {value:?}")),
+            CleanupPolicies => normalize_policies(value),
+            Replicas => normalize_replicas(value),
+        }
+    }
+}
+
+pub(super) fn split_list(list: &str) -> Vec<&str> {
+    if list.is_empty() { Vec::new() } else { list.split(',').map(trim).collect() }
+}
+
+/// Removes the same characters as Java's `String.trim`.
+fn trim(text: &str) -> &str {
+    text.trim_matches(|character| character <= ' ')
+}
+
+fn normalize_number(value: &str, range: &RangeInclusive<i64>) -> ParseResult<String> {
+    match value.parse::<i64>() {
+        Ok(number) if range.contains(&number) => Ok(number.to_string()),
+        _ => Err(format!("expected a number between {} and {}, got {value:?}", range.start(), range.end())),
+    }
+}
+
+/// Parses and formats a decimal number as Java does. Kafka's range check lets `NaN` pass.
+fn normalize_ratio(value: &str) -> ParseResult<String> {
+    if value == "NaN" {
+        return Ok(value.to_owned());
+    }
+    let digits = value.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(value);
+    let ratio = match digits.parse::<f64>() {
+        Ok(ratio) if (0.0..=1.0).contains(&ratio) => ratio,
+        _ => return Err(format!("expected a number between 0 and 1, got {value:?}")),
+    };
+    if ratio == 0.0 || ratio >= 0.001 {
+        return Ok(format!("{ratio:?}"));
+    }
+    let scientific = format!("{ratio:E}");
+    if scientific.contains('.') { Ok(scientific) } else { Ok(format!("{ratio:.1E}")) }
+}
+
+fn normalize_policies(value: &str) -> ParseResult<String> {
+    let mut policies = Vec::new();
+    for policy in split_list(value) {
+        if !matches!(policy, "compact" | "delete") {
+            return Err(format!("expected a list of \"compact\" and \"delete\", got {value:?}"));
+        }
+        if !policies.contains(&policy) {
+            policies.push(policy);
+        }
+    }
+    Ok(policies.join(","))
+}
+
+fn normalize_replicas(value: &str) -> ParseResult<String> {
+    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_valid = |replica: &&str| match replica.split_once(':') {
+        Some((partition, node)) => is_number(partition) && is_number(node),
+        None => replica.is_empty(),
+    };
+    let replicas = split_list(value);
+    if value != "*" && !replicas.iter().all(is_valid) {
+        return Err(format!("expected \"*\" or a list of partition:broker, got {value:?}"));
+    }
+    Ok(replicas.join(","))
+}
