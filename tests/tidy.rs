@@ -49,6 +49,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     ("rustls", &["cluster/transport/tcp/tls.rs"]),
     ("SystemTime", &["clock.rs"]),
     ("Instant", &["clock.rs"]),
+    ("getrandom", &["util/random.rs"]),
     ("fastrand", &["util/random.rs"]),
     ("tracing", &["util/trace.rs"]),
     ("::metrics", &["util/metrics.rs", "lag/tests/metrics.rs"]),

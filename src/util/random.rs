@@ -1,4 +1,4 @@
-//! The crate's only source of randomness. It is seeded so that runs are reproducible.
+//! The crate's only source of randomness. Except for secrets, it is seeded so that runs are reproducible.
 
 /// A non-cryptographic random number generator. A seed yields the same sequence on every platform.
 #[derive(Clone, Debug)]
@@ -34,4 +34,13 @@ impl Random {
     pub(crate) fn one_in(&mut self, n: u64) -> bool {
         n != 0 && self.below(n) == 0
     }
+}
+
+/// Returns unpredictable bytes from the operating system. Like the standard library's hash tables, this panics on a
+/// system that has none.
+#[cfg(feature = "wire")]
+pub(crate) fn secure_bytes() -> [u8; 32] {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).expect("the operating system should provide random bytes");
+    bytes
 }

@@ -100,7 +100,7 @@ impl Connection {
         }
         Ok(Self {
             shared: Arc::clone(shared),
-            sasl: if session.config.authenticator.is_some() { SaslState::ExpectHandshake } else { SaslState::Complete },
+            sasl: SaslState::new(&session.accounts()),
             input: ProcessLocal::new(InputBuffer::new(Arc::clone(&shared.memory))),
             in_flight: ProcessLocal::new(VecDeque::new()),
             active_at: session.node.clock().monotonic(),
@@ -110,6 +110,14 @@ impl Connection {
             shutdown: ProcessLocal::new(None),
             session: ProcessLocal::new(Arc::new(session)),
         })
+    }
+
+    /// Sets the [principal](super::Access::principal) of a client that the application has authenticated, such as the
+    /// subject of its TLS certificate. Call this before passing any input.
+    ///
+    /// If the server requires passwords, the client must still log in, and its user name replaces this principal.
+    pub fn set_principal(&mut self, principal: impl Into<String>) {
+        Arc::make_mut(&mut self.session).principal = principal.into();
     }
 
     /// Starts the requests that have arrived, and returns a non-empty buffer for the client's next bytes.
@@ -330,10 +338,12 @@ impl Connection {
     /// Parses a request. Handles `ApiVersions` and SASL requests at once, and creates the handler's future for others.
     fn start(&mut self, mut frame: Bytes) -> Result<InFlight, Disconnect> {
         // After version 0 of the SASL handshake, the credentials and their response have no headers.
-        if self.sasl == SaslState::ExpectToken {
-            self.authenticate(&frame);
-            let outcome =
-                if self.sasl == SaslState::Complete { Outcome::Respond(Vec::new()) } else { Outcome::NoResponse };
+        if matches!(self.sasl, SaslState::ExpectToken { is_bare: true, .. }) {
+            let response = self.authenticate(&frame);
+            let outcome = match response.error {
+                Some(_) => Outcome::NoResponse,
+                None => Outcome::Respond(vec![response.auth_bytes]),
+            };
             return Ok(InFlight { header: Vec::new(), state: State::Done(outcome) });
         }
         let RequestHeader { api_key, version, correlation_id } = RequestHeader::read(&mut frame)?;
@@ -363,7 +373,7 @@ impl Connection {
             }
             None if api_key == SaslHandshakeRequest::API_KEY => {
                 let request = apis::decode(version, frame)?;
-                let response = self.sasl.handshake(&request, version);
+                let response = self.sasl.handshake(&self.session.accounts(), &request, version);
                 State::Done(Outcome::respond(&response, version))
             }
             None => {
@@ -377,10 +387,9 @@ impl Connection {
     }
 
     fn authenticate(&mut self, token: &[u8]) -> <SaslAuthenticateRequest as Request>::Response {
-        let (user, response) = self.sasl.authenticate(self.session.config.authenticator.as_deref(), token);
+        let (user, response) = self.sasl.authenticate(&self.session.accounts(), token);
         if let Some(user) = user {
-            let session = Arc::make_mut(&mut self.session);
-            user.clone_into(&mut session.principal);
+            self.set_principal(user);
         }
         response
     }

@@ -20,6 +20,8 @@ const INITIAL_BYTES: usize = 8 << 10;
 /// request from a client with default settings fits, so it never needs a second reservation.
 const STEP_BYTES: usize = 2 << 20;
 const PREFIX_BYTES: usize = 4;
+/// The first bytes that a TLS client sends.
+const TLS_HANDSHAKE: [u8; 2] = [22, 3];
 
 /// The memory that all connections of a server share.
 #[derive(Debug)]
@@ -84,6 +86,9 @@ impl InputBuffer {
         let size = i32::from_be_bytes(*prefix);
         match usize::try_from(size) {
             Ok(size) if size <= max_bytes => Ok(rest.get(..size)),
+            _ if prefix.starts_with(&TLS_HANDSHAKE) => {
+                Err(Disconnect::InvalidRequest("the client uses TLS, but this port does not".to_owned()))
+            }
             _ => Err(Disconnect::InvalidRequest(format!("its size of {size} bytes is not between 0 and {max_bytes}"))),
         }
     }

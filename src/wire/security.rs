@@ -1,6 +1,7 @@
 //! The traits through which the application authenticates clients and authorizes their requests.
 
-/// Checks the credentials that clients send with SASL/PLAIN (RFC 4616).
+/// Checks the credentials that clients send with SASL/PLAIN (RFC 4616), for example against a directory service.
+/// For SCRAM, see [`Users`](super::Users).
 ///
 /// It is implemented for closures. PLAIN sends the password as it is, so use TLS on any network other than loopback.
 pub trait Authenticator: Send + Sync + 'static {
@@ -50,7 +51,8 @@ impl<F: Fn(&Access<'_>) -> bool + Send + Sync + 'static> Authorizer for F {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Access<'a> {
-    /// The authenticated user name, or `ANONYMOUS` if the server has no [`Authenticator`].
+    /// The user who has logged in. On a server without passwords, it is `ANONYMOUS` unless the application has
+    /// [set it](super::Connection::set_principal).
     pub principal: &'a str,
     /// The host that was passed to [`Server::accept`](super::Server::accept).
     pub host: &'a str,

@@ -8,6 +8,7 @@ use super::connection::{Connection, Shared};
 use super::context::quotas::QuotaUsage;
 use super::context::{ServerConfig, Session};
 use super::disconnect::Disconnect;
+use super::sasl::users::Users;
 use super::security::{Authenticator, Authorizer};
 use crate::cluster::membership::ClusterMember;
 use crate::cluster::rpc::appender::LeaderAppender;
@@ -41,6 +42,7 @@ impl Server {
             auto_create_topics: false,
             topic_defaults: TopicConfig::new(),
             authenticator: None,
+            users: None,
             authorizer: None,
             max_request_bytes: 100 << 20,
             max_buffered_bytes: 256 << 20,
@@ -126,7 +128,14 @@ impl ServerBuilder {
         self
     }
 
-    /// Requires clients to authenticate with SASL/PLAIN.
+    /// Requires clients to log in as one of `users`, with SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN.
+    pub fn users(mut self, users: Users) -> Self {
+        self.config.users = Some(users);
+        self
+    }
+
+    /// Requires clients to log in, and checks the passwords that they send with SASL/PLAIN. Any [`users`](Self::users)
+    /// then apply only to SCRAM.
     pub fn authenticator(mut self, authenticator: impl Authenticator) -> Self {
         self.config.authenticator = Some(Box::new(authenticator));
         self

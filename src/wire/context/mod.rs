@@ -10,6 +10,8 @@ use self::quotas::{Quota, QuotaType, QuotaUsage};
 use super::codes;
 use super::disconnect::Disconnect;
 use super::rejected_batches::RejectedBatches;
+use super::sasl::accounts::Accounts;
+use super::sasl::users::Users;
 use super::security::{Access, Authenticator, Authorizer, Operation, Resource};
 use crate::clock::MonotonicTime;
 use crate::cluster::membership::ClusterMember;
@@ -33,6 +35,7 @@ pub(super) struct ServerConfig {
     pub(super) auto_create_topics: bool,
     pub(super) topic_defaults: TopicConfig,
     pub(super) authenticator: Option<Box<dyn Authenticator>>,
+    pub(super) users: Option<Users>,
     pub(super) authorizer: Option<Box<dyn Authorizer>>,
     pub(super) max_request_bytes: usize,
     pub(super) max_buffered_bytes: usize,
@@ -56,6 +59,10 @@ pub(super) struct Session {
 }
 
 impl Session {
+    pub(super) fn accounts(&self) -> Accounts<'_> {
+        Accounts { authenticator: self.config.authenticator.as_deref(), users: self.config.users.as_ref() }
+    }
+
     /// Fails if the node cannot serve clients.
     pub(super) fn check_available(&self) -> std::result::Result<(), Disconnect> {
         self.node.check_open().map_err(Disconnect::LogStopped)?;

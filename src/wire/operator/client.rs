@@ -12,10 +12,11 @@ use crate::cluster::admin::description::DataLoss;
 #[cfg(doc)]
 use crate::cluster::admin::handle::Cluster;
 use crate::cluster::admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
-use crate::error::Error;
 use crate::protocol::{ApiVersionsRequest, Field, Format, Request, SaslAuthenticateRequest, SaslHandshakeRequest};
 use crate::types::{NodeId, Offset, TopicPartition};
 use crate::wire::codes;
+use crate::wire::sasl::mechanism::SaslMechanism;
+use crate::wire::sasl::scram::ScramClient;
 
 /// The size of the largest response. It is below the sizes that a TLS record or HTTP appear to have.
 const MAX_RESPONSE_BYTES: u32 = 256 << 20;
@@ -63,21 +64,24 @@ impl<S: Read + Write> AdminClient<S> {
         Ok(client)
     }
 
-    /// Logs in with SASL/PLAIN, which sends the password as it is. A server that requires this closes the connection if
-    /// another request comes first.
-    pub fn authenticate(&mut self, user: &str, password: &str) -> Result<()> {
-        let reject =
-            |error: &Error, message: &str| AdminError::Rejected { code: codes::of(error), message: message.to_owned() };
-        let handshake = self.exchange(&SaslHandshakeRequest { mechanism: "PLAIN".to_owned() }, 1)?;
+    /// Logs in. A server that requires this closes the connection if another request comes first, or if this fails.
+    ///
+    /// With SCRAM, returns [`AdminError::InvalidResponse`] unless the server proves that it has the user's credential.
+    pub fn authenticate(&mut self, mechanism: SaslMechanism, user: &str, password: &str) -> Result<()> {
+        let handshake = self.exchange(&SaslHandshakeRequest { mechanism: mechanism.to_string() }, 1)?;
         if let Some(error) = handshake.error {
-            return Err(reject(&error, "the server does not accept passwords with SASL/PLAIN"));
+            let message = format!("the server does not accept passwords with SASL/{mechanism}");
+            return Err(AdminError::Rejected { code: codes::of(&error), message });
         }
-        let auth_bytes = format!("\0{user}\0{password}").into();
-        let response = self.exchange(&SaslAuthenticateRequest { auth_bytes }, 1)?;
-        match response.error {
-            Some(error) => Err(reject(&error, "wrong user name or password")),
-            None => Ok(()),
-        }
+        let Some(hash) = mechanism.scram_hash() else {
+            self.exchange_token(&format!("\0{user}\0{password}"))?;
+            return Ok(());
+        };
+        let scram = ScramClient::new(hash, user);
+        let server_first = self.exchange_token(&scram.first_message())?;
+        let client_final = scram.prove(password, &server_first).ok_or(AdminError::InvalidResponse)?;
+        let server_final = self.exchange_token(&client_final.message)?;
+        if client_final.verify(&server_final) { Ok(()) } else { Err(AdminError::InvalidResponse) }
     }
 
     /// Returns the nodes and partitions. While the controller is down, the server uses its last known metadata.
@@ -199,6 +203,15 @@ impl<S: Read + Write> AdminClient<S> {
             Some(messages::Failure { code, message }) => Err(AdminError::Rejected { code, message }),
             None => Ok(response.value),
         }
+    }
+
+    fn exchange_token(&mut self, token: &str) -> Result<Bytes> {
+        let response = self.exchange(&SaslAuthenticateRequest { auth_bytes: token.to_owned().into() }, 1)?;
+        if let Some(error) = response.error {
+            let message = "wrong user name or password".to_owned();
+            return Err(AdminError::Rejected { code: codes::of(&error), message });
+        }
+        Ok(response.auth_bytes)
     }
 
     fn exchange<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response> {

@@ -11,6 +11,7 @@ mod runbook;
 mod serve;
 mod store_urls;
 mod tiering;
+mod users;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
@@ -129,6 +130,11 @@ impl Workspace {
 
     fn run_with_input(&self, line: &str, input: &[u8]) -> Run {
         Run::of(&mut self.command(line), input)
+    }
+
+    /// Adds a user to the file `users`.
+    fn set_password(&self, name: &str, password: &str) {
+        self.run_with_input(&format!("users set users {name}"), format!("{password}\n").as_bytes()).success();
     }
 
     /// Runs a command that must succeed, and returns its stdout.

@@ -137,18 +137,24 @@ fn fetched_records_do_not_stay_resident() {
 
 #[test]
 fn serves_tls_with_passwords() {
+    check_tls_with_passwords(&rustls::version::TLS12);
+    check_tls_with_passwords(&rustls::version::TLS13);
+}
+
+fn check_tls_with_passwords(version: &'static rustls::SupportedProtocolVersion) {
     let workspace = Workspace::new();
     let file = |name| format!("{}/tests/data/tls/{name}", env!("CARGO_MANIFEST_DIR"));
     for name in ["node-0.pem", "node-0.key"] {
         std::fs::copy(file(name), workspace.path(name)).unwrap();
     }
-    std::fs::write(workspace.path("users"), "ann:se:cret\n").unwrap();
+    workspace.set_password("ann", "se:cret");
     let options = "--auto-create-topics --users users --tls-cert node-0.pem --tls-key node-0.key";
     let (_server, address) = serve(&workspace, options);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(file("ca.pem")).unwrap()).unwrap();
     #[allow(deprecated, reason = "selects ring, as the library does")]
-    let config = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    let builder = ClientConfig::builder_with_protocol_versions(&[version]);
+    let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     for (token, code) in [("\0ann\0se", 58), ("\0bob\0se:cret", 58), ("\0ann\0se:cret", 0)] {
         let session = ClientConnection::new(Arc::clone(&config), "taffrail-node-0".try_into().unwrap()).unwrap();
         let mut stream = StreamOwned::new(session, connect(&address));
@@ -163,7 +169,7 @@ fn serves_tls_with_passwords() {
 #[test]
 fn refuses_unsafe_addresses_and_foreign_directories() {
     let workspace = Workspace::new();
-    std::fs::write(workspace.path("users"), "ann:secret\n").unwrap();
+    workspace.set_password("ann", "secret");
     for options in ["", "--users users"] {
         workspace.fails(&format!("serve data --listen 192.0.2.1:9092 {options}"), "not a loopback address");
     }
@@ -177,7 +183,9 @@ fn refuses_unsafe_addresses_and_foreign_directories() {
 fn invalid_options_create_no_log() {
     let workspace = Workspace::new();
     std::fs::write(workspace.path("empty"), "").unwrap();
-    std::fs::write(workspace.path("repeated"), "ann:a\nann:b\n").unwrap();
+    workspace.set_password("ann", "secret");
+    let users = std::fs::read_to_string(workspace.path("users")).unwrap();
+    std::fs::write(workspace.path("repeated"), format!("{users}{}", users.lines().last().unwrap())).unwrap();
     let serve = "serve data --listen 127.0.0.1:0";
     for option in [
         "--idle-timeout 0s",
@@ -185,12 +193,14 @@ fn invalid_options_create_no_log() {
         "--advertise :9092",
         "--advertise 0.0.0.0:9092",
         "--max-connections 0",
+        "--admin ann",
+        "--tls-client-ca empty",
     ] {
         assert_eq!(workspace.run(&format!("{serve} {option}")).code, Some(2), "{option}");
     }
     for (options, message) in [
         ("--users empty", "has no users"),
-        ("--users repeated", "line 2 of repeated repeats the user ann"),
+        ("--users repeated", "repeated: line 4 repeats the user ann"),
         ("--node-id 1 --format --peers 1=127.0.0.1:0,2=127.0.0.1:0", "repeats an id or an address"),
         ("--replication-factor 3", "need 3 replicas"),
         ("--set min.insync.replicas=2", "need 2 replicas"),

@@ -10,6 +10,7 @@ mod groups;
 mod operator;
 mod quotas;
 mod records;
+mod scram;
 mod security;
 mod settings;
 mod tiering;

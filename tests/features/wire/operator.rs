@@ -38,8 +38,11 @@ impl<F> Read for Stream<F> {
     }
 }
 
-fn connect(server: &Server) -> AdminClient<impl Read + Write + use<>> {
-    let mut client = Client::connect(server);
+pub(super) fn connect(server: &Server) -> AdminClient<impl Read + Write + use<>> {
+    connect_through(Client::connect(server))
+}
+
+pub(super) fn connect_through(mut client: Client) -> AdminClient<impl Read + Write> {
     let respond = move |request: &[u8]| {
         client.write(request).unwrap();
         loop {
@@ -53,7 +56,7 @@ fn connect(server: &Server) -> AdminClient<impl Read + Write + use<>> {
 }
 
 /// Returns Kafka's error code, or 0 after a success.
-fn code<T>(result: Result<T, AdminError>) -> i16 {
+pub(super) fn code<T>(result: Result<T, AdminError>) -> i16 {
     match result.err() {
         None => 0,
         Some(AdminError::Rejected { code, .. }) => code,

@@ -7,9 +7,9 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rustls::CertificateError;
+use rustls::{AlertDescription, CertificateError};
 use taffrail::NodeId;
-use taffrail::wire::{AdminClient, AdminError, ServerStatus};
+use taffrail::wire::{AdminClient, AdminError, SaslMechanism, ServerStatus};
 
 use super::tls::{self, TlsArguments};
 use super::topology;
@@ -30,7 +30,10 @@ pub(super) struct ConnectionArguments {
     /// The file whose first line is the password
     #[arg(long, global = true, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Allow sending the password to another machine without TLS
+    /// The way to log in: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512
+    #[arg(long, global = true, value_name = "NAME", default_value = "PLAIN", value_parser = parse_mechanism)]
+    sasl_mechanism: SaslMechanism,
+    /// Allow logging in to another machine without TLS
     #[arg(long, global = true)]
     insecure: bool,
     /// The time to wait for a connection, a response or a repair
@@ -58,7 +61,7 @@ impl ConnectionArguments {
         let socket = self.open_socket(&address).map_err(|error| format!("cannot connect to {address}: {error}"))?;
         let is_private = session.is_some() || socket.peer_addr()?.ip().to_canonical().is_loopback();
         if self.user.is_some() && !is_private && !self.insecure {
-            return Err(format!("the password would reach {address} unencrypted; add --tls-ca, or --insecure").into());
+            return Err(format!("the login would reach {address} unencrypted; add --tls-ca, or --insecure").into());
         }
         let stream: Box<dyn Stream> = match session {
             Some(session) => Box::new(rustls::StreamOwned::new(session, socket.try_clone()?)),
@@ -67,7 +70,7 @@ impl ConnectionArguments {
         let mut client =
             AdminClient::connect(stream).map_err(|error| self.explain(&address, &error, self.tls.advice()))?;
         if let Some(user) = &self.user {
-            let result = client.authenticate(user, self.password()?);
+            let result = client.authenticate(self.sasl_mechanism, user, self.password()?);
             result.map_err(|error| format!("cannot log in to {address} as {user}: {error}"))?;
         }
         Ok(Connection { arguments: self, address, socket, client, is_accepted: self.user.is_some() })
@@ -121,9 +124,24 @@ impl ConnectionArguments {
             Some(rustls::Error::InvalidCertificate(reason)) => {
                 format!("the certificate of {address} is invalid: {reason}")
             }
+            Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
+                format!("{address} requires a client certificate; add --tls-cert and --tls-key")
+            }
+            Some(rustls::Error::AlertReceived(AlertDescription::UnknownCA)) => {
+                format!("{address} does not trust the authority that signed --tls-cert")
+            }
+            Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
+                format!("{address} reports that --tls-cert has expired or is not valid yet")
+            }
             _ => format!("{address} closed the connection; {advice}"),
         }
     }
+}
+
+fn parse_mechanism(text: &str) -> Result<SaslMechanism> {
+    let mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
+    let found = mechanisms.into_iter().find(|mechanism| mechanism.to_string().eq_ignore_ascii_case(text));
+    Ok(found.ok_or("expected PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512")?)
 }
 
 /// A socket, with or without TLS.

@@ -16,8 +16,9 @@ use mio::net::TcpStream;
 use mio::{Events, Interest, Token};
 use taffrail::wire::{Connection, Output};
 
-use super::security::{Stream, Tls};
+use super::security::Stream;
 use super::socket::Socket;
+use super::tls::Tls;
 use crate::Result;
 
 const SOCKET: Token = Token(0);
@@ -46,7 +47,10 @@ pub(super) fn serve(client: Client, mut connection: Connection, tls: Option<&Tls
     let waker = Waker::from(Arc::new(poll_waker));
     let context = &mut Context::from_waker(&waker);
     let mut stream: Box<dyn Stream> = match tls {
-        Some(tls) => tls.wrap(socket.clone())?,
+        Some(tls) => {
+            let wait = |timeout| wait_for_socket(&socket, &mut poll, &mut events, timeout).map(|_| ());
+            Box::new(tls.accept(socket.clone(), &mut connection, context, wait)?)
+        }
         None => Box::new(socket.clone()),
     };
     let mut unsent: Option<Output> = None;
@@ -90,12 +94,22 @@ pub(super) fn serve(client: Client, mut connection: Connection, tls: Option<&Tls
                 continue;
             }
         }
-        wait(&mut poll, &mut events, connection.timeout())?;
-        for event in events.iter().filter(|event| event.token() == SOCKET) {
-            socket.on_event(event);
+        let has_event = wait_for_socket(&socket, &mut poll, &mut events, connection.timeout())?;
+        if has_event {
             is_readable = true;
         }
     }
+}
+
+/// Waits for events, and passes on those of `socket`. Returns `true` if it had any.
+fn wait_for_socket(socket: &Socket, poll: &mut mio::Poll, events: &mut Events, timeout: Duration) -> io::Result<bool> {
+    wait(poll, events, timeout)?;
+    let mut has_event = false;
+    for event in events.iter().filter(|event| event.token() == SOCKET) {
+        socket.on_event(event);
+        has_event = true;
+    }
+    Ok(has_event)
 }
 
 fn write_and_flush(output: &mut Output, stream: &mut impl Write) -> io::Result<()> {

@@ -10,6 +10,8 @@ mod reporter;
 mod security;
 mod socket;
 mod tiering;
+mod tls;
+pub(crate) mod users;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +31,7 @@ use taffrail::wire::Server;
 use taffrail::{Error, Log, TopicConfig};
 
 use self::reporter::Reporter;
-use self::security::Tls;
+use self::tls::Tls;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
@@ -174,7 +176,10 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .max_connections(max_connections)
         .idle_timeout(arguments.idle_timeout);
     if let Some(users) = users {
-        server = server.authenticator(users);
+        server = server.users(users);
+    }
+    if let Some(admins) = security.admins() {
+        server = server.authorizer(admins);
     }
     let server = server.build()?;
     if !interrupt.is_requested() {
