@@ -114,6 +114,10 @@ apis! {
     46: ListPartitionReassignmentsRequest => ListPartitionReassignmentsResponse, 0..=0, flexible 0;
     #[cfg(feature = "wire")] 48: DescribeClientQuotasRequest => DescribeClientQuotasResponse, 0..=1, flexible 1;
     #[cfg(feature = "wire")] 49: AlterClientQuotasRequest => AlterClientQuotasResponse, 0..=1, flexible 1;
+    #[cfg(feature = "wire")]
+    50: DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse, 0..=0, flexible 0;
+    #[cfg(feature = "wire")]
+    51: AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse, 0..=0, flexible 0;
     #[cfg(feature = "wire")] 55: DescribeQuorumRequest => DescribeQuorumResponse, 0..=2, flexible 0;
     #[cfg(feature = "wire")] 61: DescribeProducersRequest => DescribeProducersResponse, 0..=0, flexible 0;
     #[cfg(feature = "wire")] 65: DescribeTransactionsRequest => DescribeTransactionsResponse, 0..=0, flexible 0;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::cluster::{disabled, log_dirs, nodes, quotas, reassignments};
+use super::cluster::{disabled, log_dirs, nodes, quotas, reassignments, users};
 use super::context::RequestContext;
 use super::disconnect::Disconnect;
 use super::operator::handlers::respond;
@@ -67,6 +67,8 @@ pub(super) fn all() -> Vec<Api> {
         Api::new(disabled::describe_acls),
         Api::new(disabled::create_acls),
         Api::new(disabled::delete_acls),
+        Api::new(users::describe),
+        Api::new(users::alter),
         Api::new(disabled::create_token),
         Api::new(disabled::renew_token),
         Api::new(disabled::expire_token),

@@ -75,7 +75,7 @@ pub enum Operation {
     /// Delete a topic, its records, a group or its offsets.
     Delete = 6,
     /// Add partitions to a topic, or change the cluster's leaders, replicas, voters or nodes. On the cluster, it also
-    /// allows aborting any transaction.
+    /// allows aborting any transaction, and creating, changing and deleting users.
     Alter = 7,
     /// Read metadata and offsets, or find a coordinator.
     Describe = 8,

@@ -129,6 +129,9 @@ impl ServerBuilder {
     }
 
     /// Requires clients to log in as one of `users`, with SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN.
+    ///
+    /// This also admits the users that were created with Kafka's `AlterUserScramCredentials` request, which needs
+    /// [`Operation::Alter`](super::Operation::Alter) on the cluster. That request cannot change `users`.
     pub fn users(mut self, users: Users) -> Self {
         self.config.users = Some(users);
         self

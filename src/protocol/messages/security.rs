@@ -1,4 +1,4 @@
-//! The requests for ACLs and delegation tokens.
+//! The requests for SCRAM credentials, ACLs and delegation tokens.
 
 use std::time::Duration;
 
@@ -8,6 +8,64 @@ use crate::error::Error;
 use crate::protocol::structs;
 
 structs! {
+    struct DescribeUserScramCredentialsRequest {
+        /// `None` or empty for all users.
+        users: Option<Vec<UserName>>,
+    }
+
+    struct UserName {
+        name: String,
+    }
+
+    struct DescribeUserScramCredentialsResponse {
+        throttle_time: Duration,
+        error: Option<Error>,
+        error_message: Option<String>,
+        results: Vec<DescribeUserScramCredentialsResult>,
+    }
+
+    struct DescribeUserScramCredentialsResult {
+        user: String,
+        error: Option<Error>,
+        error_message: Option<String>,
+        credential_infos: Vec<CredentialInfo>,
+    }
+
+    struct CredentialInfo {
+        mechanism: i8,
+        iterations: i32,
+    }
+
+    struct AlterUserScramCredentialsRequest {
+        deletions: Vec<ScramCredentialDeletion>,
+        upsertions: Vec<ScramCredentialUpsertion>,
+    }
+
+    struct ScramCredentialDeletion {
+        name: String,
+        mechanism: i8,
+    }
+
+    struct ScramCredentialUpsertion {
+        name: String,
+        mechanism: i8,
+        iterations: i32,
+        salt: Bytes,
+        /// This is enough to log in, so it is never stored or logged.
+        salted_password: Bytes,
+    }
+
+    struct AlterUserScramCredentialsResponse {
+        throttle_time: Duration,
+        results: Vec<AlterUserScramCredentialsResult>,
+    }
+
+    struct AlterUserScramCredentialsResult {
+        user: String,
+        error: Option<Error>,
+        error_message: Option<String>,
+    }
+
     struct DescribeAclsRequest {
         resource_type_filter: i8,
         resource_name_filter: Option<String>,

@@ -3,6 +3,8 @@
 mod groups;
 mod journal;
 mod protocol;
+#[cfg(feature = "wire")]
+mod sasl;
 mod segment;
 #[cfg(feature = "tiering")]
 mod tiering;
@@ -17,6 +19,8 @@ pub use super::multi_voter::forged_quorum_messages;
 pub use groups::group_state;
 pub use journal::journal;
 pub use protocol::messages;
+#[cfg(feature = "wire")]
+pub use sasl::sasl;
 pub use segment::segment_recovery;
 #[cfg(feature = "tiering")]
 pub use tiering::{TieringReport, tiered_objects};

@@ -5,6 +5,7 @@ pub(super) mod log_dirs;
 pub(super) mod nodes;
 pub(super) mod quotas;
 pub(super) mod reassignments;
+pub(super) mod users;
 
 use super::admin::latest_image;
 use crate::util::collections::{SortedMap, SortedSet};

@@ -60,7 +60,11 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn accounts(&self) -> Accounts<'_> {
-        Accounts { authenticator: self.config.authenticator.as_deref(), users: self.config.users.as_ref() }
+        Accounts {
+            authenticator: self.config.authenticator.as_deref(),
+            users: self.config.users.as_ref(),
+            image: self.node.metadata().image(),
+        }
     }
 
     /// Fails if the node cannot serve clients.

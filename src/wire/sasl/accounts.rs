@@ -3,12 +3,17 @@
 use super::credential::Credential;
 use super::mechanism::{SaslMechanism, ScramHash};
 use super::users::Users;
+use crate::log::metadata::state_machine::{MetadataImage, SettingName};
+use crate::util::collections::SortedSet;
+use crate::util::sync::Arc;
 use crate::wire::security::Authenticator;
 
 /// All of a server's sources of users.
-pub(in crate::wire) struct Accounts<'a> {
-    pub(in crate::wire) authenticator: Option<&'a dyn Authenticator>,
-    pub(in crate::wire) users: Option<&'a Users>,
+pub(crate) struct Accounts<'a> {
+    pub(crate) authenticator: Option<&'a dyn Authenticator>,
+    pub(crate) users: Option<&'a Users>,
+    /// Has the users that clients have created.
+    pub(crate) image: Arc<MetadataImage>,
 }
 
 impl Accounts<'_> {
@@ -40,7 +45,30 @@ impl Accounts<'_> {
         Some(real.unwrap_or(mock))
     }
 
-    fn credentials(&self, user: &str) -> Vec<Credential> {
-        self.users.and_then(|users| users.get(user)).unwrap_or_default().to_vec()
+    /// Returns a user's credentials. A configured user hides one with the same name in the metadata.
+    pub(crate) fn credentials(&self, user: &str) -> Vec<Credential> {
+        if let Some(credentials) = self.configured_credentials(user) {
+            return credentials.to_vec();
+        }
+        let stored = ScramHash::ALL.into_iter().filter_map(|hash| self.image.settings().get(setting_name(hash), user));
+        stored.filter_map(Credential::parse).collect()
     }
+
+    pub(crate) fn configured_credentials(&self, user: &str) -> Option<&[Credential]> {
+        self.users?.get(user)
+    }
+
+    /// Returns the names of all users who have credentials.
+    pub(crate) fn names(&self) -> SortedSet<&str> {
+        let mut names: SortedSet<_> = self.users.into_iter().flat_map(Users::names).collect();
+        for hash in ScramHash::ALL {
+            names.extend(self.image.settings().entities(setting_name(hash)).map(|(name, _)| name));
+        }
+        names
+    }
+}
+
+/// Returns the setting in which the metadata stores a user's credential.
+pub(crate) const fn setting_name(hash: ScramHash) -> SettingName {
+    SettingName(hash.mechanism_name())
 }

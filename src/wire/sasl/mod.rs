@@ -1,10 +1,10 @@
 //! Authenticates a client with SASL/PLAIN or SASL/SCRAM (KIP-43, KIP-84 and KIP-152). A connection has one attempt.
 
-pub(super) mod accounts;
-pub(super) mod credential;
+pub(crate) mod accounts;
+pub(crate) mod credential;
 pub(crate) mod mechanism;
 pub(crate) mod scram;
-pub(super) mod users;
+pub(crate) mod users;
 
 use std::mem;
 
@@ -16,7 +16,7 @@ use crate::protocol::{SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandsh
 
 /// The progress of a connection's authentication.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum SaslState {
+pub(crate) enum SaslState {
     ExpectHandshake,
     ExpectToken {
         step: Step,
@@ -30,11 +30,11 @@ pub(super) enum SaslState {
 }
 
 impl SaslState {
-    pub(super) const fn new(accounts: &Accounts<'_>) -> Self {
+    pub(crate) const fn new(accounts: &Accounts<'_>) -> Self {
         if accounts.mechanisms().is_empty() { Self::Complete } else { Self::ExpectHandshake }
     }
 
-    pub(super) fn handshake(
+    pub(crate) fn handshake(
         &mut self,
         accounts: &Accounts<'_>,
         request: &SaslHandshakeRequest,
@@ -57,7 +57,7 @@ impl SaslState {
     }
 
     /// Handles the client's next token. Returns the user name if that completes the authentication.
-    pub(super) fn authenticate(
+    pub(crate) fn authenticate(
         &mut self,
         accounts: &Accounts<'_>,
         token: &[u8],
@@ -93,7 +93,7 @@ impl SaslState {
 
 /// The token that the client must send next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     First(SaslMechanism),
     ScramProof(ScramServer),
 }

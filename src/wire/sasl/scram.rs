@@ -22,7 +22,7 @@ const GS2_HEADER: &str = "n,,";
 
 /// The server's side of an exchange. It holds no secrets.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::wire) struct ScramServer {
+pub(crate) struct ScramServer {
     pub(super) hash: ScramHash,
     pub(super) user: String,
     gs2_header: String,

@@ -3,12 +3,13 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
+use taffrail::testkit::fuzzing;
 use taffrail::wire::SaslMechanism::{Plain, ScramSha256, ScramSha512};
-use taffrail::wire::{Access, AdminError, Disconnect, Server, Users};
+use taffrail::wire::{Access, AdminError, Disconnect, Operation, Server, Users};
 
 use super::client::{Client, Request};
 use super::operator::{code, connect, connect_through};
-use super::{Broker, batch, produce, produce_request};
+use super::{Broker, Cluster, batch, fetch, produce, produce_request};
 
 /// The user of RFC 7677, whose password is `pencil`.
 const USERS: &str = "\
@@ -190,4 +191,122 @@ fn invalid_users_are_rejected_without_showing_secrets() {
         let message = text.parse::<Users>().unwrap_err().to_string();
         assert!(message.ends_with(reason), "{message}");
     }
+}
+
+/// Returns an `AlterUserScramCredentials` request that sets the password `pencil`, once for each iteration count.
+fn upsert(name: &str, mechanism: i8, iterations: &[i32]) -> Request {
+    let salt = BASE64_STANDARD.decode(SALT).unwrap();
+    let salted_password = BASE64_STANDARD.decode(SALTED_PASSWORD).unwrap();
+    let mut request = Request::flexible(51, 0).count(0).count(iterations.len());
+    for &count in iterations {
+        request = request.compact(name).i8(mechanism).i32(count).compact(&salt).compact(&salted_password).end(1);
+    }
+    request.end(1)
+}
+
+fn delete(name: &str, mechanism: i8) -> Request {
+    Request::flexible(51, 0).count(1).compact(name).i8(mechanism).end(1).count(0).end(1)
+}
+
+/// Sends a request for one user, and returns the error code.
+fn alter(client: &mut Client, request: &Request) -> i16 {
+    let mut response = client.call(request);
+    let name_bytes = response.skip(6).0[0];
+    response.skip(name_bytes.into()).i16()
+}
+
+/// Checks the whole description of all users, which therefore has no secrets.
+#[track_caller]
+fn assert_users(client: &mut Client, names: &[&str]) {
+    let mut expected = Request::expected().i16(0).i8(0).count(names.len());
+    for name in names {
+        expected = expected.compact(name).i16(0).i8(0).count(1).i8(1).i32(4096).end(2);
+    }
+    client.call(&Request::flexible(50, 0).i8(0).end(1)).skip(5).assert_rest(&expected.end(1));
+}
+
+fn log_in(server: &Server) -> Client {
+    let mut client = handshake(server, 1);
+    let server_first = send(&mut client, CLIENT_FIRST).unwrap();
+    send(&mut client, &final_messages(&server_first, "c=biws,r=NONCE").0).unwrap();
+    client
+}
+
+#[test]
+fn stored_users_are_replicated() {
+    let cluster = Cluster::start(1);
+    let server = Server::builder(&cluster.logs[2]).users(Users::new()).build().unwrap();
+    assert_eq!(alter(&mut cluster.connect(1), &upsert("user", 1, &[4096])), 0);
+    assert_users(&mut cluster.connect(2), &["user"]);
+    for (mechanism, expected) in [(Plain, 0), (ScramSha256, 0), (ScramSha512, 58)] {
+        assert_eq!(code(connect(&server).authenticate(mechanism, "user", "pencil")), expected);
+    }
+    assert_eq!(fetch(&mut cluster.connect(0), "__cluster_metadata", 0).error, 3);
+
+    // A deletion also stops a login that has begun.
+    let mut client = handshake(&server, 1);
+    let server_first = send(&mut client, CLIENT_FIRST).unwrap();
+    assert_eq!(alter(&mut cluster.connect(0), &delete("user", 1)), 0);
+    assert_users(&mut cluster.connect(2), &[]);
+    assert_eq!(send(&mut client, &final_messages(&server_first, "c=biws,r=NONCE").0), None);
+}
+
+#[test]
+fn only_valid_alterations_are_stored_and_survive_a_crash() {
+    let broker = broker();
+    let mut client = log_in(&broker.server);
+    for (request, expected) in [
+        (upsert("ann", 1, &[4096]), 0),
+        (upsert("ann", 1, &[4095]), 93),
+        (upsert("ann", 1, &[16_385]), 93),
+        (upsert("ann", 1, &[-1]), 93),
+        (upsert("ann", 1, &[5000, 6000]), 92),
+        (upsert("ann", 0, &[4096]), 33),
+        // The salted password is too short for SHA-512.
+        (upsert("ann", 2, &[4096]), 93),
+        (upsert("", 1, &[4096]), 93),
+        (delete("ann", 2), 91),
+        // This user is in the server's configuration.
+        (upsert("user", 1, &[4096]), 93),
+        (delete("user", 1), 93),
+    ] {
+        assert_eq!(alter(&mut client, &request), expected);
+    }
+    assert_users(&mut client, &["ann", "user"]);
+    let describe = |count| Request::flexible(50, 0).count(count);
+    assert_eq!(client.call(&describe(1).compact("bob").end(2)).skip(13).i16(), 91);
+    assert_eq!(client.call(&describe(2).compact("ann").end(1).compact("ann").end(2)).skip(13).i16(), 92);
+    assert_users(&mut broker.crash().connect(), &["ann"]);
+}
+
+#[test]
+fn requests_for_users_are_authorized() {
+    let broker = Broker::new();
+    let connect_without = |operation| {
+        let authorizer = move |access: &Access<'_>| access.operation != operation;
+        Client::connect(&Server::builder(&broker.log).authorizer(authorizer).build().unwrap())
+    };
+    let mut client = connect_without(Operation::Describe);
+    assert_eq!(alter(&mut client, &upsert("ann", 1, &[4096])), 0);
+    let denied = Request::expected().i16(31).i8(0).count(0).end(1);
+    client.call(&Request::flexible(50, 0).i8(0).end(1)).skip(5).assert_rest(&denied);
+
+    let mut client = connect_without(Operation::Alter);
+    for request in [upsert("bob", 1, &[4096]), delete("ann", 1), delete("bob", 1)] {
+        assert_eq!(alter(&mut client, &request), 31);
+    }
+    assert_users(&mut client, &["ann"]);
+}
+
+#[test]
+fn fuzzer_reaches_every_message() {
+    for mechanism in 0..3 {
+        assert!(fuzzing::sasl(&[mechanism, 0, 0, 0]));
+    }
+    for message in 0..4 {
+        for position in [0, 3, 255] {
+            assert!(!fuzzing::sasl(&[1, message, position, 0, b'9']));
+        }
+    }
+    assert_eq!(fuzzing::wire(include_bytes!("../../../fuzz/seeds/wire/scram_credentials")).invalid_requests, 0);
 }

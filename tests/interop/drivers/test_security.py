@@ -1,10 +1,11 @@
 """Connects real clients to `taffrail serve` with passwords and certificates."""
 
 import pytest
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient, ScramMechanism, UserScramCredentialDeletion
 
 from servers import ROOT, Taffrail, java, run, wait_until
-from support import producer, send, taffrail
+from support import TIMEOUT, producer, send, taffrail
 
 CERTIFICATES = ROOT / "tests/data/tls"
 SERVER_TLS = ["--tls-cert", CERTIFICATES / "node-0.pem", "--tls-key", CERTIFICATES / "node-0.key"]
@@ -76,3 +77,29 @@ def test_client_certificates(tmp_path):
         assert "orders" in java_tool(cluster, settings, *LIST_TOPICS)
         with pytest.raises(RuntimeError, match="SSL handshake failed"):
             java_tool(cluster, {"security.protocol": "SSL"}, *LIST_TOPICS)
+
+
+def test_users_are_managed_with_kafkas_tools(tmp_path):
+    with secure_cluster(tmp_path, nodes=3) as cluster:
+        cluster.start()
+
+        def configs(*arguments):
+            tool = "org.apache.kafka.tools.ConfigCommand"
+            entity = ["--entity-type", "users", "--entity-name", "bob"]
+            return java_tool(cluster, java_login("SCRAM-SHA-512"), tool, *entity, *arguments)
+
+        def delete_bob(settings):
+            client = AdminClient({"bootstrap.servers": cluster.bootstrap, **settings})
+            deletion = UserScramCredentialDeletion("bob", ScramMechanism.SCRAM_SHA_512)
+            client.alter_user_scram_credentials([deletion])["bob"].result(TIMEOUT)
+
+        configs("--alter", "--add-config", "SCRAM-SHA-512=[iterations=8192,password=other]")
+        cluster.kill()
+        cluster.start()
+        bob = login("SCRAM-SHA-512", "bob", "other")
+        assert send(producer(cluster, **bob), "orders", ["a"]) == [0]
+        assert configs("--describe").strip().endswith("'bob' are SCRAM-SHA-512=iterations=8192")
+        with pytest.raises(KafkaException, match="CLUSTER_AUTHORIZATION_FAILED"):
+            delete_bob(bob)
+        delete_bob(login("PLAIN"))
+        assert_login_fails(cluster, bob)

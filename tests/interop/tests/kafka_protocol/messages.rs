@@ -31,6 +31,7 @@ fn messages_match_kafka_field_by_field() {
         FetchSnapshotRequest DescribeClientQuotasRequest AlterClientQuotasRequest
         ApiVersionsRequest MetadataRequest DescribeClusterRequest FindCoordinatorRequest
         SaslHandshakeRequest SaslAuthenticateRequest OffsetForLeaderEpochRequest AddOffsetsToTxnRequest
+        DescribeUserScramCredentialsRequest AlterUserScramCredentialsRequest
         DeleteRecordsRequest DescribeConfigsRequest IncrementalAlterConfigsRequest
         JoinGroupRequest SyncGroupRequest HeartbeatRequest LeaveGroupRequest DescribeGroupsRequest
         DescribeAclsRequest CreateAclsRequest DeleteAclsRequest AlterReplicaLogDirsRequest DescribeLogDirsRequest
