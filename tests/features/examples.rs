@@ -1,4 +1,4 @@
-//! Runs the `cluster` example and the three-node program in the README.
+//! Runs the `cluster` example and the three-node program in the tutorial.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,7 @@ use crate::support::child;
 #[path = "../../examples/cluster.rs"]
 mod cluster;
 
-/// A copy of the program in the README. `tests/process/readme.rs` compares the two.
+/// A copy of the program in the tutorial. `tests/process/readme.rs` compares the two.
 mod three_nodes {
     include!("three_nodes.rs");
 

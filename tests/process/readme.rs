@@ -36,8 +36,9 @@ fn first_program_matches_readme() {
 
 /// `tests/features/examples.rs` runs this program, which needs the `raft` feature.
 #[test]
-fn three_node_program_matches_readme() {
-    assert!(README.contains(&format!("```rust,no_run\n{}```", include_str!("../features/three_nodes.rs"))));
+fn three_node_program_matches_tutorial() {
+    let tutorial = include_str!("../../src/guide/tutorial.md");
+    assert!(tutorial.contains(&format!("```rust,no_run\n{}```", include_str!("../features/three_nodes.rs"))));
 }
 
 #[test]
