@@ -193,7 +193,7 @@ impl Storage for IgnoringCase {
     }
 
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
-        self.inner.set_modified(&self.resolve(path), time)
+        self.inner.set_modified(self.resolve(path), time)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
