@@ -27,7 +27,7 @@ def test_kafka_tools_administer_a_cluster(tmp_path):
         wait_for_isr(cluster, ["orders"])
         check_reassignment(tool, client, tmp_path / "plan.json")
         check_transactions(tool, producer(cluster, transactional_id="payments"))
-        check_quotas(cluster)
+        check_quotas(tool, cluster)
         check_voters(tool, tmp_path)
         with pytest.raises(RuntimeError, match="cannot unregister node 3"):
             run(java("org.apache.kafka.tools.ClusterTool", "unregister", *bootstrap, "--id", 3))
@@ -50,10 +50,10 @@ def throttles(client):
     return [entry.value for name, entry in settings.items() if name.endswith("throttled.rate")]
 
 
-def check_quotas(cluster):
-    configs = java("kafka.admin.ConfigCommand", "--bootstrap-server", cluster.bootstrap, "--client", "slow")
-    run([*configs, "--alter", "--add-config", "producer_byte_rate=1000"])
-    assert "producer_byte_rate=1000.0" in run([*configs, "--describe"])
+def check_quotas(tool, cluster):
+    configs = ["ConfigCommand", "--client", "slow"]
+    tool(*configs, "--alter", "--add-config", "producer_byte_rate=1000")
+    assert "producer_byte_rate=1000.0" in tool(*configs, "--describe")
     events = []
     client = Producer({"bootstrap.servers": cluster.bootstrap, "client.id": "slow", "throttle_cb": events.append})
     client.produce("orders", bytes(12_000))
