@@ -11,8 +11,6 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::types::Timestamp;
 
 /// A point on the monotonic clock, in nanoseconds since an arbitrary origin. Only differences are meaningful.
@@ -136,15 +134,17 @@ pub struct SystemClock;
 
 /// Reads a monotonic clock that can lag by 10 ms, but is several times cheaper to read than [`SystemClock`]. The two
 /// clocks have different origins, so their times must not be compared.
+#[cfg(target_os = "linux")]
 #[inline]
 pub(crate) fn coarse_monotonic() -> MonotonicTime {
-    #[cfg(target_os = "linux")]
-    let clock = ClockId::MonotonicCoarse;
-    #[cfg(not(target_os = "linux"))]
-    let clock = ClockId::Monotonic;
-    let time = clock_gettime(clock);
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicCoarse);
     let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
     MonotonicTime(time.tv_sec.unsigned_abs() * 1_000_000_000 + nanos)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn coarse_monotonic() -> MonotonicTime {
+    SystemClock.monotonic()
 }
 
 impl Clock for SystemClock {
@@ -169,11 +169,15 @@ impl From<SystemTime> for Timestamp {
     }
 }
 
+/// On Windows, saturates outside the years 1601 to 30828.
 impl From<Timestamp> for SystemTime {
     fn from(timestamp: Timestamp) -> Self {
-        // On Unix, `SystemTime` has 64 bits of seconds, so this cannot overflow.
-        let distance = Duration::from_millis(timestamp.0.unsigned_abs());
-        if timestamp.0 < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
+        // Windows counts units of 100 ns since 1601, in 63 bits. On Unix, `SystemTime` has 64 bits of seconds.
+        const WINDOWS_MIN: i64 = -11_644_473_600_000;
+        const WINDOWS_MAX: i64 = WINDOWS_MIN + i64::MAX / 10_000;
+        let millis = if cfg!(windows) { timestamp.0.clamp(WINDOWS_MIN, WINDOWS_MAX) } else { timestamp.0 };
+        let distance = Duration::from_millis(millis.unsigned_abs());
+        if millis < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
     }
 }
 

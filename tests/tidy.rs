@@ -42,7 +42,18 @@ const LAYERS: &[&[&str]] = &[
 const RESTRICTED: &[(&str, &[&str])] = &[
     ("std::fs", &["segment/tests/", "storage/"]),
     ("memmap2", &["storage/mmap.rs"]),
-    ("unsafe", &["storage/mmap.rs"]),
+    (
+        "unsafe",
+        &[
+            "storage/mmap.rs",
+            "storage/platform/unix/mod.rs",
+            "storage/platform/windows/win32.rs",
+            "cluster/transport/tcp/socket/windows.rs",
+        ],
+    ),
+    // On macOS, only the standard library's syncs use `F_FULLFSYNC`.
+    ("::fsync", &[]),
+    ("::fdatasync", &[]),
     ("thread::spawn", &["log/runtime/", "log/group/coordinator/tests.rs"]),
     ("thread::Builder", &["log/runtime/", "cluster/transport/tcp/"]),
     ("std::net", &["cluster/transport/tcp/"]),

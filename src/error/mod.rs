@@ -1089,10 +1089,22 @@ pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns whether the process or the system has too many open files, for which `io::ErrorKind` has no variant.
+pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
+    #[cfg(unix)]
+    const CODES: &[i32] = &[rustix::io::Errno::NFILE.raw_os_error(), rustix::io::Errno::MFILE.raw_os_error()];
+    #[cfg(windows)]
+    const CODES: &[i32] = &[windows_sys::Win32::Foundation::ERROR_TOO_MANY_OPEN_FILES.cast_signed()];
+    error.raw_os_error().is_some_and(|code| CODES.contains(&code))
+}
+
 /// Classifies path and permission errors as permanent, and all other I/O errors as transient.
 pub(crate) fn classify_io_error(error: &io::Error) -> ErrorKind {
     /// A symbolic link loop, for which `io::ErrorKind` has no stable variant.
-    const ELOOP: i32 = if cfg!(target_os = "linux") { 40 } else { 62 };
+    #[cfg(unix)]
+    const LINK_LOOP: i32 = rustix::io::Errno::LOOP.raw_os_error();
+    #[cfg(windows)]
+    const LINK_LOOP: i32 = windows_sys::Win32::Foundation::ERROR_CANT_RESOLVE_FILENAME.cast_signed();
     match error.kind() {
         io::ErrorKind::NotFound
         | io::ErrorKind::AlreadyExists
@@ -1103,7 +1115,7 @@ pub(crate) fn classify_io_error(error: &io::Error) -> ErrorKind {
         | io::ErrorKind::InvalidFilename
         | io::ErrorKind::InvalidInput
         | io::ErrorKind::CrossesDevices => ErrorKind::NonRetriable,
-        _ if error.raw_os_error() == Some(ELOOP) => ErrorKind::NonRetriable,
+        _ if error.raw_os_error() == Some(LINK_LOOP) => ErrorKind::NonRetriable,
         _ => ErrorKind::Retriable,
     }
 }
@@ -1137,6 +1149,7 @@ fn describe_epoch(epoch: Option<LeaderEpoch>) -> String {
 mod tests {
     use super::*;
 
+    #[cfg(unix)] // a path is larger on Windows
     const _: () = assert!(size_of::<Error>() <= 88, "every `Result` in the crate grows with `Error`");
 
     #[test]

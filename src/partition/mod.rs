@@ -464,7 +464,7 @@ impl Components {
         writer.set_quota(None);
         // Handles to the partition may outlive its files, and must not keep their space in use.
         for segment in self.published.view().segments.iter() {
-            segment.release_file();
+            segment.release_files();
         }
         if let Some(manifest) = &self.dir.manifest {
             manifest.release_file();

@@ -272,6 +272,16 @@ impl SegmentFiles {
         }
     }
 
+    /// Closes the files until they are next used.
+    pub(super) fn release(&self) {
+        self.log.release();
+        for slot in [&self.offset_index, &self.time_index, &self.txn_index] {
+            if let Some(index) = slot.get() {
+                index.release();
+            }
+        }
+    }
+
     /// Makes the directory entries of the files durable.
     pub(super) fn sync_directory(&self) -> io::Result<()> {
         self.storage.sync_directory(&self.directory)

@@ -286,9 +286,9 @@ impl SegmentReader {
         self.log.files.is_pending()
     }
 
-    /// Closes the `.log` file until it is next used.
-    pub(crate) fn release_file(&self) {
-        self.log.file().release();
+    /// Closes the files until they are next used.
+    pub(crate) fn release_files(&self) {
+        self.log.files.release();
     }
 
     pub(crate) fn set_max_decompressed_bytes(&self, bytes: usize) {

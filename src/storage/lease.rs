@@ -119,7 +119,7 @@ pub(super) struct MmapLease<M> {
 
 impl<M> MmapLease<M> {
     pub(super) fn map(&self) -> &M {
-        &self.mapping.map
+        self.mapping.map()
     }
 
     /// Returns the leased range, which lies within both the map and the file.

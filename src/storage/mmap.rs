@@ -1,4 +1,4 @@
-//! Memory maps, writeback and fork detection. This is the only module that uses `unsafe`.
+//! Memory maps, writeback and fork detection.
 //!
 //! # Soundness
 //!
@@ -25,17 +25,16 @@
 //! maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{Ordering, compiler_fence, fence};
 
 use bytes::Bytes;
-use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
-use rustix::process::{Resource, getrlimit};
+use memmap2::{MmapOptions, MmapRaw};
 
 use super::lease::MmapLease;
+use super::platform::{FileId, address_space_limit, file_info};
 use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
@@ -53,12 +52,13 @@ impl FileMap {
     pub(super) fn new(file: &File, len: u64) -> io::Result<Self> {
         let len = usize::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
-        let guard = MapCountGuard::new(&file.metadata()?);
+        let guard = MapCountGuard::new(file_info(file)?.id);
         let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
         Ok(Self { raw, _accounting: ProcessLocal::new((guard, reservation)) })
     }
 
     /// Removes the pages of `range` from the process's resident set. They stay in the page cache.
+    #[cfg(unix)]
     pub(super) fn release_pages(&self, range: Range<u64>) {
         let start = self.clamp_to_map(range.start);
         let end = self.clamp_to_map(range.end);
@@ -66,10 +66,11 @@ impl FileMap {
             // A failure is harmless: the pages only stay resident.
             // SAFETY: the range is within the map. The map is shared and backed by a file, so the next access maps the
             // same bytes again, and leases see no change.
-            let _ = unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
+            let _ = unsafe { self.raw.unchecked_advise_range(memmap2::UncheckedAdvice::DontNeed, start, end - start) };
         }
     }
 
+    #[cfg(unix)]
     fn clamp_to_map(&self, position: u64) -> usize {
         usize::try_from(position).unwrap_or(usize::MAX).min(self.raw.len())
     }
@@ -149,7 +150,7 @@ struct MapReservation {
 impl MapReservation {
     /// Returns `None` if the maps would exceed [`MAX_MAPS`] or a quarter of the process's address space.
     fn new(bytes: usize) -> Option<Self> {
-        let address_space = match getrlimit(Resource::As).current {
+        let address_space = match address_space_limit() {
             Some(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
             None => usize::MAX,
         };
@@ -173,35 +174,21 @@ impl Drop for MapReservation {
 }
 
 /// The number of live maps per file, across all handles in the process.
-static MAP_COUNTS: StaticMutex<SortedMap<FileKey, u64>> = StaticMutex::new(SortedMap::new());
-
-/// Identifies a file in [`MAP_COUNTS`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct FileKey {
-    device: u64,
-    inode: u64,
-}
-
-impl FileKey {
-    fn of(metadata: &Metadata) -> Self {
-        Self { device: metadata.dev(), inode: metadata.ino() }
-    }
-}
+static MAP_COUNTS: StaticMutex<SortedMap<FileId, u64>> = StaticMutex::new(SortedMap::new());
 
 /// Returns the number of live maps of a file, across all handles in the process.
-pub(super) fn process_map_count(metadata: &Metadata) -> u64 {
-    MAP_COUNTS.lock().get(&FileKey::of(metadata)).copied().unwrap_or(0)
+pub(super) fn process_map_count(id: FileId) -> u64 {
+    MAP_COUNTS.lock().get(&id).copied().unwrap_or(0)
 }
 
 /// Counts one map in [`MAP_COUNTS`] until dropped.
 #[derive(Debug)]
-struct MapCountGuard(FileKey);
+struct MapCountGuard(FileId);
 
 impl MapCountGuard {
-    fn new(metadata: &Metadata) -> Self {
-        let key = FileKey::of(metadata);
-        *MAP_COUNTS.lock().entry(key).or_insert(0) += 1;
-        Self(key)
+    fn new(id: FileId) -> Self {
+        *MAP_COUNTS.lock().entry(id).or_insert(0) += 1;
+        Self(id)
     }
 }
 
@@ -298,6 +285,7 @@ mod tests {
     use crate::util::sync::Arc;
 
     #[test]
+    #[cfg_attr(windows, ignore = "needs memory maps")]
     fn lease_is_clamped_to_file_and_outlives_it() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");

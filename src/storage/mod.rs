@@ -29,6 +29,9 @@ mod lease;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;
+mod platform;
+#[cfg(any(windows, test, feature = "testkit"))]
+mod tombstones;
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -144,7 +147,7 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Removes an empty directory.
+    /// Removes an empty directory. A removed file that is still open may count as an entry.
     ///
     /// # Errors
     ///
@@ -153,6 +156,8 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
     fn remove_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Renames a file that is not open, replacing any file at `to`. Use [`StorageFile::rename`] for an open file.
+    ///
+    /// The log never replaces a file that it keeps open, so an implementation may reject that.
     ///
     /// # Errors
     ///

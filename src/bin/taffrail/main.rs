@@ -50,7 +50,7 @@ The exit status is 0 on success, 1 after an error or if a problem was found, and
 
 /// Inspects and maintains taffrail logs.
 #[derive(Debug, Parser)]
-#[command(name = "taffrail", version, max_term_width = 120, after_help = AFTER_HELP)]
+#[command(name = "taffrail", bin_name = "taffrail", version, max_term_width = 120, after_help = AFTER_HELP)]
 struct Cli {
     /// Print one JSON object per line instead of text
     #[arg(long, global = true, display_order = 100)]

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use self::storage::{Activity, MonitoredStorage};
 use super::rejoin_backoff::{PROBE_INTERVAL, RejoinBackoff};
-use crate::error::is_out_of_space;
+use crate::error::{is_out_of_descriptors, is_out_of_space};
 use crate::log::runtime::executor::{Executor, Task, race};
 use crate::storage::Storage;
 use crate::storage::directory::probe_directory;
@@ -115,14 +115,12 @@ impl DiskMonitor {
 
     /// Fails if the disk is broken. A lack of space or of file descriptors does not count.
     fn probe(&self) -> io::Result<()> {
-        /// `ENFILE` and `EMFILE`, for which `io::ErrorKind` has no stable variant.
-        const TOO_MANY_OPEN_FILES: [Option<i32>; 2] = [Some(23), Some(24)];
         let result = probe_directory(&*self.storage, &self.directory, |file| {
             file.write(0, &[IoSlice::new(&[0])])?;
             file.sync()
         });
         match result {
-            Err(error) if is_out_of_space(&error) || TOO_MANY_OPEN_FILES.contains(&error.raw_os_error()) => Ok(()),
+            Err(error) if is_out_of_space(&error) || is_out_of_descriptors(&error) => Ok(()),
             result => result,
         }
     }

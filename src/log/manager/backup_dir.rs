@@ -458,7 +458,9 @@ fn check_empty_or_backup(storage: &dyn Storage, root: &Path) -> Result<()> {
 
 /// Returns `false` for a name that could refer to something other than an entry of its directory.
 fn is_plain_name(name: &str) -> bool {
-    !name.contains('/') && name != "." && name != ".."
+    // On Windows, a colon follows a drive letter or precedes the name of a stream.
+    let separators: &[char] = if cfg!(windows) { &['/', '\\', ':'] } else { &['/'] };
+    !name.contains(separators) && name != "." && name != ".."
 }
 
 fn read_non_negative(reader: &mut FieldReader<'_>) -> std::result::Result<u64, String> {

@@ -29,21 +29,21 @@ use std::fmt;
 use std::fs;
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::super::StorageFile;
 use super::super::lease::{Extent, LeaseResult, Mapping, MmapSlot};
 use super::super::mmap::{AppendMap, FileMap, lease_into_bytes, process_map_count};
-use super::location::{FileId, id_and_len_at, removed_error};
+use super::super::platform::{
+    self, Directory, FileExt as _, FileId, FileInfo, Location, file_info, id_and_len_at, removed_error,
+};
 use super::pool::{CloseResult, DescriptorPool, PooledFile};
 use super::resolver::Resolver;
-use super::{OpenedFile, open_with_eviction, replace_with_prefix_copy, retry_with_eviction, write_slices};
+use super::{OpenedFile, copy_prefix, open_with_eviction, retry_with_eviction, write_slices};
 use crate::clock::{MonotonicTime, coarse_monotonic};
 use crate::util::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::util::sync::{self, Mutex, RwLock};
@@ -81,7 +81,7 @@ pub(super) struct FileHandle {
     pool: Arc<DescriptorPool>,
     resolver: Arc<Resolver>,
     /// The open parent directory, if this storage has locked it. With it, `check_path` need not resolve the whole path.
-    locked_parent: Weak<fs::File>,
+    locked_parent: Weak<Directory>,
     /// The size in bytes that the file is expected to reach. It is used to size memory maps.
     capacity: u64,
     methods: AccessMethods,
@@ -155,7 +155,7 @@ impl Writer {
             slices.push(IoSlice::new(&ZEROS[..block_len]));
             remaining -= block_len;
         }
-        let written = rustix::io::pwritev(self.file(), &slices, start)?;
+        let written = platform::write_vectored_at(self.file(), &slices, start)?;
         self.extent.set_length(start + written as u64);
         Ok(())
     }
@@ -169,12 +169,8 @@ struct FileIdentity {
     created: Option<Duration>,
 }
 
-fn identity(metadata: &fs::Metadata) -> FileIdentity {
-    let created = match metadata.created() {
-        Ok(time) => time.duration_since(UNIX_EPOCH).ok(),
-        Err(_) => None,
-    };
-    FileIdentity { id: FileId { device: metadata.dev(), inode: metadata.ino() }, created }
+const fn identity(metadata: &FileInfo) -> FileIdentity {
+    FileIdentity { id: metadata.id, created: metadata.created }
 }
 
 fn file_replaced_error() -> io::Error {
@@ -202,7 +198,7 @@ impl FileHandle {
         methods: AccessMethods,
     ) -> Arc<Self> {
         let OpenedFile { file, metadata, is_writable } = opened;
-        let length = metadata.len();
+        let length = metadata.len;
         let maps_reads = methods.maps_reads && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
@@ -268,7 +264,7 @@ impl FileHandle {
         if identity(&metadata) != location.identity {
             return Err(file_replaced_error());
         }
-        if metadata.len() < self.mmap_slot.length() {
+        if metadata.len < self.mmap_slot.length() {
             return Err(file_truncated_error());
         }
         let file = Arc::new(file);
@@ -282,9 +278,10 @@ impl FileHandle {
     /// length. Only the writer calls this, so no write can change the length during the check.
     fn check_identity(&self, location: &FileLocation) -> io::Result<()> {
         let resolved = self.resolver.resolve(&location.path)?;
-        let metadata = retry_with_eviction(&self.pool, || resolved.open_read_only())?.metadata()?;
+        let file = retry_with_eviction(&self.pool, || resolved.open_read_only())?;
+        let metadata = file_info(&file)?;
         let same_identity = identity(&metadata) == location.identity;
-        let same_length = self.file.read().is_some() || metadata.len() == self.mmap_slot.length();
+        let same_length = self.file.read().is_some() || metadata.len == self.mmap_slot.length();
         if same_identity && same_length { Ok(()) } else { Err(file_replaced_error()) }
     }
 
@@ -305,7 +302,7 @@ impl FileHandle {
         let found = if let Some(parent) = self.locked_parent.upgrade()
             && let Some(name) = location.path.file_name()
         {
-            id_and_len_at(parent.as_fd(), Path::new(name))
+            id_and_len_at(&parent, Path::new(name))
         } else {
             self.resolver.resolve(&location.path).and_then(|resolved| resolved.id_and_len())
         };
@@ -425,8 +422,8 @@ impl FileHandle {
 
     /// Rereads the file length after a failed write, which may have been partial.
     fn refresh_length(writer: &Writer) {
-        if let Ok(metadata) = writer.file().metadata() {
-            writer.extent.set_length(metadata.len());
+        if let Ok(metadata) = file_info(writer.file()) {
+            writer.extent.set_length(metadata.len);
         }
     }
 
@@ -434,12 +431,12 @@ impl FileHandle {
     ///
     /// Returns `false` if a reader has leased those bytes from this handle. Also returns `false` if an earlier handle
     /// to the same file has left a memory map behind, since that map may cover any range.
-    fn try_reclaim_from(&self, writer: &Writer, metadata: &fs::Metadata, position: u64) -> bool {
+    fn try_reclaim_from(&self, writer: &Writer, metadata: &FileInfo, position: u64) -> bool {
         let is_reclaimed = self.mmap_slot.try_reclaim_from(&writer.extent, position);
         if !is_reclaimed {
             return false;
         }
-        let has_earlier_maps = process_map_count(metadata) > writer.extent.map_count();
+        let has_earlier_maps = process_map_count(metadata.id) > writer.extent.map_count();
         !has_earlier_maps
     }
 
@@ -450,7 +447,7 @@ impl FileHandle {
         writer.append_map = None;
         let length = writer.extent.length();
         let stable_end = writer.extent.stable_end();
-        let metadata = writer.file().metadata()?;
+        let metadata = file_info(writer.file())?;
         let is_reclaimed = self.try_reclaim_from(writer, &metadata, position);
         if is_reclaimed {
             return Ok(stable_end);
@@ -472,15 +469,43 @@ impl FileHandle {
     ) -> io::Result<()> {
         self.check_identity(location)?;
         let resolved = self.resolver.resolve(&location.path)?;
-        let (copy, metadata) = replace_with_prefix_copy(writer.file(), &resolved, len)?;
+        let temporary = resolved.with_suffix(".copy.deleted");
+        let result = self.replace_with_prefix_copy(writer, &temporary, &resolved, len);
+        if result.is_err() {
+            let _ = temporary.remove(); // report the original error
+        }
+        let (copy, metadata) = result?;
         let copy = Arc::new(copy);
         let extent = sync::Arc::new(Extent::new(len, stable_end));
         location.identity = identity(&metadata);
         self.is_writable.store(true, Ordering::Release);
-        *self.file.write() = Some(Arc::clone(&copy));
+        let previous = self.file.write().replace(Arc::clone(&copy));
+        if previous.is_none() {
+            self.pool.register(self.as_pooled_file());
+        }
         self.mmap_slot.replace(sync::Arc::clone(&extent));
         *writer = Writer { file: Some(copy), extent, append_map: None };
-        resolved.parent().open_directory()?.sync_all()
+        drop(previous);
+        resolved.parent().sync_directory()
+    }
+
+    /// Copies the first `len` bytes to `temporary`, and renames that to `target`. May close this file. The caller holds
+    /// the `location` lock, so no reader can reopen it meanwhile.
+    fn replace_with_prefix_copy(
+        &self,
+        writer: &mut Writer,
+        temporary: &Location,
+        target: &Location,
+        len: u64,
+    ) -> io::Result<(fs::File, FileInfo)> {
+        let copy = copy_prefix(writer.file(), temporary, len)?;
+        if !platform::CAN_REPLACE_OPEN_FILES {
+            writer.file = None;
+            *self.file.write() = None;
+            self.pool.record_close();
+        }
+        temporary.rename(target)?;
+        Ok(copy)
     }
 }
 
@@ -611,8 +636,8 @@ impl StorageFile for FileHandle {
         let mut writer = self.writer.lock();
         writer.append_map = None;
         self.ensure_writer_open(&mut writer)?;
-        let metadata = writer.file().metadata()?;
-        if metadata.len() <= len {
+        let metadata = file_info(writer.file())?;
+        if metadata.len <= len {
             return Ok(());
         }
         self.check_writable()?;
@@ -621,7 +646,7 @@ impl StorageFile for FileHandle {
         let stable_end = extent.stable_end();
         let is_reclaimed = self.try_reclaim_from(&writer, &metadata, len);
         // Truncating in place would also truncate any hard link.
-        let in_place = is_reclaimed && metadata.nlink() <= 1;
+        let in_place = is_reclaimed && metadata.links <= 1;
         extent.set_length(len);
         let result = if in_place {
             writer.file().set_len(len)
@@ -631,12 +656,13 @@ impl StorageFile for FileHandle {
         self.mark_dirty();
         let switched_to_copy = !sync::Arc::ptr_eq(&extent, &writer.extent);
         if result.is_err() && !switched_to_copy {
-            extent.set_length(metadata.len()); // nothing was truncated
+            extent.set_length(metadata.len); // nothing was truncated
             extent.advance_stable_end(stable_end);
         }
         result
     }
 
+    #[cfg(unix)]
     fn release_range(&self, range: Range<u64>) {
         if let Some(mapping) = self.mmap_slot.map() {
             mapping.map().release_pages(range);
@@ -644,6 +670,10 @@ impl StorageFile for FileHandle {
     }
 
     fn release(&self) {
+        if !platform::CAN_REPLACE_OPEN_FILES {
+            // Close even a dirty file, because it would obstruct the next owner. A later `sync` still flushes it.
+            self.synced_changes.fetch_max(self.changes.load(Ordering::Acquire), Ordering::AcqRel);
+        }
         let result = self.try_close();
         if result == CloseResult::Closed {
             self.pool.record_close();
@@ -653,7 +683,7 @@ impl StorageFile for FileHandle {
     fn unshare(&self) -> io::Result<()> {
         let mut writer = self.writer.lock();
         self.ensure_writer_open(&mut writer)?;
-        if writer.file().metadata()?.nlink() <= 1 {
+        if file_info(writer.file())?.links <= 1 {
             return Ok(());
         }
         let mut location = self.location.lock();
@@ -686,7 +716,7 @@ impl StorageFile for FileHandle {
         // Load the counter before the descriptor, so that the sync covers every change counted. This also holds if the
         // writer switches to a copy of the file in between, because a copy is synced when it is created.
         let changes = self.changes.load(Ordering::Acquire);
-        let result = self.descriptor()?.sync_data();
+        let result = platform::sync_data(&*self.descriptor()?);
         self.next_path_check.store(0, Ordering::Relaxed);
         let deferred_error = self.deferred_sync_error.lock().take();
         if let Some(code) = deferred_error {
@@ -730,14 +760,13 @@ impl PooledFile for FileHandle {
         let mut deferred_error = self.deferred_sync_error.lock();
         let changes = self.changes.load(Ordering::Acquire);
         let Some(file) = self.file.read().clone() else { return true };
-        match file.sync_data() {
+        match platform::sync_data(&file) {
             Ok(()) => {
                 self.synced_changes.fetch_max(changes, Ordering::AcqRel);
                 true
             }
             Err(error) => {
-                const EIO: i32 = 5;
-                *deferred_error = Some(error.raw_os_error().unwrap_or(EIO));
+                *deferred_error = Some(error.raw_os_error().unwrap_or(platform::IO_ERROR_CODE));
                 false
             }
         }
@@ -760,7 +789,7 @@ mod tests {
 
     fn open(path: &Path) -> Arc<FileHandle> {
         let file = fs::File::options().read(true).write(true).open(path).unwrap();
-        let metadata = file.metadata().unwrap();
+        let metadata = file_info(&file).unwrap();
         let opened = OpenedFile { file, metadata, is_writable: true };
         FileHandle::new(
             &Arc::new(DescriptorPool::new(1)),
@@ -779,7 +808,7 @@ mod tests {
         let path = directory.path().join("file");
         fs::write(&path, b"abc").unwrap();
         let file = fs::File::open(&path).unwrap();
-        let metadata = file.metadata().unwrap();
+        let metadata = file_info(&file).unwrap();
         let opened = OpenedFile { file, metadata, is_writable: false };
         let file = FileHandle::new(
             &Arc::new(DescriptorPool::new(1)),
@@ -805,6 +834,7 @@ mod tests {
     /// A writeback error is reported once per descriptor. If the pool's sync consumes it, the owner's next sync must
     /// still fail, or the owner would consider lost bytes durable.
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs a device that fails every sync")]
     fn failed_pool_sync_fails_next_owner_sync() {
         const EINVAL: i32 = 22;
         let device = open(Path::new("/dev/null")); // accepts writes but fails every sync

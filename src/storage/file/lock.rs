@@ -1,23 +1,15 @@
-//! Locks a directory with an advisory lock (`flock`) on the directory itself. The lock applies no matter which path is
-//! used to reach the directory.
+//! Locks a directory with a lock on the directory itself, which applies no matter which path is used to reach it.
 //!
 //! The lock file inside the directory is locked too. That keeps out earlier versions of this crate, and other hosts on
 //! a network file system, where the lock on a directory is only local.
-//!
-//! A lock belongs to the open file description, not to the process. A second attempt in the same process therefore
-//! fails, and a forked child shares the lock. Only the process that acquired the lock unlocks it explicitly, so a child
-//! cannot release the lock by dropping its handle. Unlocking explicitly also releases the lock while a child still has
-//! the file open.
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::super::platform::{CreationMode, FileExt as _, Location, Lock, file_info};
 use super::super::{LockMode, StorageLock};
-use super::access::CreationMode;
-use super::location::{Location, Status};
 use super::pool::{DescriptorPool, LockSlot};
 use super::resolver::{LockedDirectory, Resolver};
 use crate::error::is_out_of_space;
@@ -29,8 +21,8 @@ pub(super) struct DirectoryLock {
     /// This field is declared first, so that it is dropped before the locks are released. Otherwise, dropping it could
     /// remove the registration of the next lock holder.
     _registration: Option<Registration>,
-    _file: Option<Flock>,
-    _directory: Option<Flock>,
+    _file: Option<Lock>,
+    _directory: Option<Lock>,
     _slot: Option<LockSlot>,
 }
 
@@ -45,7 +37,7 @@ impl DirectoryLock {
         };
         let descriptor = resolver.resolve(&path)?.parent().open_directory()?;
         let descriptor = Arc::new(descriptor);
-        let directory = Flock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
+        let directory = Lock::on_directory(Arc::clone(&descriptor), LockMode::Exclusive)?;
         let file = lock_file(&Location::inside(&descriptor, Path::new(name)), mode)?;
         let registration = Registration::new(resolver, parent, LockedDirectory::Root(descriptor));
         Ok(Self { _registration: Some(registration), _file: Some(file), _directory: directory, _slot: None })
@@ -55,7 +47,7 @@ impl DirectoryLock {
     pub(super) fn shared(location: &Location) -> io::Result<Self> {
         let directory = share_directory(&location.parent())?;
         let file = match location.open_read_only() {
-            Ok(file) => Some(Flock::acquire(Arc::new(file), LockMode::Shared)?),
+            Ok(file) => Some(Lock::on_file(Arc::new(file), LockMode::Shared)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
@@ -71,8 +63,8 @@ impl DirectoryLock {
     pub(super) fn subdirectory(resolver: &Arc<Resolver>, pool: &Arc<DescriptorPool>, path: &Path) -> io::Result<Self> {
         let location = resolver.resolve(path)?;
         let descriptor = Arc::new(location.open_directory()?);
-        let id = Status::of(&descriptor)?.id;
-        let mut directory = Flock::on_directory(descriptor, LockMode::Exclusive)?;
+        let id = file_info(&descriptor)?.id;
+        let mut directory = Lock::on_directory(descriptor, LockMode::Exclusive)?;
 
         let parent = location.parent().id()?;
         let actual_parent = location.join("..");
@@ -93,19 +85,19 @@ impl DirectoryLock {
 }
 
 /// Takes a shared lock on a directory, unless this process may not read it.
-fn share_directory(location: &Location) -> io::Result<Option<Flock>> {
+fn share_directory(location: &Location) -> io::Result<Option<Lock>> {
     match location.open_directory() {
-        Ok(directory) => Flock::on_directory(Arc::new(directory), LockMode::Shared),
+        Ok(directory) => Lock::on_directory(Arc::new(directory), LockMode::Shared),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 /// Locks the lock file exclusively, and writes the process id to it.
-fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Flock> {
+fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
     loop {
         let file = Arc::new(open_lock_file(location, mode)?);
-        let lock = Flock::acquire(Arc::clone(&file), LockMode::Exclusive)?;
+        let lock = Lock::on_file(Arc::clone(&file), LockMode::Exclusive)?;
         if !is_same_file(location, &file)? {
             continue; // the previous holder removed the file after we opened it
         }
@@ -137,39 +129,9 @@ fn write_process_id(file: &fs::File) -> io::Result<()> {
 /// Returns whether `location` still refers to `file`.
 fn is_same_file(location: &Location, file: &fs::File) -> io::Result<bool> {
     match location.id() {
-        Ok(current) => Ok(current == Status::of(file)?.id),
+        Ok(current) => Ok(current == file_info(file)?.id),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-/// The lock on one open file or directory.
-#[derive(Debug)]
-struct Flock(Arc<fs::File>);
-
-impl Flock {
-    fn acquire(file: Arc<fs::File>, mode: LockMode) -> io::Result<Self> {
-        match mode {
-            LockMode::Exclusive => file.try_lock()?,
-            LockMode::Shared => file.try_lock_shared()?,
-        }
-        Ok(Self(file))
-    }
-
-    /// Returns `None` if the file system cannot lock directories. File systems report that with various errors, so
-    /// every error except `WouldBlock` is taken to mean it.
-    fn on_directory(directory: Arc<fs::File>, mode: LockMode) -> io::Result<Option<Self>> {
-        match Self::acquire(directory, mode) {
-            Ok(lock) => Ok(Some(lock)),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
-            Err(_) => Ok(None),
-        }
-    }
-}
-
-impl Drop for Flock {
-    fn drop(&mut self) {
-        let _ = self.0.unlock(); // closing also unlocks, unless a child shares the descriptor
     }
 }
 

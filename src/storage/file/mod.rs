@@ -2,14 +2,10 @@
 //!
 //! On top of plain files it provides zero-copy reads through memory maps, a limit on open descriptors ([`pool`]),
 //! handles that reopen their files transparently ([`handle`]), and paths that keep their meaning if the working
-//! directory changes or a locked directory is renamed ([`resolver`]). The calls on paths are in [`location`], and the
-//! rules for permissions are in [`access`].
-//!
-//! Linux and macOS are supported. Windows is not, because it can neither truncate nor rename a mapped file.
+//! directory changes or a locked directory is renamed ([`resolver`]). The calls that differ between operating systems
+//! are in [`platform`].
 
-mod access;
 mod handle;
-mod location;
 mod lock;
 mod pool;
 mod resolver;
@@ -17,20 +13,18 @@ mod system;
 
 use std::fs;
 use std::io::{self, IoSlice};
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use super::mmap::ForkDetector;
+use super::platform::{self, CreationMode, FileExt as _, FileInfo, Location, file_info};
 use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use crate::error::is_out_of_descriptors;
 use crate::types::{Timestamp, named_variants};
 use crate::util::collections::SortedMap;
 use crate::util::sort::sort_by;
 use crate::util::sync::{Mutex, ProcessLocal};
-use access::CreationMode;
 use handle::{AccessMethods, FileHandle};
-use location::Location;
 use lock::DirectoryLock;
 use pool::DescriptorPool;
 use resolver::Resolver;
@@ -61,7 +55,8 @@ pub enum ReadMode {
     /// the default.
     #[default]
     Auto,
-    /// Returns slices of a memory map. Small files, and files that cannot be mapped, are still copied.
+    /// Returns slices of a memory map. Small files, and files that cannot be mapped, are still copied. So are all
+    /// files on Windows, which can neither truncate nor delete a mapped file.
     Mapped,
     /// Copies every read into a new buffer.
     Buffered,
@@ -80,6 +75,13 @@ named_variants!(ReadMode { Auto = "auto", Mapped = "mapped", Buffered = "buffere
 /// While a directory is [locked](Storage::lock), the paths in it refer to that directory, even if it is renamed or
 /// another one takes its place. If an open file is removed or replaced, writes to it fail after the next sync, and at
 /// the latest after a second.
+///
+/// # Windows
+///
+/// - Use a local NTFS volume. Reads are always buffered.
+/// - New files, including backups and other copies, inherit the permissions of their directory.
+/// - A locked directory cannot be renamed or removed.
+/// - If another program, such as a virus scanner, blocks access to a file, a call waits for up to five seconds.
 ///
 /// # Examples
 ///
@@ -195,18 +197,20 @@ impl FileStorage {
     ///
     /// In either case, a copy such as the journal or a backup is never more readable than its source. The owner can
     /// always read and write, and bits outside `0o666` are ignored.
+    ///
+    /// None of this applies to [Windows](Self#windows).
     #[must_use]
     pub fn file_mode(mut self, mode: u32) -> Self {
-        self.creation_mode = CreationMode::Exact((mode & 0o666) | 0o600);
+        self.creation_mode = CreationMode::exact((mode & 0o666) | 0o600);
         self
     }
 
     fn access_methods(&self, opened: &OpenedFile) -> AccessMethods {
-        let device = opened.metadata.dev();
+        let device = opened.metadata.id.device;
         let file_system = *self.file_systems.lock().entry(device).or_insert_with(|| FileSystem::of(&opened.file));
         AccessMethods {
             maps_reads: match self.read_mode {
-                ReadMode::Mapped => true,
+                ReadMode::Mapped => platform::CAN_MAP_FILES,
                 ReadMode::Buffered => false,
                 ReadMode::Auto => file_system.is_local,
             },
@@ -233,7 +237,7 @@ impl Storage for FileStorage {
         self.pool.evict_if_full();
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
-        let opened = OpenedFile { metadata: file.metadata()?, file, is_writable: false };
+        let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
         Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, AccessMethods::default()))
     }
 
@@ -241,7 +245,7 @@ impl Storage for FileStorage {
         self.pool.evict_if_full();
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || self.creation_mode.create_file(&location))?;
-        let metadata = file.metadata()?;
+        let metadata = file_info(&file)?;
         Ok(self.new_handle(path, capacity, OpenedFile { file, metadata, is_writable: true }))
     }
 
@@ -294,16 +298,12 @@ impl Storage for FileStorage {
     fn set_modified(&self, path: &Path, time: Timestamp) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
         let file = retry_with_eviction(&self.pool, || location.open_writable())?;
-        let from_epoch = Duration::from_millis(time.0.unsigned_abs());
-        let time = if time.0 < 0 { UNIX_EPOCH.checked_sub(from_epoch) } else { UNIX_EPOCH.checked_add(from_epoch) };
-        let time = time.ok_or(io::ErrorKind::InvalidInput)?;
-        file.set_modified(time)
+        file.set_modified(time.into())
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let location = self.resolver.resolve(path)?;
-        let directory = retry_with_eviction(&self.pool, || location.open_read_only())?;
-        directory.sync_all()
+        retry_with_eviction(&self.pool, || location.sync_directory())
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
@@ -323,11 +323,11 @@ impl Storage for FileStorage {
     fn restrict_access(&self, copy: &Path, source: &Path) -> io::Result<()> {
         let copy = self.resolver.resolve(copy)?;
         let source = self.resolver.resolve(source)?;
-        retry_with_eviction(&self.pool, || access::restrict(&copy, &source))
+        retry_with_eviction(&self.pool, || platform::restrict(&copy, &source))
     }
 
     fn boot_id(&self) -> Option<BootId> {
-        system::boot_id().map(BootId)
+        platform::boot_id().map(BootId)
     }
 
     fn as_file_storage(&self) -> Option<&FileStorage> {
@@ -356,7 +356,7 @@ fn inspect_entry(directory: &Location, name: &Path) -> Option<DirEntry> {
 
 struct OpenedFile {
     file: fs::File,
-    metadata: fs::Metadata,
+    metadata: FileInfo,
     is_writable: bool,
 }
 
@@ -369,7 +369,7 @@ fn open_file(location: &Location) -> io::Result<OpenedFile> {
         }
         Err(error) => return Err(error),
     };
-    let metadata = file.metadata()?;
+    let metadata = file_info(&file)?;
     Ok(OpenedFile { file, metadata, is_writable })
 }
 
@@ -394,12 +394,6 @@ fn retry_with_eviction<T>(pool: &DescriptorPool, mut open: impl FnMut() -> io::R
     }
 }
 
-fn is_out_of_descriptors(error: &io::Error) -> bool {
-    const ENFILE: i32 = 23;
-    const EMFILE: i32 = 24;
-    matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
-}
-
 /// Writes the slices consecutively and returns the end position.
 #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
 #[inline(always)]
@@ -408,11 +402,7 @@ fn write_slices(file: &fs::File, position: u64, slices: &[IoSlice<'_>]) -> io::R
         [] => Ok(position),
         [slice] => {
             // Unlike `write_all_at`, this makes the system call without further stack frames.
-            let written = match rustix::io::pwrite(file, slice, position) {
-                Ok(written) => written,
-                Err(rustix::io::Errno::INTR) => 0,
-                Err(error) => return Err(error.into()),
-            };
+            let written = platform::write_at(file, slice, position)?;
             if written < slice.len() {
                 file.write_all_at(&slice[written..], position + written as u64)?;
             }
@@ -443,28 +433,8 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
     Ok(position + buffer.len() as u64)
 }
 
-/// Replaces `file`, which is at `location`, with a synced copy of its first `len` bytes.
-fn replace_with_prefix_copy(file: &fs::File, location: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
-    let temporary = location.with_suffix(".copy.deleted");
-    let result = copy_prefix_and_rename(file, &temporary, location, len);
-    if result.is_err() {
-        let _ = temporary.remove(); // report the original error
-    }
-    result
-}
-
-fn copy_prefix_and_rename(
-    file: &fs::File,
-    temporary: &Location,
-    target: &Location,
-    len: u64,
-) -> io::Result<(fs::File, fs::Metadata)> {
-    let copy = copy_prefix(file, temporary, len)?;
-    temporary.rename(target)?;
-    Ok(copy)
-}
-
-fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, fs::Metadata)> {
+/// Writes a synced copy of the first `len` bytes of `file` to `target`.
+fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo)> {
     const BLOCK_BYTES: u64 = 256 << 10;
     let copy = target.open_or_create(0o600)?;
     copy.set_len(0)?;
@@ -479,6 +449,6 @@ fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::
         position += block.len() as u64;
     }
     copy.sync_all()?;
-    let metadata = copy.metadata()?;
+    let metadata = file_info(&copy)?;
     Ok((copy, metadata))
 }

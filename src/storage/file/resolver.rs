@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::{env, fs, io};
 
-use super::location::{FileId, Location};
+use crate::storage::platform::{Directory, FileId, Location};
 use crate::util::collections::SortedMap;
 use crate::util::sync::RwLock;
 
@@ -28,7 +28,7 @@ pub(super) struct Resolver {
 #[derive(Clone, Debug)]
 pub(super) enum LockedDirectory {
     /// A directory that was locked with `Storage::lock`.
-    Root(Arc<fs::File>),
+    Root(Arc<Directory>),
     /// A directory that was locked with `Storage::lock_subdirectory`.
     Subdirectory(FileId),
 }
@@ -73,7 +73,7 @@ impl Resolver {
 
     /// Returns the descriptor of the parent of `path`, if that is a [`LockedDirectory::Root`]. The `Weak` can be
     /// upgraded for as long as the directory stays locked.
-    pub(super) fn locked_parent(&self, path: &Path) -> Weak<fs::File> {
+    pub(super) fn locked_parent(&self, path: &Path) -> Weak<Directory> {
         let path = self.absolute(path);
         let Some(parent) = path.parent() else { return Weak::new() };
         match self.locked.read().get(parent) {
@@ -94,7 +94,7 @@ impl Resolver {
 }
 
 /// Returns the location of `path` relative to `root`, the descriptor of the locked directory at `root_path`.
-fn locate_in_root(root: &Arc<fs::File>, root_path: &Path, path: &Path) -> Location {
+fn locate_in_root(root: &Arc<Directory>, root_path: &Path, path: &Path) -> Location {
     let relative = path.strip_prefix(root_path).unwrap_or(path);
     Location::inside(root, relative)
 }

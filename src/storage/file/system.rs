@@ -1,11 +1,11 @@
-//! Queries the operating system for file system types, the open file limit and the boot id.
+//! Queries the operating system for file system types and the open file limit.
 //!
-//! File system types and the boot id are known only on Linux. If a query fails, the value is treated as unknown and no
-//! error is returned.
+//! File system types are known only on Linux. If a query fails, the value is treated as unknown and no error is
+//! returned.
 
 use std::fs;
 
-use rustix::process::{Resource, getrlimit};
+use crate::storage::platform::open_file_limit;
 
 const EXT4: i128 = 0x0000_ef53; // also ext2 and ext3
 const TMPFS: i128 = 0x0102_1994;
@@ -38,7 +38,7 @@ const MAX_DEFAULT_OPEN_FILES: usize = 16_384;
 
 /// Returns half of the process's soft limit on open files, but at least 8 and at most [`MAX_DEFAULT_OPEN_FILES`].
 pub(super) fn default_max_open_files() -> usize {
-    max_open_files_for(getrlimit(Resource::Nofile).current)
+    max_open_files_for(open_file_limit())
 }
 
 /// A `soft_limit` of `None` means unlimited.
@@ -63,11 +63,7 @@ pub(super) struct FileSystem {
 impl FileSystem {
     /// Describes the file system that contains `file`.
     pub(super) fn of(file: &fs::File) -> Self {
-        if !cfg!(target_os = "linux") {
-            return Self::default();
-        }
-        let Ok(stats) = rustix::fs::fstatfs(file) else { return Self::default() };
-        let f_type = i128::from(stats.f_type);
+        let Some(f_type) = type_of(file) else { return Self::default() };
         let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         Self {
             is_local: is_local_type(f_type),
@@ -75,6 +71,18 @@ impl FileSystem {
             has_large_folios: f_type == EXT4 && ext4_has_large_folios(&release),
         }
     }
+}
+
+/// Returns the `statfs` magic number of the file system that contains `file`.
+#[cfg(target_os = "linux")]
+fn type_of(file: &fs::File) -> Option<i128> {
+    let stats = rustix::fs::fstatfs(file).ok()?;
+    Some(i128::from(stats.f_type))
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn type_of(_file: &fs::File) -> Option<i128> {
+    None
 }
 
 /// Returns whether a Linux release, such as `6.8.0-31-generic`, is at least 6.16.
@@ -89,15 +97,6 @@ fn ext4_has_large_folios(release: &str) -> bool {
 /// The width and sign of `f_type` depend on the target, but a magic number always has 32 bits.
 fn is_local_type(f_type: i128) -> bool {
     LOCAL_FILE_SYSTEMS.contains(&(f_type & 0xffff_ffff))
-}
-
-pub(super) fn boot_id() -> Option<String> {
-    let contents = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let id = contents.trim();
-    if id.is_empty() {
-        return None;
-    }
-    Some(id.to_owned())
 }
 
 #[cfg(test)]

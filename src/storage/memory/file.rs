@@ -34,9 +34,7 @@ impl fmt::Debug for MemoryFile {
 
 impl Drop for MemoryFile {
     fn drop(&mut self) {
-        let mut machine = self.machine.lock();
-        machine.handles.remove(&self.handle);
-        machine.released_handles.remove(&self.handle);
+        self.machine.lock().remove_handle(self.handle);
     }
 }
 
@@ -63,7 +61,7 @@ impl StorageFile for MemoryFile {
     }
 
     fn release(&self) {
-        self.machine.lock().released_handles.insert(self.handle);
+        self.machine.lock().release_handle(self.handle);
     }
 
     fn unshare(&self) -> io::Result<()> {
@@ -88,11 +86,13 @@ impl StorageFile for MemoryFile {
 pub(super) struct MemoryLock {
     machine: Arc<Mutex<SimulatedMachine>>,
     directory: String,
+    /// The lock file, which stays open under the rules of Windows.
+    _file: Option<MemoryFile>,
 }
 
 impl MemoryLock {
-    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, directory: String) -> Self {
-        Self { machine: Arc::clone(machine), directory }
+    pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, directory: String, file: Option<MemoryFile>) -> Self {
+        Self { machine: Arc::clone(machine), directory, _file: file }
     }
 }
 

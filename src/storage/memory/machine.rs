@@ -58,7 +58,12 @@ pub(super) struct SimulatedMachine {
     pub(super) handles: SortedMap<u64, Handle>,
     /// The handles on which `release` was called. They count as closed when the used disk space is computed.
     pub(super) released_handles: SortedSet<u64>,
+    /// The released handles that have not been used since. `FileStorage` would have no descriptor for them.
+    pub(super) closed_handles: SortedSet<u64>,
     next_handle: u64,
+    pub(super) has_windows_rules: bool,
+    /// The files that are deleted, but keep their names while they are open.
+    pub(super) pending_deletions: Vec<Arc<str>>,
     /// The held locks, by the path of their directory.
     pub(super) locks: SortedMap<String, LockState>,
     pub(super) faults: FaultInjector,
@@ -82,7 +87,10 @@ impl SimulatedMachine {
             gc_threshold: 64,
             handles: SortedMap::new(),
             released_handles: SortedSet::new(),
+            closed_handles: SortedSet::new(),
             next_handle: 0,
+            has_windows_rules: false,
+            pending_deletions: Vec::new(),
             locks: SortedMap::new(),
             faults: FaultInjector::default(),
             time: Timestamp(0),
@@ -115,6 +123,9 @@ impl SimulatedMachine {
         let run_state = if self.run_state == RunState::PowerLost { RunState::PowerLost } else { RunState::Running };
         let mut next = Self { run_state, handles: SortedMap::new(), locks: SortedMap::new(), ..self.clone() };
         next.faults = FaultInjector::default();
+        if run_state == RunState::Running {
+            next.finish_deletions();
+        }
         next.collect_garbage();
         next
     }
@@ -136,6 +147,7 @@ impl SimulatedMachine {
             next_inode: self.next_inode,
             time: self.time,
             capacity: self.capacity,
+            has_windows_rules: self.has_windows_rules,
             ..Self::new(self.seed)
         }
     }
@@ -264,6 +276,25 @@ impl SimulatedMachine {
         self.next_handle += 1;
         self.handles.insert(number, Handle { inode, path: Arc::from(path) });
         number
+    }
+
+    pub(super) fn release_handle(&mut self, number: u64) {
+        self.released_handles.insert(number);
+        self.closed_handles.insert(number);
+        self.on_close();
+    }
+
+    pub(super) fn remove_handle(&mut self, number: u64) {
+        self.handles.remove(&number);
+        self.released_handles.remove(&number);
+        self.closed_handles.remove(&number);
+        self.on_close();
+    }
+
+    fn on_close(&mut self) {
+        if self.run_state == RunState::Running {
+            self.finish_deletions();
+        }
     }
 
     /// Returns the inode number of the file currently at `path`.

@@ -23,6 +23,7 @@ mod inode;
 mod machine;
 mod namespace;
 mod operations;
+mod windows;
 
 use std::fmt;
 use std::io;
@@ -37,7 +38,7 @@ pub use self::faults::{Fault, Operation, OperationKind};
 use self::file::{MemoryFile, MemoryLock};
 use self::inode::Inode;
 use self::machine::SimulatedMachine;
-use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock};
+use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock, tombstones};
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
 
@@ -77,7 +78,22 @@ impl MemoryStorage {
     /// Creates an empty storage. `seed` determines which bytes failed writes and syncs leave on disk.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::from_machine(SimulatedMachine::new(seed))
+        let storage = Self::from_machine(SimulatedMachine::new(seed));
+        if std::env::var_os("TAFFRAIL_WINDOWS_RULES").is_some_and(|value| value == "1") {
+            storage.enforce_windows_rules();
+        }
+        storage
+    }
+
+    /// Behaves from now on, also after a crash or kill, as `FileStorage` does on the strictest file systems of Windows.
+    ///
+    /// - Replacing a file that is open or locked fails with [`io::ErrorKind::PermissionDenied`].
+    /// - A removed file stays in its directory under a hidden name until it is closed. Until then, the directory cannot
+    ///   be removed. After a power loss, the file may take up space until the directory is next listed.
+    ///
+    /// Setting the environment variable `TAFFRAIL_WINDOWS_RULES=1` does this for every new storage.
+    pub fn enforce_windows_rules(&self) {
+        self.machine.lock().has_windows_rules = true;
     }
 
     /// Returns a handle to the same storage as a trait object.
@@ -244,7 +260,9 @@ impl MemoryStorage {
     /// Returns the paths of all files, sorted.
     #[must_use]
     pub fn paths(&self) -> Vec<PathBuf> {
-        self.machine.lock().namespace.current().files().map(|(path, _)| PathBuf::from(path)).collect()
+        let machine = self.machine.lock();
+        let paths = machine.namespace.current().files().map(|(path, _)| PathBuf::from(path));
+        paths.filter(|path| !tombstones::is_tombstone(path)).collect()
     }
 
     /// Returns a file's current contents, or `None` if it does not exist.
@@ -369,8 +387,11 @@ impl Storage for MemoryStorage {
     }
 
     fn lock(&self, path: &Path, mode: LockMode) -> io::Result<Box<dyn StorageLock>> {
-        let directory = self.machine.lock().lock(&normalize_path(path)?, mode)?;
-        Ok(Box::new(MemoryLock::new(&self.machine, directory)))
+        let path = normalize_path(path)?;
+        let mut machine = self.machine.lock();
+        let directory = machine.lock(&path, mode)?;
+        let file = machine.hold_lock_file(&path).map(|handle| MemoryFile::new(&self.machine, handle));
+        Ok(Box::new(MemoryLock::new(&self.machine, directory, file)))
     }
 
     fn boot_id(&self) -> Option<BootId> {

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use super::faults::{Fault, FaultDecision, OperationKind, PendingOperation};
 use super::inode::{Change, Inode};
 use super::machine::{BLOCK_BYTES, Handle, LockState, SimulatedMachine, path_error, power_loss_error};
 use super::namespace::{NamespaceChange, Node, parent};
-use crate::storage::{DirEntry, LockMode};
+use crate::storage::{DirEntry, LockMode, tombstones};
 use crate::types::Timestamp;
 
 /// Operations on paths. `open` and `create` return a handle number.
@@ -49,6 +50,9 @@ impl SimulatedMachine {
     pub(super) fn remove(&mut self, path: &str) -> io::Result<()> {
         self.begin_operation(&PendingOperation::new(OperationKind::Remove, path))?;
         self.lookup_file(path)?;
+        if self.has_windows_rules {
+            return tombstones::remove(self, Path::new(path));
+        }
         self.change_namespace(NamespaceChange::Remove { path: Arc::from(path) });
         Ok(())
     }
@@ -56,6 +60,9 @@ impl SimulatedMachine {
     pub(super) fn remove_directory(&mut self, path: &str) -> io::Result<()> {
         self.begin_operation(&PendingOperation::new(OperationKind::RemoveDirectory, path))?;
         self.check_directory(path)?;
+        if self.has_windows_rules {
+            tombstones::list(self, Path::new(path))?;
+        }
         if !self.namespace.current().list(path).is_empty() {
             return Err(path_error(io::ErrorKind::DirectoryNotEmpty, "is not empty", path));
         }
@@ -91,6 +98,10 @@ impl SimulatedMachine {
                 Node::Directory => 0,
             };
             entries.push(DirEntry { name: name.to_owned(), len, is_directory: node == Node::Directory });
+        }
+        if self.has_windows_rules {
+            let names = tombstones::list(self, Path::new(directory))?;
+            entries.retain(|entry| names.binary_search_by(|name| name.as_os_str().cmp(entry.name.as_ref())).is_ok());
         }
         Ok(entries)
     }
@@ -195,6 +206,7 @@ impl SimulatedMachine {
             return Err(path_error(io::ErrorKind::IsADirectory, "is a directory", to));
         }
         if from != to {
+            self.check_replaceable(to, None)?;
             let to: Arc<str> = Arc::from(to);
             self.change_namespace(NamespaceChange::Rename {
                 from: Arc::from(from),
@@ -208,7 +220,7 @@ impl SimulatedMachine {
         Ok(())
     }
 
-    fn change_namespace(&mut self, change: NamespaceChange) {
+    pub(super) fn change_namespace(&mut self, change: NamespaceChange) {
         let sequence = self.next_sequence();
         self.namespace.apply(sequence, change);
     }
@@ -323,6 +335,7 @@ impl SimulatedMachine {
         self.begin_operation(&PendingOperation::new(OperationKind::Truncate, &path).with_range(removed))?;
         if len < current_len {
             if self.has_other_link(inode, &path) {
+                self.check_replaceable(&path, Some(handle))?;
                 self.replace_with_prefix_copy(inode, &path, len)?;
             } else {
                 self.change_inode(inode, Change::Truncate(len));
@@ -337,6 +350,7 @@ impl SimulatedMachine {
         if self.has_other_link(inode, &path) {
             let operation = PendingOperation::new(OperationKind::Truncate, &path).with_range(current_len..current_len);
             self.begin_operation(&operation)?;
+            self.check_replaceable(&path, Some(handle))?;
             self.replace_with_prefix_copy(inode, &path, current_len)?;
         }
         Ok(())
@@ -344,7 +358,10 @@ impl SimulatedMachine {
 
     /// Returns whether `inode` has a hard link other than `path`.
     fn has_other_link(&self, inode: u64, path: &str) -> bool {
-        self.namespace.current().files().any(|(name, file)| file == inode && name != path)
+        self.namespace
+            .current()
+            .files()
+            .any(|(name, file)| file == inode && name != path && !tombstones::is_tombstone(name))
     }
 
     /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.
@@ -395,7 +412,9 @@ impl SimulatedMachine {
         Ok(self.inode_len(inode))
     }
 
-    fn handle(&self, handle: u64) -> io::Result<Handle> {
+    /// Looks up a handle, and reopens it if it was released.
+    fn handle(&mut self, handle: u64) -> io::Result<Handle> {
+        self.closed_handles.remove(&handle);
         self.handles.get(&handle).cloned().ok_or_else(|| io::Error::other("the handle belongs to another storage"))
     }
 

@@ -232,9 +232,9 @@ impl ObjectStore for DirectoryStore {
         }
         let Some(bytes) = self.read(key, 0..u64::MAX)? else { return Ok(None) };
         // A rename is visible before it is durable, and a log deletes local records once it has read a manifest that
-        // lists them. A file system that rejects the sync is read-only.
+        // lists them.
         if let Err(error) = self.sync_parents(key)
-            && !matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput)
+            && !is_read_only(&error)
         {
             return Err(error);
         }
@@ -345,6 +345,15 @@ fn check_key(key: &str) -> io::Result<()> {
 fn is_valid_name(name: &str) -> bool {
     let has_valid_bytes = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
     has_valid_bytes && !name.is_empty() && !name.starts_with('.')
+}
+
+/// Returns whether a sync was rejected because this process cannot write to the store.
+fn is_read_only(error: &io::Error) -> bool {
+    match error.kind() {
+        ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput => true,
+        ErrorKind::PermissionDenied => cfg!(windows),
+        _ => false,
+    }
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::settings::{MIN_CONNECTION_TIMEOUT, Settings};
+use super::socket::Socket;
 use crate::clock::{Clock, MonotonicTime, SystemClock};
 use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
@@ -26,7 +27,7 @@ const MAX_SLICES_PER_WRITE: usize = 1024;
 
 /// A socket with optional TLS.
 pub(super) struct Connection {
-    socket: Arc<TcpStream>,
+    socket: Arc<Socket>,
     #[cfg(feature = "tls")]
     tls: Option<super::tls::TlsStream>,
     phase: Phase,
@@ -53,6 +54,8 @@ impl Connection {
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS verifies the destination"))]
     pub(super) fn new(socket: Arc<TcpStream>, settings: &Settings, destination: Option<NodeId>) -> io::Result<Self> {
         socket.set_nodelay(true)?;
+        #[cfg(windows)]
+        let socket = Arc::new(Socket::new(socket)?);
         let now = SystemClock.monotonic();
         let timeout = settings.connection_timeout;
         #[cfg(feature = "tls")]

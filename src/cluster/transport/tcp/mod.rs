@@ -19,6 +19,7 @@ mod listener;
 mod peers;
 mod queue;
 mod settings;
+mod socket;
 mod status;
 #[cfg(feature = "tls")]
 mod tls;

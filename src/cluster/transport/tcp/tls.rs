@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
-use std::net::TcpStream;
 use std::sync::Arc;
 
 use rustls::client::{Resumption, verify_server_name};
@@ -12,6 +11,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, ClientConnection, InvalidMessage, RootCertStore, ServerConfig, ServerConnection};
 
+use super::socket::Socket;
 use crate::types::NodeId;
 
 /// The most encrypted bytes that one system call reads or writes.
@@ -99,7 +99,7 @@ impl TlsConfig {
     }
 
     /// Starts a session as the client of `destination`, or as the server if that is `None`.
-    pub(super) fn wrap(&self, socket: Arc<TcpStream>, destination: Option<NodeId>) -> io::Result<TlsStream> {
+    pub(super) fn wrap(&self, socket: Arc<Socket>, destination: Option<NodeId>) -> io::Result<TlsStream> {
         let mut session = if let Some(node) = destination {
             let client = ClientConnection::new(Arc::clone(&self.client), name_of(node)?);
             rustls::Connection::Client(client.map_err(io::Error::other)?)
@@ -125,13 +125,13 @@ impl fmt::Debug for TlsConfig {
 /// socket at most once, which lets the caller enforce a deadline against a peer that sends one byte at a time.
 pub(super) struct TlsStream {
     session: rustls::Connection,
-    socket: Arc<TcpStream>,
+    socket: Arc<Socket>,
     /// Buffers the socket, because `session` reads only 4 KiB at a time, and each read would otherwise be a system
     /// call.
     input: BufReader<SharedSocket>,
 }
 
-struct SharedSocket(Arc<TcpStream>);
+struct SharedSocket(Arc<Socket>);
 
 impl Read for SharedSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -4,7 +4,8 @@
 use std::fs;
 use std::io;
 
-use super::location::{FileId, Location, Status};
+use super::location::{Location, Status};
+use crate::storage::platform::FileId;
 
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
@@ -14,7 +15,7 @@ const SEARCH: u32 = 0o1;
 
 /// The rule that chooses the permissions of new files and directories.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum CreationMode {
+pub(crate) enum CreationMode {
     /// The umask applies. Inside a directory that this storage has locked, such as a log directory, a class of users
     /// that cannot search the parent gets no permissions.
     Inherited,
@@ -23,7 +24,11 @@ pub(super) enum CreationMode {
 }
 
 impl CreationMode {
-    pub(super) fn create_file(self, location: &Location) -> io::Result<fs::File> {
+    pub(crate) const fn exact(mode: u32) -> Self {
+        Self::Exact(mode)
+    }
+
+    pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
         match self {
             Self::Inherited => location.create(inherited_mode(location) & 0o666),
             Self::Exact(mode) => {
@@ -34,7 +39,7 @@ impl CreationMode {
         }
     }
 
-    pub(super) fn create_directory(self, location: &Location) -> io::Result<()> {
+    pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
         match self {
             Self::Inherited => location.create_directory(inherited_mode(location)),
             Self::Exact(file_mode) => {
@@ -69,7 +74,7 @@ fn inherited_mode(location: &Location) -> u32 {
 }
 
 /// Implements [`Storage::restrict_access`](crate::storage::Storage::restrict_access).
-pub(super) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
+pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
     let source_status = source.status()?;
     let copy_status = copy.status()?;
     let mut denied = denied_by_source(source, &source_status, copy_status.group)?;

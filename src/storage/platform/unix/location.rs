@@ -11,34 +11,24 @@ use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, RawMode, Stat};
 
+use crate::storage::platform::{FileId, removed_error};
 use crate::types::Timestamp;
-
-/// Identifies a file or directory for as long as it exists or is open.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FileId {
-    pub(super) device: u64,
-    pub(super) inode: u64,
-}
 
 /// The attributes of a file or directory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Status {
-    pub(super) id: FileId,
-    pub(super) is_directory: bool,
-    pub(super) len: u64,
-    pub(super) modified: Timestamp,
+pub(crate) struct Status {
+    pub(crate) id: FileId,
+    pub(crate) is_directory: bool,
+    pub(crate) len: u64,
+    pub(crate) modified: Timestamp,
     /// The permission bits.
-    pub(super) mode: u32,
-    pub(super) owner: u32,
-    pub(super) group: u32,
+    pub(crate) mode: u32,
+    pub(crate) owner: u32,
+    pub(crate) group: u32,
     has_links: bool,
 }
 
 impl Status {
-    pub(super) fn of(file: &fs::File) -> io::Result<Self> {
-        Ok(Self::from_stat(&rustix::fs::fstat(file)?))
-    }
-
     #[allow(
         clippy::cast_lossless,
         clippy::cast_possible_wrap,
@@ -64,33 +54,33 @@ impl Status {
 
 /// A path, and the directory at which it starts.
 #[derive(Clone, Debug)]
-pub(super) struct Location {
+pub(crate) struct Location {
     /// `None` stands for the working directory.
     start: Option<Arc<fs::File>>,
     path: PathBuf,
 }
 
 impl Location {
-    pub(super) fn new(path: &Path) -> Self {
+    pub(crate) fn new(path: &Path) -> Self {
         Self { start: None, path: path.to_owned() }
     }
 
     /// Returns the location of `path` in an open directory. An empty path is the directory itself.
-    pub(super) fn inside(directory: &Arc<fs::File>, path: &Path) -> Self {
+    pub(crate) fn inside(directory: &Arc<fs::File>, path: &Path) -> Self {
         Self { start: Some(Arc::clone(directory)), path: Path::new(".").join(path) }
     }
 
     /// Returns whether the path starts at an open directory.
-    pub(super) const fn is_inside_open_directory(&self) -> bool {
+    pub(crate) const fn is_inside_open_directory(&self) -> bool {
         self.start.is_some()
     }
 
-    pub(super) fn join(&self, name: impl AsRef<Path>) -> Self {
+    pub(crate) fn join(&self, name: impl AsRef<Path>) -> Self {
         Self { start: self.start.clone(), path: self.path.join(name) }
     }
 
     /// Returns the directory that has the path's last component as an entry.
-    pub(super) fn parent(&self) -> Self {
+    pub(crate) fn parent(&self) -> Self {
         let path = match self.path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
@@ -98,7 +88,7 @@ impl Location {
         Self { start: self.start.clone(), path: path.to_owned() }
     }
 
-    pub(super) fn with_suffix(&self, suffix: &str) -> Self {
+    pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         let mut path = self.path.clone();
         path.as_mut_os_string().push(suffix);
         Self { start: self.start.clone(), path }
@@ -117,79 +107,84 @@ impl Location {
         Ok(fs::File::from(descriptor))
     }
 
-    pub(super) fn open_read_only(&self) -> io::Result<fs::File> {
+    pub(crate) fn open_read_only(&self) -> io::Result<fs::File> {
         self.open(OFlags::RDONLY, 0)
     }
 
-    pub(super) fn open_writable(&self) -> io::Result<fs::File> {
+    pub(crate) fn open_writable(&self) -> io::Result<fs::File> {
         self.open(OFlags::RDWR, 0)
     }
 
-    pub(super) fn open_directory(&self) -> io::Result<fs::File> {
+    pub(crate) fn open_directory(&self) -> io::Result<fs::File> {
         self.open(OFlags::RDONLY | OFlags::DIRECTORY, 0)
     }
 
+    /// Makes the entries of this directory durable.
+    pub(crate) fn sync_directory(&self) -> io::Result<()> {
+        self.open_read_only()?.sync_all()
+    }
+
     /// Creates a file that does not exist yet. The umask applies to `mode`.
-    pub(super) fn create(&self, mode: u32) -> io::Result<fs::File> {
+    pub(crate) fn create(&self, mode: u32) -> io::Result<fs::File> {
         self.open(OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)
     }
 
     /// Opens a file, and creates it if necessary. The umask applies to `mode`.
-    pub(super) fn open_or_create(&self, mode: u32) -> io::Result<fs::File> {
+    pub(crate) fn open_or_create(&self, mode: u32) -> io::Result<fs::File> {
         self.open(OFlags::RDWR | OFlags::CREATE, mode)
     }
 
     /// Creates a directory. The umask applies to `mode`.
-    pub(super) fn create_directory(&self, mode: u32) -> io::Result<()> {
+    pub(crate) fn create_directory(&self, mode: u32) -> io::Result<()> {
         Ok(rustix::fs::mkdirat(self.start(), &self.path, to_mode(mode))?)
     }
 
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(self.start(), &self.path, AtFlags::empty())?)
     }
 
-    pub(super) fn remove_directory(&self) -> io::Result<()> {
+    pub(crate) fn remove_directory(&self) -> io::Result<()> {
         Ok(rustix::fs::unlinkat(self.start(), &self.path, AtFlags::REMOVEDIR)?)
     }
 
-    pub(super) fn rename(&self, to: &Self) -> io::Result<()> {
+    pub(crate) fn rename(&self, to: &Self) -> io::Result<()> {
         Ok(rustix::fs::renameat(self.start(), &self.path, to.start(), &to.path)?)
     }
 
     /// Creates a hard link. If this location is a symlink, links to its target. A hard link to the symlink itself would
     /// lead to a different file once the target is replaced.
-    pub(super) fn link(&self, to: &Self) -> io::Result<()> {
+    pub(crate) fn link(&self, to: &Self) -> io::Result<()> {
         Ok(rustix::fs::linkat(self.start(), &self.path, to.start(), &to.path, AtFlags::SYMLINK_FOLLOW)?)
     }
 
-    pub(super) fn set_mode(&self, mode: u32) -> io::Result<()> {
+    pub(crate) fn set_mode(&self, mode: u32) -> io::Result<()> {
         Ok(rustix::fs::chmodat(self.start(), &self.path, to_mode(mode), AtFlags::empty())?)
     }
 
     /// Returns the attributes, following a symlink.
-    pub(super) fn status(&self) -> io::Result<Status> {
+    pub(crate) fn status(&self) -> io::Result<Status> {
         let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::empty())?;
         Ok(Status::from_stat(&stat))
     }
 
     /// Returns whether the directory entry exists, even as a dangling symlink.
-    pub(super) fn has_entry(&self) -> bool {
+    pub(crate) fn has_entry(&self) -> bool {
         rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
     /// Returns the id without reading the timestamps, which would force Linux to update them on the next write.
-    pub(super) fn id(&self) -> io::Result<FileId> {
+    pub(crate) fn id(&self) -> io::Result<FileId> {
         let (id, _) = self.id_and_len()?;
         Ok(id)
     }
 
     /// Like [`Self::id`], but also returns the length in bytes.
-    pub(super) fn id_and_len(&self) -> io::Result<(FileId, u64)> {
-        id_and_len_at(self.start(), &self.path)
+    pub(crate) fn id_and_len(&self) -> io::Result<(FileId, u64)> {
+        id_and_len_at(&self.start(), &self.path)
     }
 
     /// Returns the names of a directory's entries, in no particular order.
-    pub(super) fn names(&self) -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn names(&self) -> io::Result<Vec<PathBuf>> {
         let mut names = Vec::new();
         for entry in Dir::new(self.open_directory()?)? {
             let entry = entry?;
@@ -217,7 +212,7 @@ impl Location {
 }
 
 /// Like [`Location::id_and_len`], for a path that starts at the open directory `start`.
-pub(super) fn id_and_len_at(start: BorrowedFd<'_>, path: &Path) -> io::Result<(FileId, u64)> {
+pub(crate) fn id_and_len_at(start: &dyn AsFd, path: &Path) -> io::Result<(FileId, u64)> {
     #[cfg(target_os = "linux")]
     {
         use rustix::fs::StatxFlags;
@@ -230,12 +225,6 @@ pub(super) fn id_and_len_at(start: BorrowedFd<'_>, path: &Path) -> io::Result<(F
     }
     let status = Status::from_stat(&rustix::fs::statat(start, path, AtFlags::empty())?);
     Ok((status.id, status.len))
-}
-
-/// The error for a file or directory that is open, but can no longer be found.
-pub(super) fn removed_error() -> io::Error {
-    let message = "it was removed or replaced while in use; close the log, and put it back or restore it from a copy";
-    io::Error::new(io::ErrorKind::NotFound, message)
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::unnecessary_cast, reason = "a mode has 12 bits on every target")]

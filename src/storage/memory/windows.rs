@@ -1,0 +1,86 @@
+//! The rules of Windows for open files, as on its strictest file systems.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::machine::{SimulatedMachine, path_error};
+use super::namespace::{NamespaceChange, Node};
+use super::normalize_path;
+use crate::storage::tombstones::Volume;
+
+impl SimulatedMachine {
+    /// Fails if the rules apply, and the file at `path` is open through a handle other than `closing`.
+    pub(super) fn check_replaceable(&self, path: &str, closing: Option<u64>) -> io::Result<()> {
+        if self.has_windows_rules && self.is_open(path, closing) {
+            return Err(path_error(io::ErrorKind::PermissionDenied, "is open, so Windows cannot replace it", path));
+        }
+        Ok(())
+    }
+
+    /// Returns a handle to a lock file, if the rules apply and the file exists.
+    pub(super) fn hold_lock_file(&mut self, path: &str) -> Option<u64> {
+        if !self.has_windows_rules {
+            return None;
+        }
+        let inode = self.lookup_file(path).ok()?;
+        Some(self.add_handle(inode, path))
+    }
+
+    /// Removes the names of the deleted files that are no longer open.
+    pub(super) fn finish_deletions(&mut self) {
+        for path in std::mem::take(&mut self.pending_deletions) {
+            if self.is_open(&path, None) {
+                self.pending_deletions.push(path);
+            } else {
+                self.change_namespace(NamespaceChange::Remove { path });
+            }
+        }
+    }
+
+    fn is_open(&self, path: &str, closing: Option<u64>) -> bool {
+        let Some(Node::File(inode)) = self.namespace.current().get(path) else { return false };
+        let mut handles = self.handles.iter().filter(|(number, _)| Some(**number) != closing);
+        handles.any(|(number, handle)| handle.inode == inode && !self.closed_handles.contains(number))
+    }
+}
+
+impl Volume for SimulatedMachine {
+    fn try_remove_now(&mut self, path: &Path) -> bool {
+        let Ok(path) = normalize_path(path) else { return false };
+        if self.is_open(&path, None) {
+            return false;
+        }
+        self.change_namespace(NamespaceChange::Remove { path: Arc::from(path) });
+        true
+    }
+
+    fn remove_when_closed(&mut self, path: &Path) -> io::Result<()> {
+        let path: Arc<str> = Arc::from(normalize_path(path)?);
+        self.lookup_file(&path)?;
+        if self.pending_deletions.contains(&path) {
+            return Err(path_error(io::ErrorKind::PermissionDenied, "is already deleted", &path));
+        }
+        self.pending_deletions.push(path);
+        self.finish_deletions();
+        Ok(())
+    }
+
+    fn rename_entry(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        let from = normalize_path(from)?;
+        let to = normalize_path(to)?;
+        let node = Node::File(self.lookup_file(&from)?);
+        self.change_namespace(NamespaceChange::Rename { from: Arc::from(from), to: Arc::from(to), node });
+        Ok(())
+    }
+
+    fn entry_names(&mut self, directory: &Path) -> io::Result<Vec<OsString>> {
+        let entries = self.namespace.current().list(&normalize_path(directory)?);
+        Ok(entries.into_iter().map(|(name, _)| OsString::from(name)).collect())
+    }
+
+    fn unique_number(&mut self) -> u64 {
+        self.next_sequence()
+    }
+}

@@ -1,0 +1,156 @@
+//! Windows.
+//!
+//! | Rule of Windows | Consequence |
+//! |---|---|
+//! | A mapped file can be neither truncated nor deleted. | Files are never mapped. |
+//! | A deleted file may keep its name while it is open. | It is renamed first: see `storage::tombstones`. |
+//! | An open file may not be replaceable. | The log closes it first, and waits for other programs to do so. |
+//! | A directory with open files cannot be renamed. | The log renames only files. |
+//! | File locks are mandatory, and directories have none. | See [`lock`]. |
+//! | A flush needs write access. | Files and directories are opened again for it. |
+//! | Positional reads and writes move the cursor. | Nothing uses the cursor. |
+
+mod location;
+mod lock;
+mod win32;
+
+use std::fs;
+use std::io::{self, IoSlice};
+use std::os::windows::fs::FileExt as _;
+use std::sync::OnceLock;
+
+use windows_sys::Win32::Foundation::ERROR_IO_DEVICE;
+
+pub(crate) use self::location::{Directory, Location, id_and_len_at};
+pub(crate) use self::lock::Lock;
+use super::{FileId, FileInfo};
+
+pub(crate) const CAN_MAP_FILES: bool = false;
+pub(crate) const CAN_REPLACE_OPEN_FILES: bool = false;
+pub(crate) const IO_ERROR_CODE: i32 = ERROR_IO_DEVICE.cast_signed();
+
+/// New files and directories always inherit the access control list of their parent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CreationMode {
+    Inherited,
+}
+
+#[expect(clippy::unused_self, reason = "Unix has several modes")]
+impl CreationMode {
+    pub(crate) const fn exact(_mode: u32) -> Self {
+        Self::Inherited
+    }
+
+    pub(crate) fn create_file(self, location: &Location) -> io::Result<fs::File> {
+        location.create()
+    }
+
+    pub(crate) fn create_directory(self, location: &Location) -> io::Result<()> {
+        location.create_directory()
+    }
+}
+
+/// Only checks that both paths exist. The copy keeps the access control list that it has inherited.
+pub(crate) fn restrict(copy: &Location, source: &Location) -> io::Result<()> {
+    source.status()?;
+    copy.status()?;
+    Ok(())
+}
+
+/// The methods of Unix's `FileExt`. Each call passes its own position, so threads can share a file.
+pub(crate) trait FileExt {
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize>;
+    fn read_exact_at(&self, buffer: &mut [u8], position: u64) -> io::Result<()>;
+    fn write_all_at(&self, bytes: &[u8], position: u64) -> io::Result<()>;
+}
+
+impl FileExt for fs::File {
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.seek_read(buffer, position)
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], position: u64) -> io::Result<()> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            match self.seek_read(&mut buffer[filled..], position + filled as u64)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => filled += count,
+            }
+        }
+        Ok(())
+    }
+
+    fn write_all_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        let mut written = 0;
+        while written < bytes.len() {
+            match self.seek_write(&bytes[written..], position + written as u64)? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                count => written += count,
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn file_info(file: &fs::File) -> io::Result<FileInfo> {
+    let found = win32::file_information(file)?;
+    let inode = join_halves(found.nFileIndexHigh, found.nFileIndexLow);
+    Ok(FileInfo {
+        id: FileId { device: found.dwVolumeSerialNumber.into(), inode },
+        len: join_halves(found.nFileSizeHigh, found.nFileSizeLow),
+        links: found.nNumberOfLinks.into(),
+        // A renamed file takes over the creation time of a file that recently had its new name. The time is not needed
+        // to tell files apart, because an id of NTFS includes a count of its reuses.
+        created: None,
+    })
+}
+
+pub(crate) fn write_at(file: &fs::File, bytes: &[u8], position: u64) -> io::Result<usize> {
+    file.seek_write(bytes, position)
+}
+
+/// Writes at most the first slice, because Windows has no vectored write for cached files.
+pub(crate) fn write_vectored_at(file: &fs::File, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+    let Some(first) = slices.first() else { return Ok(0) };
+    file.seek_write(first, position)
+}
+
+/// Flushes through a second handle if possible. `file` may lack write access. Windows also runs the calls on one handle
+/// one at a time, so reads and writes would wait for the flush.
+pub(crate) fn sync_data(file: &fs::File) -> io::Result<()> {
+    match win32::reopen_for_writing(file) {
+        Ok(second) => second.sync_data(),
+        Err(_) => file.sync_data(),
+    }
+}
+
+pub(crate) const fn open_file_limit() -> Option<u64> {
+    None
+}
+
+pub(crate) const fn address_space_limit() -> Option<u64> {
+    None
+}
+
+/// Combines the number of boots with the time at which this boot recorded the processors, in a part of the registry
+/// that exists only in memory. The number alone could repeat after a power loss, and the time with a broken clock.
+pub(crate) fn boot_id() -> Option<String> {
+    static BOOT_ID: OnceLock<Option<String>> = OnceLock::new();
+    BOOT_ID.get_or_init(read_boot_id).clone()
+}
+
+fn read_boot_id() -> Option<String> {
+    const PROCESSORS: &str = r"HARDWARE\DESCRIPTION\System\CentralProcessor";
+    const PREFETCH: &str = r"SYSTEM\CurrentControlSet\Control\Session Manager\Memory Management\PrefetchParameters";
+    let written = win32::registry_write_time(PROCESSORS)?;
+    let time = join_halves(written.dwHighDateTime, written.dwLowDateTime);
+    if time == 0 {
+        return None;
+    }
+    let count = win32::registry_number(PREFETCH, "BootId").unwrap_or(0);
+    Some(format!("{count:08x}-{time:016x}"))
+}
+
+fn join_halves(high: u32, low: u32) -> u64 {
+    u64::from(high) << 32 | u64::from(low)
+}
