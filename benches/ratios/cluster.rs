@@ -164,10 +164,17 @@ pub(crate) fn idle_summary(duration: Duration) -> String {
 }
 
 /// Returns the CPU time of all threads of this process.
+#[cfg(unix)]
 fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for writes.
     let status = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
     assert_eq!(status, 0, "failed to read the CPU time");
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// The CPU time is measured only on Unix.
+#[cfg(windows)]
+const fn cpu_seconds() -> f64 {
+    f64::NAN
 }

@@ -7,7 +7,6 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
@@ -19,6 +18,7 @@ use taffrail::{BatchBuilder, Partition, PartitionConfig, Record};
 
 use crate::data::RecordSource;
 use crate::measure::Workload;
+use crate::positional::FileExt as _;
 use crate::raw::crc;
 
 /// The name of this benchmark's row in the output table.

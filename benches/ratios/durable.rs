@@ -7,7 +7,6 @@
 use std::fs::{self, File};
 use std::hint::black_box;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,6 +14,7 @@ use taffrail::{Log, Record, TopicConfig};
 
 use crate::data::RecordSource;
 use crate::measure::Workload;
+use crate::positional::FileExt as _;
 use crate::producer::{RECORD_BYTES, TOPIC, scatter};
 use crate::raw::crc;
 

@@ -30,6 +30,7 @@ mod durable;
 mod groups;
 mod measure;
 mod partition;
+mod positional;
 mod producer;
 mod raw;
 mod raw_sync;

@@ -9,7 +9,6 @@
 use std::fs::File;
 use std::hint::black_box;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -17,6 +16,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 
 use crate::data::{AppendParams, RecordSource, batch_bytes, touch};
 use crate::measure::Workload;
+use crate::positional::FileExt as _;
 
 /// Computes a CRC-32C with the same library as taffrail.
 #[inline]

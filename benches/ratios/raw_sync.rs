@@ -12,7 +12,6 @@
 //! because it does not know its final size.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +21,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::data::{RecordSource, SyncParams, batch_bytes};
 use crate::measure::Workload;
+use crate::positional::FileExt as _;
 use crate::raw::Block;
 
 /// A file with a write lock and group commit.

@@ -177,10 +177,17 @@ fn free_addresses() -> io::Result<String> {
     Ok(addresses.join(","))
 }
 
+#[cfg(unix)]
 fn own_cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for writes.
     let status = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
     assert_eq!(status, 0, "failed to read the CPU time");
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+}
+
+/// The CPU time is measured only on Unix.
+#[cfg(windows)]
+const fn own_cpu_seconds() -> f64 {
+    f64::NAN
 }

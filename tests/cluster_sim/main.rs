@@ -9,6 +9,7 @@
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
 //! - `SIM_TIERED=1` makes every seed use tiered storage, instead of a third. Both need the feature `tiering`.
+//! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run. With the feature `tracing`, that includes the nodes' events.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 //! - With `RUSTFLAGS="--cfg mutants"`, `MUTANT` enables one of the `cluster-` bugs in `src/util/mutants.rs`, which the

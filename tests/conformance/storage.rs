@@ -40,3 +40,12 @@ fn buffered_storage_conforms_with_one_open_file() {
 fn memory_storage_conforms() {
     storage_suite(&|| (Arc::new(MemoryStorage::new(7)), "/".into()));
 }
+
+#[test]
+fn memory_storage_conforms_under_windows_rules() {
+    storage_suite(&|| {
+        let storage = MemoryStorage::new(7);
+        storage.enforce_windows_rules();
+        (storage.shared(), "/".into())
+    });
+}

@@ -1,6 +1,7 @@
 //! Tests creating, repeating, verifying and restoring backups. The environment variable `TAFFRAIL_BACKUPS` sets how
 //! many backups the tests under load make, here and in `tests/process`.
 
+#[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +19,9 @@ use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
 use crate::support::pipeline::{Pipeline, append_numbers, check_restored, numbers, read_values, values_below};
-use crate::support::trees::{snapshot_directory, snapshot_storage};
+#[cfg(unix)]
+use crate::support::trees::snapshot_directory;
+use crate::support::trees::snapshot_storage;
 use crate::support::{env_count, fault_stride, scaled};
 
 fn builder(storage: &MemoryStorage, directory: &str) -> LogBuilder {
@@ -253,8 +256,11 @@ fn backup_uses_hard_links_only_on_request() {
     for hard_links in [false, true] {
         let target = directory.path().join(hard_links.to_string());
         log.backup_with(&target, &BackupOptions::new().hard_links(hard_links)).unwrap();
-        let files = snapshot_directory(&target).into_keys().filter(|path| path.is_file());
-        assert_eq!(files.filter(|path| path.metadata().unwrap().nlink() > 1).count(), usize::from(hard_links));
+        #[cfg(unix)]
+        {
+            let files = snapshot_directory(&target).into_keys().filter(|path| path.is_file());
+            assert_eq!(files.filter(|path| path.metadata().unwrap().nlink() > 1).count(), usize::from(hard_links));
+        }
         assert_eq!(contents(&Log::open(target).unwrap()), contents(&log));
     }
 }

@@ -78,7 +78,10 @@ fn offset_does_not_wrap() {
 
 #[test]
 fn timestamp_converts_to_and_from_system_time() {
-    for millis in [i64::MIN, -1, 0, 1_357_035_300_123, i64::MAX] {
+    let [min, max] = if cfg!(windows) { [-11_644_473_600_000, 910_692_730_085_477] } else { [i64::MIN, i64::MAX] };
+    assert_eq!(SystemTime::from(Timestamp(i64::MIN)), SystemTime::from(Timestamp(min)));
+    assert_eq!(SystemTime::from(Timestamp(i64::MAX)), SystemTime::from(Timestamp(max)));
+    for millis in [min, -1, 0, 1_357_035_300_123, max] {
         assert_eq!(Timestamp::from(SystemTime::from(Timestamp(millis))), Timestamp(millis));
     }
     let fraction = Duration::from_micros(1_500);

@@ -24,7 +24,7 @@ local_and_remote!(
 
 #[track_caller]
 fn assert_message<T: Debug>(result: Result<T>, expected: &str) {
-    assert_eq!(result.unwrap_err().to_string(), expected);
+    assert_eq!(crate::support::with_slashes(result.unwrap_err()), expected);
 }
 
 fn open_log(storage: &MemoryStorage, path: &str) -> Result<Log> {

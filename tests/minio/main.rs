@@ -6,6 +6,7 @@
 //! | `TAFFRAIL_MOUNTS` | A directory with small, empty file systems at `1`, `2` and `3`. |
 //! | `TIERING_ROUNDS` | The number of rounds, each of which writes the size of a disk. Default: 20. |
 //! | `CHAOS_SEED` | Selects the targets and the moments of the faults. |
+#![cfg(unix)]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[path = "../support/mod.rs"]

@@ -17,8 +17,9 @@ fn write(directory: &str) {
     let mut pipeline = Pipeline::new(&Log::open(directory).unwrap());
     while !parent.is_finished() {
         pipeline.step();
-        // At full speed, the log would grow faster than the parent can check its backups.
-        thread::sleep(Duration::from_millis(10));
+        // At full speed, the log would grow faster than the parent can check its backups. Opening files is slower
+        // on Windows.
+        thread::sleep(Duration::from_millis(if cfg!(windows) { 500 } else { 10 }));
         if pipeline.count.is_multiple_of(50) {
             pipeline.compact();
         }

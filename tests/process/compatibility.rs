@@ -2,7 +2,6 @@
 //!
 //! Never regenerate the fixture. If a file format changes, add another fixture.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use taffrail::config::{CleanupPolicy, ClusterConfig, Durability, Retention};
 use taffrail::types::NodeId;
 use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
 
+use crate::support::platform::unpack;
 use crate::support::trees::snapshot_directory;
 
 const TIERED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/tiered-log.tar.gz");
@@ -28,7 +28,7 @@ fn with_fixture(check: impl Fn(&Log)) {
 fn with_fixture_opened_by(open: impl Fn(&dyn Fn() -> LogBuilder) -> Log, check: impl Fn(&Log)) {
     for clean_shutdown in [true, false] {
         let directory = tempfile::tempdir().unwrap();
-        assert!(Command::new("tar").args(["-xzf", FIXTURE, "-C"]).arg(directory.path()).status().unwrap().success());
+        unpack(FIXTURE, directory.path());
         if !clean_shutdown {
             std::fs::remove_file(directory.path().join(".kafka_cleanshutdown")).unwrap();
         }
@@ -121,8 +121,7 @@ fn fixture_becomes_the_first_node_of_a_cluster() {
 #[test]
 fn tiered_log_names_what_it_needs_and_stays_unchanged() {
     let directory = tempfile::tempdir().unwrap();
-    let status = Command::new("tar").args(["-xzf", TIERED_FIXTURE, "-C"]).arg(directory.path()).status().unwrap();
-    assert!(status.success());
+    unpack(TIERED_FIXTURE, directory.path());
     let before = snapshot_directory(directory.path());
 
     let error = Log::builder(directory.path()).open().unwrap_err();

@@ -5,9 +5,13 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use taffrail::storage::{FileStorage, LockMode, Storage};
-use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
+#[cfg(unix)]
+use taffrail::{BatchBuilder, Offset, ReadOptions, Record};
+use taffrail::{Error, Partition, PartitionConfig};
 
-use crate::support::child::{self, in_fork, isolated};
+use crate::support::child;
+#[cfg(unix)]
+use crate::support::child::{in_fork, isolated};
 
 /// The result of [`try_lock`] if the lock is already held. A child process reports this or `ACQUIRED` as its exit code.
 const BLOCKED: i32 = 10;
@@ -86,6 +90,7 @@ fn lock_is_never_acquired_on_unlinked_file() {
 }
 
 #[test]
+#[cfg(unix)]
 fn forked_child_is_detected_and_cannot_release_lock() {
     isolated(|| {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -114,6 +119,7 @@ fn forked_child_is_detected_and_cannot_release_lock() {
 }
 
 #[test]
+#[cfg(unix)]
 fn surviving_fork_does_not_retain_lock() {
     isolated(|| {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -139,6 +145,7 @@ fn surviving_fork_does_not_retain_lock() {
 
 /// Blocks in a fork until the parent closes its end of the pipe.
 #[expect(unsafe_code, reason = "closes the inherited write end by its raw descriptor")]
+#[cfg(unix)]
 fn wait_for_eof(mut reader: &std::io::PipeReader, writer: &std::io::PipeWriter) {
     use std::io::Read as _;
     use std::os::fd::AsRawFd as _;
@@ -147,6 +154,7 @@ fn wait_for_eof(mut reader: &std::io::PipeReader, writer: &std::io::PipeWriter) 
     let _ = reader.read(&mut [0]);
 }
 
+#[cfg(unix)]
 fn batch() -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     batch.push(&Record::new("v").key("k")).unwrap();
@@ -155,6 +163,7 @@ fn batch() -> BatchBuilder {
 
 /// Each call fails in the child and leaves the parent's partition unaffected.
 #[test]
+#[cfg(unix)]
 fn forked_child_cannot_use_partition() {
     isolated(|| {
         let temp_dir = tempfile::tempdir().unwrap();

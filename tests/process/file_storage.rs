@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, IoSlice};
+#[cfg(unix)]
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -124,6 +125,7 @@ fn evicted_file_reopens_after_rename() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn evicted_file_detects_removal_or_replacement() {
     let temp_dir = tempfile::tempdir().unwrap();
     let storage = mapped_storage().max_open_files(1);
@@ -154,6 +156,7 @@ fn evicted_file_detects_external_truncation() {
     assert_eq!(file.read(0..7).unwrap_err().to_string(), "the file was truncated externally");
 }
 
+#[cfg(unix)]
 fn inode(path: &Path) -> u64 {
     fs::metadata(path).unwrap().ino()
 }
@@ -161,6 +164,7 @@ fn inode(path: &Path) -> u64 {
 /// Every segment roll truncates the preallocated space at the end of the file. That must not copy the segment just
 /// because a reader has borrowed its data.
 #[test]
+#[cfg(unix)]
 fn truncation_after_borrowed_range_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");
@@ -183,6 +187,7 @@ fn truncation_after_borrowed_range_does_not_copy() {
 }
 
 #[test]
+#[cfg(unix)]
 fn copy_on_write_keeps_permissions_and_cleans_up() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");
@@ -200,6 +205,7 @@ fn copy_on_write_keeps_permissions_and_cleans_up() {
 
 /// Recovery writes back bytes that it has just read and still borrows. That must not copy the file.
 #[test]
+#[cfg(unix)]
 fn rewriting_identical_bytes_does_not_copy() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("0.log");
@@ -220,7 +226,9 @@ fn read_only_file_can_be_opened() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("file");
     fs::write(&path, b"content").unwrap();
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o444)).unwrap();
+    let mut permissions = fs::metadata(&path).unwrap().permissions();
+    permissions.set_readonly(true);
+    fs::set_permissions(&path, permissions).unwrap();
     let file = FileStorage::new().open(&path, CAPACITY).unwrap();
     assert_eq!(file.read(0..7).unwrap(), "content");
 }
@@ -230,7 +238,7 @@ fn space_for_unsynced_appends_is_proportional_and_released() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("file");
     let file = FileStorage::new().create(&path, 1 << 30).unwrap();
-    let used_bytes = || fs::metadata(&path).unwrap().blocks() * 512;
+    let used_bytes = || crate::support::platform::disk_usage(&path);
     let data = vec![1; 150_000];
     file.write(0, &[IoSlice::new(&data)]).unwrap();
     for start in (150_000..2_400_000).step_by(data.len()) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Durability;
-use taffrail::storage::{MemoryStorage, Operation, OperationKind};
+use taffrail::storage::{FileStorage, MemoryStorage, Operation, OperationKind, Storage as _};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::heap;
@@ -177,14 +177,15 @@ fn open_all(paths: &[PathBuf]) -> OpenCost {
 
 /// Returns the time to durably remove a file from each directory, as an open does with the clean shutdown marker.
 fn time_marker_removal(paths: &[PathBuf]) -> Duration {
+    let storage = FileStorage::new();
     let mut elapsed = Duration::ZERO;
     for path in paths {
         let name = path.join("raw");
         fs::write(&name, "marker").unwrap();
-        fs::File::open(path).unwrap().sync_all().unwrap();
+        storage.sync_directory(path).unwrap();
         let started = Instant::now();
         fs::remove_file(&name).unwrap();
-        fs::File::open(path).unwrap().sync_all().unwrap();
+        storage.sync_directory(path).unwrap();
         elapsed += started.elapsed();
     }
     elapsed

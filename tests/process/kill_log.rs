@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use taffrail::producer::Delivery;
 use taffrail::types::Compression;
 use taffrail::{Log, Record, Result, TopicConfig};
 
+use crate::support::platform::was_killed;
 use crate::support::{child, env_count};
 
 const TOPICS: [(&str, u32); 3] = [("orders", 4), ("payments", 1), ("visits", 3)];
@@ -106,7 +106,7 @@ fn run_and_kill(directory: &Path, round: u64, kill_after: usize) -> Vec<SentReco
             child.kill().unwrap();
         }
     }
-    assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL), "round {round}: the child exited by itself");
+    assert!(was_killed(child.wait().unwrap()), "round {round}: the child exited by itself");
     let count = acknowledged.len();
     assert!(count >= kill_after, "round {round}: the child exited early after {count} records");
     acknowledged

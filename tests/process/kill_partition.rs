@@ -4,13 +4,13 @@
 //! The child prints its offsets after each `wait` returns. `TAFFRAIL_KILLS` sets the number of rounds (default 10).
 
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 
 use taffrail::config::{Durability, Retention};
 use taffrail::types::IsolationLevel;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result};
 
+use crate::support::platform::was_killed;
 use crate::support::{child, env_count};
 
 fn config(durability: Durability) -> PartitionConfig {
@@ -66,7 +66,7 @@ fn run_and_kill(directory: &Path, round: u64, kill_after: u64) -> (u64, u64) {
             child.kill().unwrap();
         }
     }
-    assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL), "round {round}: the child exited by itself");
+    assert!(was_killed(child.wait().unwrap()), "round {round}: the child exited by itself");
     assert!(count >= kill_after, "round {round}: the child exited early after {count} appends");
     reported
 }

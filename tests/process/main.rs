@@ -13,6 +13,7 @@ mod compaction_memory;
 mod compatibility;
 mod directory_lock;
 mod file_storage;
+#[cfg(unix)]
 mod fork;
 mod growth;
 mod heap;

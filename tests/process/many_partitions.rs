@@ -31,6 +31,7 @@ fn timed<T>(label: &str, run: impl FnOnce() -> T) -> T {
 }
 
 #[expect(unsafe_code, reason = "setrlimit has no safe wrapper")]
+#[cfg(unix)]
 fn limit_open_files() {
     let limit = libc::rlim_t::try_from(MAX_OPEN_FILES).unwrap();
     let limits = libc::rlimit { rlim_cur: limit, rlim_max: limit };
@@ -100,6 +101,7 @@ fn run_workload(path: &Path, count: usize) {
 fn many_partitions_stay_within_resource_limits() {
     isolated(|| {
         let count = usize::try_from(env_count("TAFFRAIL_MANY_PARTITIONS", 300)).unwrap();
+        #[cfg(unix)]
         limit_open_files();
         let temp_dir = tempfile::tempdir().unwrap();
         let peak = peak_open_files(|| run_workload(&temp_dir.path().join("data"), count));

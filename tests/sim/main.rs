@@ -6,6 +6,7 @@
 //!
 //! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
 //! - `SIM_SEED=17` runs only that seed.
+//! - `TAFFRAIL_WINDOWS_RULES=1` gives the disks of every seed the rules of Windows, instead of a fifth.
 //! - `SIM_TRACE=1` prints the trace during the run.
 //! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
 //! - With the feature `tiering`, every third seed uses tiered topics. `SIM_TIERED=1` makes that all seeds, and 0 none.

@@ -97,6 +97,9 @@ impl World {
         let mut model = Model::default();
         model.groups.extend(groups.iter().map(|_| GroupModel::default()));
         let storage = MemoryStorage::new(rng.next_seed());
+        if seed % 5 == 3 {
+            storage.enforce_windows_rules();
+        }
         let mut trace = Trace::new();
         trace.log(format_args!("{plan:?}"));
         Self {

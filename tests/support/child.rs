@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::io::Read as _;
+#[cfg(unix)]
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Child, Command, Stdio};
 
@@ -62,6 +63,7 @@ pub(crate) fn run(input: &str) {
 ///
 /// The test must be isolated, or the fork could inherit a mutex that another test has locked.
 #[expect(unsafe_code, reason = "fork has no safe wrapper")]
+#[cfg(unix)]
 pub(crate) fn in_fork(in_child: impl FnOnce() -> i32) -> i32 {
     const PANICKED: i32 = 101;
     // SAFETY: The child does not depend on other threads and terminates with `_exit`, which runs no destructors. The

@@ -233,7 +233,7 @@ impl TestCluster {
 
     /// Returns a node's storage. Killing the node invalidates the handle.
     pub fn storage(&self, id: u32) -> MemoryStorage {
-        lock(&self.disks).entry(id).or_insert_with(|| MemoryStorage::new(self.random())).clone()
+        lock(&self.disks).entry(id).or_insert_with(|| new_disk(self.options.seed, self.random())).clone()
     }
 
     /// Returns a copy of an initial voter's disk from just after it was formatted.
@@ -274,7 +274,7 @@ impl TestCluster {
 
     /// Like [`Self::kill`], but replaces the node's disk with an empty one.
     pub fn wipe(&self, id: u32) {
-        self.terminate(id, MemoryStorage::new(self.random()));
+        self.terminate(id, new_disk(self.options.seed, self.random()));
     }
 
     /// Like [`Self::kill`], but replaces the node's disk with `backup`.
@@ -582,4 +582,13 @@ impl fmt::Debug for Process {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Creates a disk for the simulation of `seed`. Every fifth seed has the rules of Windows.
+fn new_disk(seed: u64, disk_seed: u64) -> MemoryStorage {
+    let storage = MemoryStorage::new(disk_seed);
+    if seed % 5 == 3 {
+        storage.enforce_windows_rules();
+    }
+    storage
 }

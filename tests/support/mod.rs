@@ -2,6 +2,7 @@
 //!
 //! `TAFFRAIL_SEEDS=5000` runs every seeded test with that many seeds. `TAFFRAIL_SEED=17` runs a single seed.
 //! `PROPTEST_RNG_SEED` seeds the property tests. Its default is in `.cargo/config.toml`.
+//! `TAFFRAIL_WINDOWS_RULES=1` gives every `MemoryStorage` the rules of Windows.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
 pub(crate) mod broken_disk;
@@ -17,6 +18,9 @@ mod network;
 pub(crate) mod on_disk;
 pub(crate) mod oracle;
 pub(crate) mod pipeline;
+#[cfg_attr(unix, path = "unix.rs")]
+#[cfg_attr(windows, path = "windows.rs")]
+pub(crate) mod platform;
 pub(crate) mod settings;
 pub(crate) mod sha256;
 #[cfg(feature = "tiering")]
@@ -26,6 +30,7 @@ mod tiered_clients;
 pub(crate) mod trees;
 pub(crate) mod wal;
 
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::iter::StepBy;
 use std::ops::Range;
 use std::path::Path;
@@ -71,6 +76,18 @@ pub(crate) fn seeds() -> Range<u64> {
         u64::MAX => first..first + env_count("TAFFRAIL_SEEDS", 200),
         seed => seed..seed + 1,
     }
+}
+
+/// Returns a message or path with the separators of Unix.
+pub(crate) fn with_slashes(text: impl std::fmt::Display) -> String {
+    text.to_string().replace(std::path::MAIN_SEPARATOR, "/")
+}
+
+/// Overwrites bytes of a file that may be in use.
+pub(crate) fn overwrite(path: impl AsRef<Path>, position: u64, bytes: &[u8]) {
+    let mut file = std::fs::File::options().write(true).open(path).unwrap();
+    file.seek(SeekFrom::Start(position)).unwrap();
+    file.write_all(bytes).unwrap();
 }
 
 /// Returns the distance between the storage operations at which a slow test injects its fault: `TAFFRAIL_FAULT_STRIDE`,

@@ -6,7 +6,6 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::panic::catch_unwind;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, thread};
@@ -21,6 +20,7 @@ use taffrail::tiering::{
 use taffrail::{Error, IsolationLevel, Offset, ReadOptions};
 
 use crate::fixture::{Fixture, TOPIC};
+use crate::support::platform::unpack;
 use crate::support::trees::snapshot_directory;
 use crate::support::{child, repository};
 
@@ -251,7 +251,7 @@ fn suite_detects_broken_stores() {
 fn bucket_of_version_1_can_be_restored() {
     let root = tempfile::tempdir().unwrap();
     let archive = repository().join("tests/data/bucket-0.1.tar.gz");
-    assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&root).status().unwrap().success());
+    unpack(archive, &root);
     let store = Arc::new(DirectoryStore::open(&root).unwrap());
     let listing = list_bucket(store.clone()).unwrap();
     assert_eq!(listing.keys, store.list("", None).unwrap());

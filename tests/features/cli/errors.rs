@@ -150,6 +150,7 @@ fn backups_cluster_nodes_and_brokers_are_not_opened_for_writing() {
 }
 
 #[test]
+#[cfg(unix)]
 fn root_does_not_write_to_the_log_of_another_user() {
     let workspace = Workspace::with_orders(2);
     // Only root can change a directory's owner, so the test does nothing for other users.

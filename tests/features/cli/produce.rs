@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use super::{Run, Workspace};
+use crate::support::platform;
 use crate::support::wait_until;
 
 /// Returns the keys, values and headers that `consume` prints.
@@ -70,13 +70,14 @@ fn invalid_line_stops_the_command_and_is_named() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs signals")]
 fn ctrl_c_closes_the_log() {
     let workspace = Workspace::with_orders(0);
     let mut child = workspace.command("produce data orders").spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"first\n").unwrap();
     wait_until("the record is visible", || !consume(&workspace).is_empty());
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    platform::interrupt(&mut child);
     let run = Run::wait(child);
     assert_eq!((run.code, run.stdout.as_str()), (Some(130), "wrote 1 record to orders\n"));
     assert!(workspace.open().partition(("orders", 0)).unwrap().recovery().clean_shutdown);

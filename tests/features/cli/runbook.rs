@@ -1,12 +1,12 @@
 //! Follows the procedures in `src/guide/runbook.md`.
 
 use std::fs;
-use std::process::Command;
 
 use serde_json::json;
 use taffrail::Offset;
 
 use super::Workspace;
+use crate::support::platform::unpack;
 use crate::support::trees::{copy_tree, snapshot_directory};
 
 const FIRST_SEGMENT: &str = "data/orders-0/00000000000000000000.log";
@@ -18,7 +18,7 @@ impl Workspace {
     /// Extracts the directory of a real broker to `broker`.
     pub(super) fn extract_broker(&self) {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-broker/broker.tar.gz");
-        assert!(Command::new("tar").args(["-xzf", archive, "-C"]).arg(self.path("")).status().unwrap().success());
+        unpack(archive, self.path(""));
     }
 
     /// Returns the offsets of the records that `consume` prints for the topic `orders`.

@@ -5,7 +5,6 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use rustix::process::{Pid, Signal, kill_process};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -13,6 +12,7 @@ use taffrail::{BatchBuilder, Record};
 
 use super::{Running, Workspace};
 use crate::support::WATCHDOG;
+use crate::support::platform;
 use crate::wire::client::{Request, Response};
 use crate::wire::{fetch_request, produce_request, produce_result};
 
@@ -52,8 +52,9 @@ fn round_trip(stream: &mut (impl Read + Write)) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs signals")]
 fn serves_until_a_signal_despite_stuck_clients() {
-    for signal in [Signal::TERM, Signal::INT] {
+    for send_signal in [platform::stop, platform::interrupt] {
         let workspace = Workspace::new();
         let (mut server, address) = serve(&workspace, "--auto-create-topics --partitions 2 --durability os");
         round_trip(&mut connect(&address));
@@ -64,7 +65,7 @@ fn serves_until_a_signal_despite_stuck_clients() {
         assert_eq!(invalid.read(&mut [0]).unwrap(), 0);
         assert_eq!(call(&mut connect(&address), &Request::new(18, 0)).i16(), 0);
 
-        kill_process(Pid::from_child(&server.0), signal).unwrap();
+        send_signal(&mut server.0);
         assert!(server.0.wait().unwrap().success());
         let config = workspace.open().describe_topic("orders").unwrap().config;
         assert_eq!((config.get_partitions(), config.settings()), (2, vec![("taffrail.durability", "os".to_owned())]));
@@ -82,8 +83,7 @@ fn serves_although_nobody_reads_stderr() {
         assert_eq!(invalid.read(&mut [0]).unwrap(), 0);
     }
     assert_eq!(call(&mut connect(&address), &Request::new(18, 0)).i16(), 0);
-    kill_process(Pid::from_child(&server.0), Signal::TERM).unwrap();
-    assert!(server.0.wait().unwrap().success());
+    platform::stop(&mut server.0);
 }
 
 #[test]
@@ -98,6 +98,7 @@ fn client_that_never_reads_is_disconnected() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs a limit on open files")]
 fn clients_cannot_take_the_descriptors_of_the_log() {
     let workspace = Workspace::new();
     let script = "ulimit -n 200 && exec \"$0\" serve data --listen 127.0.0.1:0 --auto-create-topics --partitions 50";

@@ -3,12 +3,13 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use super::{Run, Running, Workspace};
 use crate::cloud::server::FakeServer;
 use crate::support::kafka::format_broker;
+use crate::support::platform;
+use crate::support::platform::symlink;
 use crate::support::trees::snapshot_directory;
 use crate::support::wait_until;
 
@@ -106,13 +107,14 @@ fn restore_has_the_changes_of_earlier_commands() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn wrong_store_is_reported() {
     let workspace = tiered_orders();
     fs::create_dir(workspace.path("empty")).unwrap();
     workspace.fails("create-topic data other --store empty", "the change is saved");
     // The store fails with an error that is worth a retry.
     fs::create_dir(workspace.path("broken")).unwrap();
-    std::os::unix::fs::symlink("metadata", workspace.path("broken/metadata")).unwrap();
+    symlink("metadata", workspace.path("broken/metadata")).unwrap();
     workspace.fails("delete-topic data other --store broken --write", "check the store's address and health");
 
     let mut server = Running(workspace.command("serve data --listen 127.0.0.1:0 --store empty").spawn().unwrap());
@@ -147,6 +149,7 @@ fn consume_names_the_offsets_of_a_damaged_object() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs signals")]
 fn ctrl_c_ends_the_wait_for_a_hung_store() {
     let workspace = tiered_orders();
     let server = FakeServer::start(&[""]);
@@ -156,7 +159,7 @@ fn ctrl_c_ends_the_wait_for_a_hung_store() {
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"last\n").unwrap();
     wait_until("the record is visible", || workspace.ok("consume data orders:0@20").contains("last"));
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    platform::interrupt(&mut child);
     let run = Run::wait(child);
     assert_eq!((run.code, run.stdout.as_str()), (Some(130), "wrote 1 record to orders\n"), "{run:?}");
     assert!(run.stderr.contains("uploaded only when the log runs again"), "{run:?}");

@@ -211,6 +211,7 @@ fn unknown_cleaner_checkpoint_version_is_ignored() {
     let _ = storage.remove(path);
     let file = storage.create(path, 0).unwrap();
     file.write(0, &[std::io::IoSlice::new(b"1\n1\na 0 30 extra field\n")]).unwrap();
+    drop(file);
     let log = fixture.builder().open().unwrap();
     log.compact(("a", 0)).unwrap();
     assert_eq!(record_count(&log.raw_partition("a", 0).unwrap()), 5);

@@ -1,7 +1,6 @@
 //! A small disk, either simulated or mounted, and a log on it.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,8 @@ use taffrail::clock::ManualClock;
 use taffrail::storage::{FileStorage, MemoryStorage, Storage};
 use taffrail::{Log, LogBuilder, Record, Result, Timestamp};
 use tempfile::TempDir;
+
+use crate::support::platform::disk_usage;
 
 pub(super) const MIB: u64 = 1 << 20;
 pub(super) const RECORD_BYTES: usize = 60_000;
@@ -99,7 +100,7 @@ impl Disk {
 /// Returns the disk space that `path` and everything below it occupy.
 fn allocated_bytes(path: &Path) -> u64 {
     let children = fs::read_dir(path).into_iter().flatten().map(|entry| allocated_bytes(&entry.unwrap().path()));
-    fs::metadata(path).unwrap().blocks() * 512 + children.sum::<u64>()
+    disk_usage(path) + children.sum::<u64>()
 }
 
 /// Sends `count` large records one at a time, and stops at the first error.

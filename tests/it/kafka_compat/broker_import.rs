@@ -2,7 +2,6 @@
 //! real broker, and `tests/data/kafka-broker/Workload.java` shows what it contains.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use taffrail::{
 };
 
 use crate::support::clients::{ClientFixture, Mode};
+use crate::support::platform::unpack;
 use crate::support::sample;
 use crate::support::trees::{Tree, snapshot_directory, snapshot_storage};
 
@@ -37,7 +37,7 @@ static FILES: LazyLock<Tree> = LazyLock::new(|| {
 
 fn extract() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    assert!(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(directory.path()).status().unwrap().success());
+    unpack(ARCHIVE, directory.path());
     directory
 }
 

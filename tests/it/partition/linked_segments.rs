@@ -2,11 +2,12 @@
 //! copy. If it linked the symlinks instead of their targets, truncating the source would change the copy.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use taffrail::partition::TruncateMode;
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record};
+
+use crate::support::platform::symlink;
 
 fn open(path: &Path) -> Partition {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200)).unwrap()
@@ -33,6 +34,7 @@ fn letters(partition: &Partition) -> String {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn export_resolves_symlinked_segments() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("wal-0");

@@ -124,7 +124,7 @@ fn bit_flip_in_sealed_segment_affects_only_its_batch() {
             assert_eq!(error.kind(), ErrorKind::Corruption);
             assert!(
                 matches!(&error, Error::Corrupt { path: reported_path, position: reported_position, .. }
-                if reported_path.to_string_lossy() == *path && *reported_position == position),
+                if reported_path == std::path::Path::new(&path) && *reported_position == position),
                 "byte {byte} bit {bit}: {error}"
             );
         }

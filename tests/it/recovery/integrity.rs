@@ -152,7 +152,10 @@ fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
         for _ in 0..2 {
             let log = open(&storage.snapshot(), CorruptionPolicy::Offline);
             let error = wal::offsets(&log.raw_partition("t", 0).unwrap()).unwrap_err().to_string();
-            assert!(error.contains("t-0 is offline") && error.contains(FINDINGS_FILE), "{error}");
+            assert!(
+                error.contains("t-0 is offline") && crate::support::with_slashes(&error).contains(FINDINGS_FILE),
+                "{error}"
+            );
 
             let read_only = Log::builder("data").storage(storage.snapshot().shared()).open_read_only().unwrap();
             let error = read_only.backup("backup").unwrap_err().to_string();

@@ -27,6 +27,7 @@ use taffrail::{
 
 use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::platform::symlink;
 use crate::support::{env_count, fault_stride, sample};
 
 const PARTITIONS: u32 = 4;
@@ -52,7 +53,7 @@ fn config() -> TopicConfig {
 }
 
 fn is_journal(path: &Path) -> bool {
-    path.to_string_lossy().starts_with("data/journal-")
+    crate::support::with_slashes(path.display()).starts_with("data/journal-")
 }
 
 fn is_segment(path: &Path) -> bool {
@@ -828,13 +829,14 @@ fn partition_that_is_opened_without_its_log_replays_its_entries() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn journal_is_kept_while_a_partition_is_on_an_unmounted_disk() {
     let directory = tempfile::tempdir().unwrap();
     let journal = directory.path().join("journal-0.taffrail");
     let link = directory.path().join("elsewhere-0");
     Log::open(&directory).unwrap().close().unwrap();
     std::fs::write(&journal, []).unwrap();
-    std::os::unix::fs::symlink("unmounted", &link).unwrap();
+    symlink("unmounted", &link).unwrap();
     // The journal must be kept whether or not the log opens.
     let _ = Log::open(&directory);
     assert!(journal.exists());

@@ -78,7 +78,7 @@ fn open_corrupted(storage: &MemoryStorage, path: &str, position: u64) -> (Memory
 fn assert_locates_corruption(error: &Error, path: &str, position: u64) {
     assert_eq!(error.kind(), ErrorKind::Corruption, "byte {position} of {path}: {error}");
     let directory = METADATA_DIR.to_owned();
-    assert!(error.to_string().contains(&directory), "byte {position} of {path}: {error}");
+    assert!(crate::support::with_slashes(error).contains(&directory), "byte {position} of {path}: {error}");
     let has_location = match error {
         Error::Corrupt { .. } | Error::Data(DataError::CorruptMetadataLog { .. }) => true,
         Error::CorruptFile { path: file, .. } => file.ends_with("catalogue.taffrail"),

@@ -8,6 +8,8 @@ use std::path::Path;
 use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
+use crate::support::platform::symlink;
+
 fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new())
 }
@@ -83,6 +85,7 @@ fn rejects_file_in_place_of_directory() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn rejects_overlong_paths_and_symlink_loops() {
     let temp_dir = tempfile::tempdir().unwrap();
     let long = temp_dir.path().join("x".repeat(300)).join("wal-0");
@@ -91,15 +94,15 @@ fn rejects_overlong_paths_and_symlink_loops() {
     assert_open_fails(&long, temp_dir.path());
     let first_link = temp_dir.path().join("one");
     let second_link = temp_dir.path().join("other");
-    std::os::unix::fs::symlink(&first_link, &second_link).unwrap();
-    std::os::unix::fs::symlink(&second_link, &first_link).unwrap();
+    symlink(&first_link, &second_link).unwrap();
+    symlink(&second_link, &first_link).unwrap();
     assert_open_fails(&first_link.join("wal-0"), &first_link);
 }
 
 #[test]
 fn read_only_file_system_is_not_retriable() {
-    // Error 30 is `EROFS`.
-    let source = io::Error::from_raw_os_error(30);
+    // `ERROR_WRITE_PROTECT` or `EROFS`.
+    let source = io::Error::from_raw_os_error(if cfg!(windows) { 19 } else { 30 });
     let error = Error::io("write", "/mnt/wal-0/.lock", source);
     assert_eq!(error.kind(), ErrorKind::NonRetriable, "{error}");
     assert!(error.to_string().contains("/mnt/wal-0/.lock"), "{error}");

@@ -2,11 +2,12 @@
 //! end in `.tmp`, `.deleted` or `.cleaned`.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use taffrail::partition::TruncateMode;
 use taffrail::{BatchBuilder, Error, ErrorKind, Offset, Partition, PartitionConfig, Record};
+
+use crate::support::platform::symlink;
 
 fn open(path: &Path) -> taffrail::Result<Partition> {
     Partition::open(path, PartitionConfig::new().segment_bytes(1_500).index_interval_bytes(200))
@@ -105,6 +106,7 @@ fn own_leftover_files_are_removed() {
 /// An unrelated broken link must not fail the directory listing. A broken link to a segment must fail the open.
 /// Otherwise the segment would be treated as absent, and the log could restart empty.
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn broken_symlink_fails_open_only_for_segments() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("wal-0");

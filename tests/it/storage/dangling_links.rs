@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use taffrail::config::ClusterConfig;
@@ -13,6 +12,7 @@ use taffrail::{Log, Offset, Record, Result, TopicConfig};
 use tempfile::TempDir;
 
 use crate::support::on_disk::{names, send, values};
+use crate::support::platform::symlink;
 use crate::support::wal;
 
 /// A closed log with the topics `t` and `u`. `t-0` has one record, and is a link to another directory.
@@ -55,6 +55,7 @@ fn assert_names_link<T: Debug>(result: Result<T>) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn only_the_linked_topic_is_unavailable_and_it_returns_intact() {
     let linked = LinkedLog::new();
     linked.unmount();
@@ -75,6 +76,7 @@ fn only_the_linked_topic_is_unavailable_and_it_returns_intact() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn verifier_names_the_link_and_repairs_nothing() {
     let linked = LinkedLog::new();
     linked.unmount();
@@ -94,6 +96,7 @@ fn verifier_names_the_link_and_repairs_nothing() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn unavailable_topic_can_be_deleted_and_recreated() {
     let linked = LinkedLog::new();
     linked.unmount();
@@ -106,6 +109,7 @@ fn unavailable_topic_can_be_deleted_and_recreated() {
 
 /// If the marker were skipped, as for a deleted topic, the next transaction would decide the first one's records.
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn transaction_does_not_complete_without_its_unavailable_partition() {
     let linked = LinkedLog::new();
     let log = linked.open();
@@ -129,6 +133,7 @@ fn transaction_does_not_complete_without_its_unavailable_partition() {
 
 /// Without its partition, a coordinator would take its state for empty.
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn link_of_an_internal_topic_fails_the_open() {
     let linked = LinkedLog::new();
     let log = linked.open();

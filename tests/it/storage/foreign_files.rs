@@ -1,7 +1,6 @@
 //! Deleting a partition removes its own files, and keeps links and the files of other programs.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use taffrail::{Log, Offset, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::on_disk::{names, open_with_topic, send, values};
+use crate::support::platform::symlink;
 use crate::support::{WATCHDOG, wait_until};
 
 const FOREIGN_NAMES: [&str; 4] = ["00000000000000000000.log.bak", "@eaDir", "lost+found", "notes.txt"];
@@ -77,6 +77,7 @@ fn topic_with_foreign_files_can_be_deleted_and_recreated() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn linked_topic_is_recreated_behind_the_same_link() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
@@ -87,6 +88,7 @@ fn linked_topic_is_recreated_behind_the_same_link() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn topic_behind_a_dangling_link_can_be_deleted_and_recreated() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
@@ -104,6 +106,7 @@ fn topic_behind_a_dangling_link_can_be_deleted_and_recreated() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn replica_behind_a_link_can_be_deleted_and_recreated() {
     for is_dangling in [false, true] {
         let root = tempfile::tempdir().unwrap();
@@ -142,6 +145,7 @@ fn open_new_node(path: &Path) -> Log {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn node_keeps_a_dangling_link_that_never_was_a_replica() {
     let root = tempfile::tempdir().unwrap();
     let log = open_new_node(root.path());

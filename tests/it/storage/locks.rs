@@ -1,7 +1,6 @@
 //! A directory has one writer, whichever path leads to it and whatever happens to its lock file.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::sync::Arc;
 
 use taffrail::storage::FileStorage;
@@ -9,6 +8,7 @@ use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Log, Offset, TopicConfig};
 
 use crate::support::on_disk::{assert_locked, names, open_partition, open_with_topic, send, values};
+use crate::support::platform::symlink;
 use crate::support::trees::copy_tree;
 
 #[test]
@@ -45,6 +45,7 @@ fn partition_stays_locked_without_its_lock_file() {
 
 /// With a limit of one open file, the log has no descriptor to spare for the partition's directory.
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn partition_of_an_open_log_cannot_be_opened_through_a_symlink() {
     for max_open_files in [1, 100] {
         let root = tempfile::tempdir().unwrap();
@@ -65,6 +66,7 @@ fn partition_of_an_open_log_cannot_be_opened_through_a_symlink() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn log_cannot_be_opened_while_its_partition_is_open_through_a_symlink() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
@@ -78,6 +80,7 @@ fn log_cannot_be_opened_while_its_partition_is_open_through_a_symlink() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "needs symbolic links")]
 fn two_logs_cannot_share_a_partition_directory() {
     for (max_open_files, is_on_other_disk) in [(1, false), (1, true), (100, false), (100, true)] {
         let root = tempfile::tempdir().unwrap();

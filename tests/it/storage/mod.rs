@@ -1,9 +1,11 @@
 //! The crash and fault model of `MemoryStorage`, and what other programs can do to a log on the real file system.
 
 mod dangling_links;
+#[cfg(unix)]
 mod file_modes;
 mod foreign_files;
 mod locks;
 mod memory_crash;
 mod memory_faults;
 mod removed_files;
+mod windows_rules;

@@ -24,6 +24,7 @@ fn assert_names_segment<T: std::fmt::Debug>(result: Result<T>) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn durable_writes_fail_once_their_segment_is_gone() {
     let changes: [fn(&Path); 5] = [
         |log| fs::remove_dir_all(log).unwrap(),
@@ -62,6 +63,7 @@ fn durable_writes_fail_once_their_segment_is_truncated() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn unmanaged_partition_fails_once_its_directory_is_removed() {
     for durability in [Durability::Sync, Durability::Os] {
         let root = tempfile::tempdir().unwrap();
@@ -78,6 +80,7 @@ fn unmanaged_partition_fails_once_its_directory_is_removed() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn removed_segment_is_not_sealed() {
     let root = tempfile::tempdir().unwrap();
     let partition = Partition::open(root.path(), PartitionConfig::new().durability(Durability::Os)).unwrap();
@@ -87,6 +90,7 @@ fn removed_segment_is_not_sealed() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn renamed_log_leaves_the_new_log_at_its_path_alone() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");
@@ -114,6 +118,7 @@ fn renamed_log_leaves_the_new_log_at_its_path_alone() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn removed_partition_leaves_the_new_one_at_its_path_alone() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("wal");
@@ -129,6 +134,7 @@ fn removed_partition_leaves_the_new_one_at_its_path_alone() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn log_leaves_a_replaced_partition_directory_alone() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("data");

@@ -1,7 +1,6 @@
 //! Damages the files of running and stopped nodes while producers write.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
 
 use taffrail::Log;
 use taffrail::cluster::transport::InProcessNetwork;
@@ -13,6 +12,7 @@ use crate::support::cluster::active_nodes;
 use crate::support::{WATCHDOG, wait_until};
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn node_whose_directory_is_removed_is_fenced() {
     let root = tempfile::tempdir().unwrap();
     let network = InProcessNetwork::new();
@@ -32,6 +32,7 @@ fn node_whose_directory_is_removed_is_fenced() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "removes or moves files that are in use")]
 fn replicas_whose_files_are_removed_while_in_use_are_copied_again() {
     let root = tempfile::tempdir().unwrap();
     let network = InProcessNetwork::new();
@@ -86,7 +87,7 @@ fn replicas_restore_real_files_under_load() {
         let path = first_segment(id, index);
         // Byte 62 is in the first record, just after the 61-byte batch header.
         let flipped = fs::read(&path).unwrap()[62] ^ 1;
-        fs::File::options().write(true).open(path).unwrap().write_all_at(&[flipped], 62).unwrap();
+        crate::support::overwrite(path, 62, &[flipped]);
     }
     let third = open(NodeId(3));
     for (node, index) in [&first, &second, &third].into_iter().flat_map(|node| [0, 1, 2].map(|index| (node, index))) {

@@ -48,6 +48,7 @@ fn password_comes_from_a_file_or_the_environment() {
         workspace.fails(&format!("{verify} {options}"), message);
     }
     // The command logs in twice, but can read a pipe only once.
+    #[cfg(unix)]
     workspace.run_with_input(&format!("{verify} --user ann --password-file /dev/stdin"), b"secret\n").success();
     Run::of(workspace.command(&format!("{verify} --user ann")).env("TAFFRAIL_PASSWORD", "secret"), b"").success();
 }

@@ -4,8 +4,6 @@ mod connections;
 mod load;
 mod nodes;
 
-use std::os::unix::fs::FileExt as _;
-
 use serde_json::{Value, json};
 
 use self::load::{Load, append, fetch};
@@ -22,7 +20,7 @@ impl Workspace {
         let path = self.path(partition_directory).join("00000000000000000000.log");
         let bytes = std::fs::read(&path).unwrap();
         let position = bytes.windows(value.len()).position(|window| window == value.as_bytes()).unwrap();
-        std::fs::File::options().write(true).open(path).unwrap().write_all_at(b"#", position as u64).unwrap();
+        crate::support::overwrite(path, position as u64, b"#");
     }
 }
 

@@ -5,11 +5,11 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::load::append;
 use crate::cli::{Run, Running, Workspace};
+use crate::support::platform;
 use crate::support::wait_until;
 
 const MAX_NODE_ID: usize = 6;
@@ -76,8 +76,7 @@ impl Nodes {
 
     pub(super) fn stop(&mut self, node: usize) {
         let mut server = self.running.remove(&node).unwrap();
-        kill_process(Pid::from_child(&server.0), Signal::TERM).unwrap();
-        assert!(server.0.wait().unwrap().success());
+        platform::stop(&mut server.0);
     }
 
     /// Kills the nodes at once, and deletes their directories.
