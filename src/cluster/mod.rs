@@ -27,3 +27,4 @@ pub use admin::quorum::{QuorumDescription, QuorumMember};
 pub use admin::reassignment::{ReassignmentPlan, ReassignmentProgress};
 #[cfg(feature = "tools")]
 pub use admin::recovery::{ClusterRecovery, PartitionRecovery, RecoveryPlan, SurvivingData};
+pub use membership::Readiness;

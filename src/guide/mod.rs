@@ -10,7 +10,7 @@
 //!    [Kafka clients](kafka_clients)
 //! 5. [Configuration](configuration): settings, their Kafka names and their defaults
 //! 6. [Operations](operations): lag, metrics, errors and limits; the [runbook], the [command-line tool](cli) and
-//!    [moving to Kafka](moving_to_kafka)
+//!    [moving to Kafka](moving_to_kafka); [monitoring] a server
 //! 7. [File formats](file_formats): the directory structure and byte layouts; [compatibility] between releases
 //! 8. [Architecture](architecture): the components, and the path of one record
 //! 9. [Performance](performance): benchmark results and how to reproduce them
@@ -86,6 +86,11 @@ pub mod configuration {}
 /// [cli]: cli
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+
+/// [operations]: operations#metrics
+/// [runbook]: runbook
+#[doc = include_str!("monitoring.md")]
+pub mod monitoring {}
 
 /// [cli]: cli
 #[doc = include_str!("runbook.md")]

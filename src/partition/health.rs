@@ -131,7 +131,7 @@ impl Health {
         };
         // Only the first cause is kept and reported.
         let cause = Arc::clone(self.poison_cause.lock().get_or_insert(cause));
-        trace::warn(&self.dir.path, || format!("partition poisoned, rejecting writes until it is reopened: {cause}"));
+        trace::error(&self.dir.path, || format!("partition poisoned, rejecting writes until it is reopened: {cause}"));
         let error = Error::Poisoned { path: self.dir.path.clone(), cause };
         self.flush.group_commit().fail(&error);
         if self.status() == Status::Open {

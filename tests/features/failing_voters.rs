@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use taffrail::cluster::Readiness;
 use taffrail::cluster::transport::InProcessNetwork;
 use taffrail::config::ClusterConfig;
 use taffrail::storage::MemoryStorage;
@@ -94,6 +95,8 @@ fn cluster_continues_when_the_disk_of_the_active_controller_freezes() {
     wait_until("only the frozen node is fenced", || {
         active_nodes(client).into_iter().eq((0..4).filter(|id| *id != controller.0))
     });
+    let frozen_node = logs[controller.0 as usize].cluster().unwrap();
+    wait_until("the frozen node blames its disk", || frozen_node.readiness().unwrap() == Readiness::DiskFailed);
 
     drop(frozen);
     wait_until("the node has recovered", || client.cluster().unwrap().describe().unwrap().under_replicated.is_empty());

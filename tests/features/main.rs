@@ -19,6 +19,7 @@ mod tls;
 mod wire;
 
 mod raft_quorum;
+mod readiness;
 mod recovery;
 mod scaling;
 mod voters;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::description::{self, ClusterDescription, DataLoss};
 use super::operations::ClusterOperations;
 use super::reassignment::{self, ReassignmentPlan, ReassignmentProgress};
-use crate::cluster::membership::ClusterMember;
+use crate::cluster::membership::{ClusterMember, Readiness};
 #[cfg(doc)]
 use crate::config::ClusterConfig;
 #[cfg(doc)]
@@ -63,6 +63,19 @@ impl Cluster {
     pub fn describe(&self) -> Result<ClusterDescription> {
         self.node.check_open()?;
         Ok(description::describe(&self.node, &self.member))
+    }
+
+    /// Returns whether this node does its full share of the cluster's work, or the reason why not. In a rolling restart,
+    /// stop the next node only when all nodes are ready.
+    ///
+    /// This uses the node's own metadata, and never waits for the disk or for another node.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the log is closed.
+    pub fn readiness(&self) -> Result<Readiness> {
+        self.node.check_open()?;
+        Ok(self.member.readiness())
     }
 
     /// Brings an offline partition back by electing a replica that is not in sync. **This can lose committed records.**

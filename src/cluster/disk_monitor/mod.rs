@@ -106,7 +106,7 @@ impl DiskMonitor {
             return;
         }
         if let Err(error) = self.probe() {
-            trace::warn(&self.directory, || {
+            trace::error(&self.directory, || {
                 format!("the disk has failed, so this node leads and follows no partitions until it works: {error}")
             });
             self.set(&self.is_broken, true);
@@ -167,7 +167,7 @@ impl DiskMonitor {
         loop {
             // Wait for a stall to begin.
             while detector.next_sample().await < STALL_SAMPLES {}
-            trace::warn(&self.directory, || {
+            trace::error(&self.directory, || {
                 let duration = detector.interval * STALL_SAMPLES;
                 format!("asking to be fenced because a thread has been blocked for {duration:?}; check the disk")
             });

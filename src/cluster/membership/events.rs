@@ -92,7 +92,7 @@ impl Reporter<'_> {
             return;
         }
         let Some((epoch, report)) = loss else { return };
-        trace::warn(self.env.directory(), || {
+        trace::error(self.env.directory(), || {
             let offsets = match (report.first_offset, report.end_offset) {
                 (Some(first), Some(end)) => format!("at offsets {first}..{end}"),
                 (Some(first), None) => format!("from offset {first}"),
@@ -108,7 +108,7 @@ impl Reporter<'_> {
         let before = &old.state;
         let after = &new.state;
         if before.leader.is_some() && after.leader.is_none() {
-            trace::warn(directory, || {
+            trace::error(directory, || {
                 format!("{name}-{index} is offline; its eligible leaders are {:?}", ids(&after.eligible_leaders))
             });
         }
@@ -123,10 +123,13 @@ impl Reporter<'_> {
             });
         }
         let is_unclean = old.unclean_leader_epoch != new.unclean_leader_epoch;
-        if is_unclean || before.leader != after.leader {
-            trace::info(directory, || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch));
-            let kind = if is_unclean { "unclean" } else { "clean" };
-            self.count(&metrics::CLUSTER_ELECTIONS, kind, /* has occurred */ true);
+        let election = || format!("became the leader of {name}-{index} in epoch {}", after.leader_epoch);
+        if is_unclean {
+            trace::warn(directory, || format!("{}, in an unclean election", election()));
+            self.count(&metrics::CLUSTER_ELECTIONS, "unclean", /* has occurred */ true);
+        } else if before.leader != after.leader {
+            trace::info(directory, election);
+            self.count(&metrics::CLUSTER_ELECTIONS, "clean", /* has occurred */ true);
         }
         if before.isr != after.isr {
             let change =

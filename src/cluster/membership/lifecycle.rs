@@ -98,6 +98,14 @@ impl Lifecycle {
                 // If the directory is new or an old copy, the controller may still have a session for the previous
                 // process with this node id. Retry for two session timeouts, so that the old session can expire.
                 Err(error @ Error::Cluster(ClusterError::DuplicateNodeId { .. })) => {
+                    if duplicate_since.is_none() {
+                        trace::warn(self.env.directory(), || {
+                            format!(
+                                "waiting for the session of another process with node id {} to expire",
+                                request.broker_id
+                            )
+                        });
+                    }
                     let since = *duplicate_since.get_or_insert(executor.now());
                     // Use the time of the request rather than of the response, because a pause of this process can
                     // delay the response until after the old session has expired.
@@ -179,6 +187,7 @@ impl Lifecycle {
                 Err(error) if was_reachable => {
                     trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
                 }
+                Ok(_) if !was_reachable => trace::info(self.env.directory(), || "heartbeats succeed again"),
                 _ => {}
             }
             was_reachable = result.is_ok();
@@ -202,7 +211,7 @@ impl Lifecycle {
     }
 
     /// Returns `true` if the node must not lead or follow, because its disk has failed.
-    fn wants_fence(&self) -> bool {
+    pub(super) fn wants_fence(&self) -> bool {
         !self.registration.client_only && self.disk.has_failed()
     }
 

@@ -253,13 +253,19 @@ impl ControllerLocator {
         let after = QuorumSummary::of(&state.quorum);
         drop(state);
         if before != after {
-            self.announce_change(&after);
+            self.announce_change(&before, &after);
         }
     }
 
     /// Wakes the waiting tasks, and reports the state of the quorum after a change.
-    fn announce_change(&self, after: &QuorumSummary) {
+    fn announce_change(&self, before: &QuorumSummary, after: &QuorumSummary) {
         self.changed.notify();
+        let has_same_controller = after.is_active && after.controller == before.controller;
+        if before.is_active && !has_same_controller {
+            trace::warn(self.env.directory(), || {
+                format!("lost the controller: node {} has stepped down or does not respond", before.controller)
+            });
+        }
         if after.is_active {
             trace::info(self.env.directory(), || {
                 let controller = after.controller;
@@ -306,7 +312,7 @@ impl ControllerLocator {
     fn fail_if_duplicate(&self, router: &Router) {
         if router.transport().is_duplicate() {
             let error = Error::Cluster(ClusterError::DuplicateNodeId { node: self.env.node_id() });
-            trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+            trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
             self.env.fail(error);
         }
     }
@@ -333,6 +339,7 @@ impl ControllerLocator {
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
             self.fail_if_duplicate(router);
+            self.report_metrics();
             let deadline = executor.now().after(timeout);
             let voters = self.voters();
             // Warn once, when the search has taken longer than a normal election.

@@ -28,6 +28,7 @@ mod locator;
 mod node_state;
 mod publisher;
 mod quorum_host;
+mod readiness;
 mod replica_loader;
 mod service;
 mod shutdown;
@@ -82,6 +83,7 @@ use crate::util::trace;
 pub(crate) use connection::is_unavailable;
 pub(crate) use directory::ClusterDirectory;
 pub(crate) use node_state::NodeState;
+pub use readiness::Readiness;
 pub(crate) use service::ControllerService;
 #[cfg(feature = "tools")]
 pub(crate) use survivor::Survivor;
@@ -249,7 +251,7 @@ impl ClusterMember {
         if succession.must_retire() {
             succession.retire().await;
         }
-        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
     }
 
@@ -279,6 +281,25 @@ impl ClusterMember {
     #[cfg(feature = "wire")]
     pub(crate) fn is_stalled(&self) -> bool {
         self.disk.is_stalled()
+    }
+
+    pub(crate) fn readiness(&self) -> Readiness {
+        if self.lifecycle.wants_fence() {
+            return Readiness::DiskFailed;
+        }
+        let quorum = self.quorum();
+        if !quorum.is_active {
+            return Readiness::NoController;
+        }
+        let node_id = self.env.node_id();
+        let image = self.publisher.image();
+        if image.active_node_epoch(node_id).is_none() {
+            return Readiness::Fenced;
+        }
+        if voter_changes::is_joining(&quorum, node_id, self.service.host()) {
+            return Readiness::JoiningQuorum;
+        }
+        Readiness::of_replicas(&image, node_id)
     }
 
     /// Returns the voter that this node believes to be the active controller.

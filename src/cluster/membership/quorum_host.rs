@@ -279,7 +279,7 @@ impl QuorumHost {
     fn stop_node(&self, reason: LogDirProblem) {
         *self.state.lock() = HostState::default();
         let error = self.log_manager.log_dir().error(reason);
-        trace::warn(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
         self.env.fail(error);
     }
 

@@ -158,6 +158,13 @@ pub(super) fn is_member(quorum: &QuorumState, node_id: NodeId) -> bool {
     identities(quorum, node_id).next().is_some()
 }
 
+/// Returns `true` if `node_id`, which runs `host`, belongs to the quorum but has to copy the metadata log before it votes.
+pub(super) fn is_joining(quorum: &QuorumState, node_id: NodeId, host: &QuorumHost) -> bool {
+    let Some(directory_id) = host.directory_id() else { return is_member(quorum, node_id) };
+    let is_learner = quorum.learners.iter().any(|learner| learner.node_id == node_id);
+    is_learner || identities(quorum, node_id).any(|member| !has_directory(member, directory_id))
+}
+
 /// Returns the voter and the learner with the id `node_id`, if they exist.
 fn identities(quorum: &QuorumState, node_id: NodeId) -> impl Iterator<Item = &QuorumReplica> {
     quorum.voters.iter().chain(&quorum.learners).filter(move |member| member.node_id == node_id)

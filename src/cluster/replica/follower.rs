@@ -323,10 +323,10 @@ impl Follower {
         if !matches!(self.refusal, Refusal::None) {
             return;
         }
-        trace::warn(partition.path(), || {
+        trace::error(partition.path(), || {
             format!(
                 "stopping this replica, because the leader of epoch {} lacks the committed offsets {offsets:?}; this \
-                 may be their last copy, so elect this replica or call `Cluster::acknowledge_data_loss`",
+                 may be their last copy, so elect this replica or acknowledge the loss",
                 self.epoch
             )
         });

@@ -276,10 +276,10 @@ fn report_loss(partition: &Partition, base: Offset, lost: Range<Offset>) -> Sear
     let Range { start, end } = lost;
     let is_newly_marked = partition.mark_unrepairable(base);
     if is_newly_marked {
-        trace::warn(partition.path(), || {
+        trace::error(partition.path(), || {
             format!(
-                "no replica has the offsets {start}..{end}; restore the segment from a backup, or call \
-                 `Partition::acknowledge_corruption`"
+                "no replica has the offsets {start}..{end}; restore the segment from a backup, or acknowledge the \
+                 corruption"
             )
         });
     }

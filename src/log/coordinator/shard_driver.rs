@@ -294,7 +294,11 @@ impl<M: CoordinatorShard<Reply = Result<R>> + Default, R> ShardDriver<M, R> {
                 Err(error) => responder.complete(Err(error)),
             },
             Input::Load => {
-                if let Err(error) = self.ensure_loaded(now, &mut writes) {
+                let result = self.ensure_loaded(now, &mut writes);
+                // In a cluster, an unloaded shard is routine. The task that loads it reports its own failures.
+                if let Err(error) = result
+                    && matches!(self.source, ShardSource::Standalone(_))
+                {
                     self.errors.report("load coordinator state", &error);
                 }
             }

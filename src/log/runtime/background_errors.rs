@@ -36,6 +36,7 @@ impl BackgroundErrors {
     }
 
     /// Lists `error`, and logs it unless it is listed already. `action` completes the phrase "failed to".
+    #[track_caller]
     pub(crate) fn report(&self, action: &str, error: &Error) {
         let entry = Entry { error: error.clone(), expires_at: self.clock.monotonic().after(LIFETIME) };
         let previous = self.by_message.lock().insert(error.to_string(), entry);

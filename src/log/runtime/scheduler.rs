@@ -200,7 +200,7 @@ impl Scheduler {
     /// Fails the node, and releases everything that waits for its background work. The caller must hold no locks.
     fn fail_after_panic(&self) {
         let error = Error::Internal { reason: PANICKED };
-        trace::warn(self.env.directory(), || PANICKED);
+        trace::error(self.env.directory(), || PANICKED);
         self.env.fail(error.clone());
         self.notify_listeners();
         // The cause of the panic may persist. Ignore a further panic, which the panic hook has already reported, so
@@ -678,7 +678,7 @@ impl Scheduler {
             // monitor's thread would then deadlock, so skip it. The thread exits after the callback returns.
             let Some(_wait) = ThreadWait::begin(handle.thread().id()) else { continue };
             if handle.join().is_err() {
-                trace::warn(self.env.directory(), || "a background thread panicked");
+                trace::error(self.env.directory(), || "a background thread panicked");
             }
         }
     }

@@ -672,7 +672,7 @@ impl Cleaner {
 
     /// Logs the report of a finished round, and returns it as a status.
     fn report_finished(&self, report: CompactionReport) -> CompactionStatus {
-        trace::info(&self.dir.path, || format!("compaction finished: {report}"));
+        trace::debug(&self.dir.path, || format!("compaction finished: {report}"));
         CompactionStatus::Finished(Box::new(report))
     }
 

@@ -164,7 +164,7 @@ impl LogLoader<'_> {
         let end = self.resolve_log_end(&mut state, &obsolete)?;
         integrity.save_findings(&mut state)?;
         if let Some(lost) = &state.report.lost_offsets {
-            trace::warn(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
+            trace::error(&self.dir.path, || format!("lost synced records at offsets {}..{}", lost.start, lost.end));
         }
 
         // Make the recovered log durable.
@@ -924,7 +924,12 @@ impl LogLoader<'_> {
         };
         let offsets = LogOffsets { log_end, high_watermark, last_stable };
         let epoch = epochs.latest().max(flags.highest_epoch).unwrap_or_default();
-        trace::info(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
+        if !report.clean_shutdown && log_start < log_end {
+            trace::info(&self.dir.path, || {
+                format!("recovered offsets {log_start}..{log_end} after an unclean shutdown")
+            });
+        }
+        trace::debug(&self.dir.path, || format!("opened partition with offsets {log_start}..{log_end}: {report:?}"));
         Ok(LoadedLog {
             view,
             offsets,

@@ -215,7 +215,7 @@ impl LocalLog {
         self.files.active = next;
         self.index_unloaded = false;
         self.published.update_view(|view| view.segments.push(reader));
-        trace::info(&self.dir.path, || format!("rolled new segment at offset {base}"));
+        trace::debug(&self.dir.path, || format!("rolled new segment at offset {base}"));
     }
 
     /// Deletes the empty active segment so that one with a different base offset can replace it.
@@ -408,7 +408,7 @@ impl LocalLog {
             self.pending_deletes.add(segment, now);
             self.delete_sequence += 1;
             let base = segment.base_offset();
-            trace::info(&self.dir.path, || format!("deleting segment at offset {base}"));
+            trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
             if let Err(error) = segment.mark_deleted(self.delete_sequence) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {

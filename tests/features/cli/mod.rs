@@ -6,6 +6,7 @@ mod consume;
 mod dump;
 mod errors;
 mod export;
+mod monitoring;
 mod produce;
 mod runbook;
 mod serve;

@@ -27,13 +27,13 @@ fn start(command: &mut Command) -> (Running, String) {
     (server, address)
 }
 
-fn connect(address: &str) -> TcpStream {
+pub(super) fn connect(address: &str) -> TcpStream {
     let socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(WATCHDOG)).unwrap();
     socket
 }
 
-fn call(stream: &mut (impl Read + Write), request: &Request) -> Response {
+pub(super) fn call(stream: &mut (impl Read + Write), request: &Request) -> Response {
     stream.write_all(&request.frame()).unwrap();
     let mut size = [0; 4];
     stream.read_exact(&mut size).unwrap();
@@ -75,8 +75,8 @@ fn serves_until_a_signal_despite_stuck_clients() {
 #[test]
 fn serves_although_nobody_reads_stderr() {
     let workspace = Workspace::new();
-    let (mut server, address) = serve(&workspace, "");
-    // The notes about these connections are larger than the buffer of a pipe.
+    let (mut server, address) = serve(&workspace, "--log-level debug");
+    // The events about these connections are larger than the buffer of a pipe.
     for _ in 0..1000 {
         let mut invalid = connect(&address);
         invalid.write_all(&[0xff; 4]).unwrap();

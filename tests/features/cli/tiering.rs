@@ -119,7 +119,7 @@ fn wrong_store_is_reported() {
 
     let mut server = Running(workspace.command("serve data --listen 127.0.0.1:0 --store empty").spawn().unwrap());
     let mut lines = BufReader::new(server.0.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let warning = lines.find(|line| line.starts_with("warning: ")).unwrap();
+    let warning = lines.find(|line| line.contains(" WARN failed to ")).unwrap();
     assert!(warning.contains("empty/metadata"), "{warning}");
 }
 

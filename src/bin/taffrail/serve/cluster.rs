@@ -16,7 +16,6 @@ use taffrail::{Error, Log, LogBuilder};
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
-use crate::output::note;
 use crate::store::Store;
 
 /// The interval between notes about what a starting node is waiting for.
@@ -187,7 +186,10 @@ fn wait_for_nodes(log: &Log, node_count: usize, transport: &TcpTransport, interr
             Ok(()) => break,
             Err(Error::Cluster(ClusterError::WaitTimedOut { condition, .. })) => {
                 if noted_at.elapsed() >= NOTE_INTERVAL {
-                    note(format_args!("waiting for {condition}\n{}", transport.status()));
+                    tracing::warn!("waiting for {condition}");
+                    for line in transport.status().to_string().lines() {
+                        tracing::warn!("{line}");
+                    }
                     noted_at = Instant::now();
                 }
             }

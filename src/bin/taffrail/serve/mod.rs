@@ -5,15 +5,15 @@
 
 mod client;
 mod cluster;
+mod logging;
+mod monitoring;
 pub(crate) mod recover;
-mod reporter;
 mod security;
 mod socket;
 mod tiering;
 mod tls;
 pub(crate) mod users;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
@@ -28,14 +28,13 @@ use mio::{Events, Interest, Poll, Token};
 use serde_json::json;
 use taffrail::config::{Durability, GroupConfig};
 use taffrail::wire::Server;
-use taffrail::{Error, Log, TopicConfig};
+use taffrail::{Log, TopicConfig};
 
-use self::reporter::Reporter;
 use self::tls::Tls;
 use crate::Result;
 use crate::directory;
 use crate::interrupt::{CHECK_INTERVAL, Interrupt};
-use crate::output::{Output, describe_error, note, plural};
+use crate::output::{Output, plural};
 use crate::settings::Settings;
 
 /// Each client needs a file descriptor for its socket, its poller and its waker.
@@ -98,6 +97,10 @@ pub(crate) struct Arguments {
     cluster: cluster::ClusterArguments,
     #[command(flatten, next_help_heading = "Tiered storage")]
     tiering: tiering::TieringArguments,
+    #[command(flatten, next_help_heading = "Monitoring")]
+    logging: logging::LoggingArguments,
+    #[command(flatten, next_help_heading = "Monitoring")]
+    monitoring: monitoring::MonitoringArguments,
 }
 
 impl Arguments {
@@ -145,6 +148,17 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
+    let logger = arguments.logging.start(out)?;
+    match open_and_serve(arguments, out) {
+        Ok(exit_code) => Ok(exit_code),
+        Err(error) => {
+            logger.report_fatal_error(&*error);
+            Ok(ExitCode::FAILURE)
+        }
+    }
+}
+
+fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, listen, security, cluster, tiering, .. } = arguments;
     let defaults = arguments.topic_defaults()?;
     let groups = arguments.group_config()?;
@@ -159,11 +173,8 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
 
     let open_file_limit = raise_open_file_limit();
     let max_connections = arguments.max_connections.get().min(client_capacity(open_file_limit));
-    if max_connections < arguments.max_connections.get() {
-        let clients = plural(max_connections, "client");
-        note(format_args!("note: the limit on open files allows only {clients}; see `ulimit -Hn`"));
-    }
     let interrupt = Interrupt::register()?;
+    let mut monitoring = arguments.monitoring.start()?;
     let builder = directory::builder(dir, &tiering.store)?
         .tiering(tiering.config())
         .groups(groups)
@@ -182,6 +193,13 @@ pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         server = server.authorizer(admins);
     }
     let server = server.build()?;
+    if max_connections < arguments.max_connections.get() {
+        let clients = plural(max_connections, "client");
+        tracing::warn!("the limit on open files allows only {clients}; see `ulimit -Hn`");
+    }
+    if let Some(monitoring) = &mut monitoring {
+        monitoring.watch(&log)?;
+    }
     if !interrupt.is_requested() {
         out.text(format_args!("listening on {address}"))?;
         out.json(&json!({"listening": address.to_string()}))?;
@@ -197,7 +215,6 @@ fn serve_and_close(
     tls: Option<&Tls>,
     interrupt: &Interrupt,
 ) -> Result<ExitCode> {
-    let reporter = &Reporter::start()?;
     thread::scope(|scope| {
         let start_client = |stream: TcpStream, peer: SocketAddr| -> Result<Weak<TcpStream>> {
             let connection = server.accept(peer.ip().to_string())?;
@@ -205,12 +222,13 @@ fn serve_and_close(
             let socket = client.socket.downgrade();
             let serve = move || {
                 let result = client::serve(client, connection, tls);
-                reporter.connection_ended(peer, result);
+                logging::connection_ended(peer, result);
             };
             thread::Builder::new().name("taffrail-client".to_owned()).spawn_scoped(scope, serve)?;
             Ok(socket)
         };
-        let accepted = accept_clients(listener, &log, server, interrupt, reporter, start_client);
+        let accepted = accept_clients(listener, &log, server, interrupt, start_client);
+        tracing::info!("shutting down");
         // Closing the log ends the clients' threads, so do it even after an error.
         let closed = log.close();
         accepted?;
@@ -247,7 +265,6 @@ fn accept_clients(
     log: &Log,
     server: &Server,
     interrupt: &Interrupt,
-    reporter: &Reporter,
     mut start: impl FnMut(TcpStream, SocketAddr) -> Result<Weak<TcpStream>>,
 ) -> Result<()> {
     listener.set_nonblocking(true)?;
@@ -257,12 +274,10 @@ fn accept_clients(
     let mut events = Events::with_capacity(1);
     let mut checked_at = Instant::now();
     let mut sockets: Vec<Weak<TcpStream>> = Vec::new();
-    let mut store_errors = BTreeSet::new();
     while !interrupt.is_requested() {
         if checked_at.elapsed() >= FAILURE_CHECK_INTERVAL {
             // Stop serving if a fatal error has stopped the log.
             log.check_open()?;
-            store_errors = report_store_errors(log, &store_errors, reporter);
             sockets.retain(|socket| socket.strong_count() > 0);
             // If this node's disk does not respond, make the clients move to other nodes.
             if server.is_stalled() {
@@ -273,33 +288,19 @@ fn accept_clients(
         match listener.accept() {
             Ok((stream, peer)) => match start(stream, peer) {
                 Ok(socket) => sockets.push(socket),
-                Err(error) => reporter.connection_ended(peer, Err(error)),
+                Err(error) => logging::connection_ended(peer, Err(error)),
             },
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 client::wait(&mut poll, &mut events, CHECK_INTERVAL)?;
             }
             // The process may have run out of file descriptors.
             Err(error) => {
-                reporter.note(format!("cannot accept a connection: {error}"));
+                tracing::warn!("cannot accept a connection: {error}");
                 thread::sleep(CHECK_INTERVAL);
             }
         }
     }
     Ok(())
-}
-
-/// Prints the errors of the object store that are not in `previous`, and returns the current ones.
-fn report_store_errors(log: &Log, previous: &BTreeSet<String>, reporter: &Reporter) -> BTreeSet<String> {
-    let mut current = BTreeSet::new();
-    for error in log.background_errors() {
-        if matches!(error, Error::Tier { .. }) {
-            current.insert(describe_error(&error));
-        }
-    }
-    for error in current.difference(previous) {
-        reporter.note(format!("warning: {error}"));
-    }
-    current
 }
 
 /// Disconnects the clients whose threads may be blocked on the disk.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -15,38 +15,32 @@ use crate::support::{WATCHDOG, wait_until};
 use crate::wire::client::{Request, Response};
 use crate::wire::{fetch_request, produce_request, produce_result};
 
-/// The pause after one write to each topic.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The pause before a writer tries the next node.
+const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Offsets with their values.
 type Records = Vec<(u64, String)>;
 
+/// One thread per topic, each of which sends its next record as soon as the previous one is acknowledged.
 pub(super) struct Load {
     acknowledged: Arc<Mutex<Acknowledged>>,
-    /// The thread stops when this is dropped.
-    running: Sender<()>,
-    thread: JoinHandle<()>,
+    /// The threads stop when this is dropped.
+    running: Arc<()>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    pub(super) fn start(addresses: Vec<String>, topics: &'static [&str]) -> Self {
+    pub(super) fn start(addresses: &[String], topics: &[&'static str]) -> Self {
         let records = topics.iter().map(|topic| (*topic, Vec::new())).collect();
         let acknowledged = Arc::new(Mutex::new(Acknowledged(records)));
-        let shared = Arc::clone(&acknowledged);
-        let (running, stopped) = mpsc::channel();
-        let thread = thread::spawn(move || {
-            let mut round = 0;
-            while stopped.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
-                round += 1;
-                for topic in topics {
-                    let value = format!("{topic} {round}");
-                    if let Some(offset) = addresses.iter().find_map(|address| append(address, topic, &value)) {
-                        shared.lock().unwrap().0.get_mut(topic).unwrap().push((offset, value));
-                    }
-                }
-            }
-        });
-        Self { acknowledged, running, thread }
+        let running = Arc::new(());
+        let mut threads = Vec::new();
+        for &topic in topics {
+            let writer = Writer { topic, acknowledged: Arc::clone(&acknowledged), running: Arc::downgrade(&running) };
+            let addresses = addresses.to_vec();
+            threads.push(thread::spawn(move || writer.run(&addresses)));
+        }
+        Self { acknowledged, running, threads }
     }
 
     /// Waits until every topic has acknowledged more records.
@@ -60,8 +54,41 @@ impl Load {
 
     pub(super) fn stop(self) -> Acknowledged {
         drop(self.running);
-        self.thread.join().unwrap();
+        for thread in self.threads {
+            thread.join().unwrap();
+        }
         Arc::into_inner(self.acknowledged).unwrap().into_inner().unwrap()
+    }
+}
+
+struct Writer {
+    topic: &'static str,
+    acknowledged: Arc<Mutex<Acknowledged>>,
+    running: Weak<()>,
+}
+
+impl Writer {
+    fn is_running(&self) -> bool {
+        self.running.strong_count() > 0
+    }
+
+    fn run(&self, addresses: &[String]) {
+        while self.is_running() {
+            for address in addresses {
+                self.write_until_error(address);
+                thread::sleep(RETRY_BACKOFF);
+            }
+        }
+    }
+
+    fn write_until_error(&self, address: &str) {
+        static NEXT_VALUE: AtomicU64 = AtomicU64::new(0);
+        let Some(mut socket) = connect(address) else { return };
+        while self.is_running() {
+            let value = format!("{} {}", self.topic, NEXT_VALUE.fetch_add(1, Ordering::Relaxed));
+            let Some(offset) = append_on(&mut socket, self.topic, &value) else { return };
+            self.acknowledged.lock().unwrap().0.get_mut(self.topic).unwrap().push((offset, value));
+        }
     }
 }
 
@@ -89,15 +116,19 @@ impl Acknowledged {
 
 /// Writes a record with `acks=all`, and returns its offset, or `None` after any error.
 pub(super) fn append(address: &str, topic: &str, value: &str) -> Option<u64> {
+    append_on(&mut connect(address)?, topic, value)
+}
+
+fn append_on(socket: &mut TcpStream, topic: &str, value: &str) -> Option<u64> {
     let mut builder = BatchBuilder::new();
     builder.push(&Record::new(value)).unwrap();
-    let response = call(address, &produce_request(None, -1, topic, builder.encode().unwrap()))?;
+    let response = call(socket, &produce_request(None, -1, topic, builder.encode().unwrap()))?;
     produce_result(response).ok().map(i64::cast_unsigned)
 }
 
 /// Returns the records of one fetch, or `None` after any error.
 pub(super) fn fetch(address: &str, topic: &str, offset: u64) -> Option<Records> {
-    let mut response = call(address, &fetch_request(topic, offset.cast_signed(), 0))?;
+    let mut response = call(&mut connect(address)?, &fetch_request(topic, offset.cast_signed(), 0))?;
     let error = response.skip(4).partition().i16();
     if error != 0 {
         return None;
@@ -108,9 +139,13 @@ pub(super) fn fetch(address: &str, topic: &str, offset: u64) -> Option<Records> 
     Some(records.map(|record| (record.offset().0, record.value_str().unwrap().to_owned())).collect())
 }
 
-fn call(address: &str, request: &Request) -> Option<Response> {
-    let mut socket = TcpStream::connect(address).ok()?;
+fn connect(address: &str) -> Option<TcpStream> {
+    let socket = TcpStream::connect(address).ok()?;
     socket.set_read_timeout(Some(WATCHDOG)).ok()?;
+    Some(socket)
+}
+
+fn call(socket: &mut TcpStream, request: &Request) -> Option<Response> {
     socket.write_all(&request.frame()).ok()?;
     let mut size = [0; 4];
     socket.read_exact(&mut size).ok()?;

@@ -2,6 +2,7 @@
 
 mod connections;
 mod load;
+mod monitoring;
 mod nodes;
 
 use serde_json::{Value, json};
@@ -32,7 +33,7 @@ fn runbook_loses_nothing_under_load() {
         nodes.append("single", value);
     }
     nodes.append("orders", "oldest");
-    let load = Load::start(nodes.addresses(), &TOPICS);
+    let load = Load::start(&nodes.addresses(), &TOPICS);
     for step in [grow_to_four_nodes, retire_the_first_node, repair_a_replica, skip_a_corrupt_batch] {
         load.wait_for_writes();
         step(&mut nodes);
@@ -127,9 +128,11 @@ fn recover_from_the_loss_of_two_disks(nodes: &mut Nodes) {
     );
 
     nodes.cluster_id = "second";
-    for node in [survivor, 5, 6] {
-        nodes.start(node);
-    }
+    nodes.start(survivor);
+    let load = Load::start(&nodes.addresses(), &TOPICS);
+    load.wait_for_writes();
+    nodes.start(5);
+    nodes.start(6);
     nodes.ok("add-voter 5 --write");
     nodes.ok("add-voter 6 --write");
     for topic in TOPICS {
@@ -141,6 +144,8 @@ fn recover_from_the_loss_of_two_disks(nodes: &mut Nodes) {
     assert_eq!(nodes.run("acknowledge-loss --write --json").success().json_lines().len(), 4);
     nodes.wait_until_healthy();
     assert_eq!(nodes.status()["voters"], json!([survivor, 5, 6]));
+    load.wait_for_writes();
+    load.stop().assert_readable(&nodes.addresses());
 }
 
 #[test]

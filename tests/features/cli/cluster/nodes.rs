@@ -62,6 +62,7 @@ impl Nodes {
             self.address(node),
             peers.join(",")
         ));
+        command.args(["--http", "0"]);
         let path = self.workspace.path(&format!("output-{node}"));
         let output = File::create(&path).unwrap();
         let mut server = Running(command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
@@ -72,6 +73,15 @@ impl Nodes {
             text.contains("listening on ")
         });
         self.running.insert(node, server);
+    }
+
+    /// Returns what a node has printed since its latest start.
+    pub(super) fn output(&self, node: usize) -> String {
+        fs::read_to_string(self.workspace.path(&format!("output-{node}"))).unwrap()
+    }
+
+    pub(super) fn kill(&mut self, node: usize) {
+        self.running.remove(&node).unwrap();
     }
 
     pub(super) fn stop(&mut self, node: usize) {

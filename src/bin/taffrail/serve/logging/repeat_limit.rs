@@ -1,0 +1,68 @@
+//! Limits each kind of event separately, so that one that occurs for every partition or client does not bury the rest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, mem};
+
+use parking_lot::Mutex;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
+
+use crate::output::plural;
+
+pub(super) const INTERVAL: Duration = Duration::from_secs(10);
+const MAX_EVENTS_PER_INTERVAL: u64 = 20;
+
+/// The events of the current interval, by their level and the place in the code that emitted them.
+#[derive(Clone, Default)]
+pub(super) struct RepeatLimit(Arc<Mutex<BTreeMap<(Level, String), Repeats>>>);
+
+#[derive(Default)]
+struct Repeats {
+    count: u64,
+    last_message: String,
+}
+
+impl RepeatLimit {
+    /// Logs a summary of each kind of event that has exceeded the limit, and starts the next interval.
+    pub(super) fn end_interval(&self) {
+        let kinds = mem::take(&mut *self.0.lock());
+        for ((level, _), Repeats { count, last_message }) in kinds {
+            if count <= MAX_EVENTS_PER_INTERVAL {
+                continue;
+            }
+            let omitted = plural(count - MAX_EVENTS_PER_INTERVAL, "event");
+            let summary = format!("omitted {omitted} like this: {last_message}");
+            match level {
+                Level::ERROR => tracing::error!("{summary}"),
+                Level::WARN => tracing::warn!("{summary}"),
+                _ => tracing::info!("{summary}"),
+            }
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for RepeatLimit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let metadata = event.metadata();
+        let is_summary = metadata.target() == module_path!();
+        if is_summary {
+            return true;
+        }
+        // An event's name is the location of its macro. The library's events share their macros, and have a `source`.
+        let mut source = metadata.name().to_owned();
+        let mut message = String::new();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
+            "source" => source = format!("{value:?}"),
+            "message" => message = format!("{value:?}"),
+            _ => {}
+        });
+        let mut kinds = self.0.lock();
+        let repeats = kinds.entry((*metadata.level(), source)).or_default();
+        repeats.count += 1;
+        repeats.last_message = message;
+        repeats.count <= MAX_EVENTS_PER_INTERVAL
+    }
+}
