@@ -63,7 +63,7 @@ impl From<state_machine::OffsetAndMetadata> for CommittedOffset {
 
 impl From<CommittedOffset> for state_machine::OffsetAndMetadata {
     fn from(CommittedOffset { offset, leader_epoch, metadata }: CommittedOffset) -> Self {
-        Self { offset, leader_epoch, metadata, is_cleared: false }
+        Self { offset, leader_epoch, metadata, negative_offset: None }
     }
 }
 

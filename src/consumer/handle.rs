@@ -625,7 +625,7 @@ impl Consumer {
     /// - [`Error::Closed`] if the log is closed.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Result<()> {
         let topics = topics.into_iter().map(Into::into).collect();
-        self.resubscribe(Subscription { topics, pattern: None })
+        self.resubscribe(Subscription { topics, ..Subscription::default() })
     }
 
     /// Replaces the subscription with all topics whose full name matches `pattern`.

@@ -368,7 +368,8 @@ mod tests {
         let mut members: Vec<Arc<MembershipManager>> = Vec::new();
         for round in 0..1_000 {
             if round % 150 == 0 {
-                let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), pattern: None };
+                let subscription =
+                    Subscription { topics: SortedSet::from(["t".to_owned()]), ..Subscription::default() };
                 let details = MemberDetails { subscription, ..MemberDetails::default() };
                 let settings = MemberConfig::new("g".to_owned(), details);
                 members.push(MembershipManager::join(&node, settings, &sync::Arc::new(Signal::new())).unwrap());

@@ -52,6 +52,7 @@ const TRUNCATED: DecodeError = DecodeError::new("unexpected end of input");
 pub(crate) struct Decoder<'a> {
     version: i16,
     is_flexible: bool,
+    is_from_client: bool,
     input: Cursor<'a>,
     /// The number of bytes that may still be allocated.
     budget: usize,
@@ -62,13 +63,18 @@ impl<'a> Decoder<'a> {
     pub(super) fn new(version: i16, is_flexible: bool, chunks: &'a [Bytes], error_details: DetailReader<'a>) -> Self {
         let remaining: usize = chunks.iter().map(Bytes::len).sum();
         let budget = remaining.saturating_mul(BUDGET_PER_INPUT_BYTE).saturating_add(BASE_BUDGET);
-        Self { version, is_flexible, input: Cursor { chunks, position: 0, remaining }, budget, error_details }
+        let input = Cursor { chunks, position: 0, remaining };
+        Self { version, is_flexible, is_from_client: false, input, budget, error_details }
     }
 
-    /// Limits the total allocation to `max_bytes`, however large the input is.
+    /// Decodes the request of a Kafka client, and allocates at most `max_bytes`, however large the input is.
     #[cfg(feature = "wire")]
-    pub(super) fn limit_budget(&mut self, max_bytes: usize) {
-        self.budget = self.budget.min(max_bytes);
+    pub(super) fn for_client(self, max_bytes: usize) -> Self {
+        Self { is_from_client: true, budget: self.budget.min(max_bytes), ..self }
+    }
+
+    pub(super) fn is_from_client(&self) -> bool {
+        self.is_from_client
     }
 
     pub(super) fn version(&self) -> i16 {

@@ -33,6 +33,7 @@ pub(crate) struct Encoder {
     is_flexible: bool,
     /// Whether the message is the key or value of a record. See [`Self::for_record`].
     is_stored: bool,
+    is_for_client: bool,
     buffer: Vec<u8>,
     shared: Vec<SharedBytes>,
     error_details: Vec<u8>,
@@ -52,6 +53,7 @@ impl Encoder {
             version,
             is_flexible,
             is_stored: false,
+            is_for_client: false,
             buffer: Vec::with_capacity(256),
             shared: Vec::new(),
             error_details: Vec::new(),
@@ -62,7 +64,25 @@ impl Encoder {
     /// too long for its length prefix, so that the record stays readable.
     pub(crate) fn for_record(version: i16, is_flexible: bool) -> Self {
         let buffer = Vec::with_capacity(64);
-        Self { version, is_flexible, is_stored: true, buffer, shared: Vec::new(), error_details: Vec::new() }
+        Self {
+            version,
+            is_flexible,
+            is_stored: true,
+            is_for_client: false,
+            buffer,
+            shared: Vec::new(),
+            error_details: Vec::new(),
+        }
+    }
+
+    /// Creates an encoder for a response to a Kafka client.
+    #[cfg(feature = "wire")]
+    pub(super) fn for_client(version: i16, is_flexible: bool) -> Self {
+        Self { is_for_client: true, ..Self::new(version, is_flexible) }
+    }
+
+    pub(super) fn is_for_client(&self) -> bool {
+        self.is_for_client
     }
 
     /// Returns the output of an encoder from [`Self::for_record`].

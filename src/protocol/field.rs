@@ -158,12 +158,6 @@ scalars! {
     i16 as i16 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     u16 as u16 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     i32 as i32 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
-    u32 as i32 {
-        default: 0,
-        null_byte: 0xff,
-        encode: |v| v.try_into().unwrap_or(i32::MAX),
-        decode: |v| v.try_into().ok(),
-    }
     i64 as i64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     u64 as u64 { default: 0, null_byte: 0xff, encode: |v| v, decode: |v| Some(v) }
     usize as i64 {
@@ -232,6 +226,54 @@ scalars! {
         encode: |v| match v { Self::ReadUncommitted => 0, Self::ReadCommitted => 1 },
         decode: |v| match v { 0 => Some(Self::ReadUncommitted), 1 => Some(Self::ReadCommitted), _ => None },
     }
+}
+
+impl Initial for u32 {
+    const INITIAL: Self = 0;
+}
+
+/// An `int32` that is never negative in records and between nodes.
+///
+/// A negative number from a Kafka client wraps to one above `i32::MAX`, and wraps back in the response. A negative
+/// partition index is therefore an unknown partition, as in Kafka.
+impl Field for u32 {
+    fn is_initial(&self) -> bool {
+        *self == Self::INITIAL
+    }
+
+    fn write(&self, encoder: &mut Encoder) {
+        let number =
+            if encoder.is_for_client() { self.cast_signed() } else { i32::try_from(*self).unwrap_or(i32::MAX) };
+        encoder.put(&number.to_be_bytes());
+    }
+
+    fn read(&mut self, decoder: &mut Decoder<'_>) -> Result<(), DecodeError> {
+        let number = i32::from_be_bytes(decoder.fixed()?);
+        if number < 0 && !decoder.is_from_client() {
+            return Err(OUT_OF_RANGE);
+        }
+        *self = number.cast_unsigned();
+        Ok(())
+    }
+
+    #[cfg(feature = "internals")]
+    fn randomize(&mut self, sampler: &mut Sampler) {
+        sampler.integer(&mut |candidate| {
+            let number = i32::try_from(candidate).ok()?;
+            *self = number.try_into().ok()?;
+            Some(())
+        });
+    }
+}
+
+impl Nullable for u32 {
+    const NULL: Null = i32::NULL;
+}
+
+/// Returns `None` if a Kafka client sent `number` as a negative `int32`.
+#[cfg(feature = "wire")]
+pub(crate) const fn non_negative(number: u32) -> Option<u32> {
+    if number.cast_signed() < 0 { None } else { Some(number) }
 }
 
 /// Rounds a timeout down to whole milliseconds, which is how the coordinators' records store it. Without this, encoding

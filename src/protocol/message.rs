@@ -86,9 +86,17 @@ impl Format {
         const MAX_ALLOCATED_BYTES: usize = 8 << 20;
         let chunks = [body];
         let error_details = DetailReader { rest: &[], from: NodeId(0), depth: 0 };
-        let mut decoder = Decoder::new(version, self.is_flexible(version), &chunks, error_details);
-        decoder.limit_budget(MAX_ALLOCATED_BYTES);
-        message.read(&mut decoder)
+        let decoder = Decoder::new(version, self.is_flexible(version), &chunks, error_details);
+        message.read(&mut decoder.for_client(MAX_ALLOCATED_BYTES))
+    }
+
+    /// Encodes the body of a response to a Kafka client.
+    #[cfg(feature = "wire")]
+    pub(crate) fn encode_for_client(&self, message: &dyn Field, version: i16) -> Vec<Bytes> {
+        debug_assert!(self.versions.contains(&version));
+        let mut encoder = Encoder::for_client(version, self.is_flexible(version));
+        message.write(&mut encoder);
+        encoder.finish().body
     }
 
     /// Encodes the key or value of a coordinator's record: an `int16` version, followed by the message.

@@ -47,6 +47,8 @@ pub(crate) use encoder::{Encoded, Encoder};
 #[cfg(feature = "wire")]
 pub(crate) use errors::error_code;
 pub(crate) use errors::{decode_error, encode_error};
+#[cfg(feature = "wire")]
+pub(crate) use field::non_negative;
 pub(crate) use field::{Field, Initial, Nullable, round_down_to_millis};
 #[cfg(feature = "internals")]
 pub(crate) use message::MessageType;

@@ -148,7 +148,7 @@ impl SimulatedGroup {
         *sequence += 1;
         let topics = [TOPIC.to_owned()].into();
         let details = MemberDetails {
-            subscription: Subscription { topics, pattern: None },
+            subscription: Subscription { topics, ..Subscription::default() },
             rebalance_timeout: Duration::from_secs(60),
             ..MemberDetails::default()
         };

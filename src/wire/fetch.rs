@@ -18,7 +18,9 @@ use crate::cluster::rpc::consumer_sessions::{FetchSession, ReportedOffsets, Sess
 use crate::error::{Error, Result};
 use crate::log::manager::local_topics::Topic;
 use crate::partition::{Partition, RawFetch, ReadOptions};
-use crate::protocol::{AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse};
+use crate::protocol::{
+    AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, non_negative,
+};
 use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
@@ -70,7 +72,7 @@ pub(super) async fn fetch(context: RequestContext, mut request: FetchRequest) ->
 /// Returns the size limit of the records. It is zero for a client that is already above its quota, so that opening
 /// another connection gains nothing.
 fn response_limit(context: &RequestContext, request: &FetchRequest, quota: Option<Quota>) -> usize {
-    let limit = (request.max_bytes as usize).clamp(1, MAX_RESPONSE_BYTES);
+    let limit = byte_count(request.max_bytes).clamp(1, MAX_RESPONSE_BYTES);
     let Some(quota) = quota else { return limit };
     let throttle_time = context.charge(quota, /* bytes */ 0);
     if throttle_time.is_zero() { limit.min(quota.burst_bytes()) } else { 0 }
@@ -147,7 +149,7 @@ fn read_ready_partitions(
         || session.is_empty()
         || reader.has_stopped_early
         || reader.remaining_bytes == 0
-        || reader.response_bytes >= request.min_bytes as usize;
+        || reader.response_bytes >= byte_count(request.min_bytes);
     ReadAttempt { results, first_skipped, bytes: reader.response_bytes, should_respond }
 }
 
@@ -191,7 +193,7 @@ impl PartitionReader {
             return Ok(without_records(partition));
         }
 
-        let max_bytes = self.remaining_bytes.min(query.partition_max_bytes as usize);
+        let max_bytes = self.remaining_bytes.min(byte_count(query.partition_max_bytes));
         let options = ReadOptions::new().isolation_level(self.isolation).max_bytes(max_bytes);
         let fetched = match partition.read_raw(offset, None, options) {
             Ok(fetched) => fetched,
@@ -258,4 +260,9 @@ fn to_response(partition_index: u32, result: Result<RawFetch>) -> FetchPartition
         records: fetched.records,
         ..empty
     }
+}
+
+/// Converts a size in a request. A negative one counts as zero.
+fn byte_count(size: u32) -> usize {
+    non_negative(size).unwrap_or(0) as usize
 }

@@ -19,6 +19,6 @@ pub(super) enum Outcome {
 
 impl Outcome {
     pub(super) fn respond<M: Message>(response: &M, version: i16) -> Self {
-        Self::Respond(M::FORMAT.encode(response, version).body)
+        Self::Respond(M::FORMAT.encode_for_client(response, version))
     }
 }

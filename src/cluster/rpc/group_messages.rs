@@ -79,7 +79,11 @@ pub(crate) fn decode_heartbeat(request: ConsumerGroupHeartbeatRequest) -> Result
         rack: request.rack_id,
         client_id: request.client_id,
         client_host: request.client_host,
-        subscription: Subscription { topics: topics.into_iter().collect(), pattern: request.subscribed_topic_regex },
+        subscription: Subscription {
+            topics: topics.into_iter().collect(),
+            pattern: request.subscribed_topic_regex,
+            ..Subscription::default()
+        },
         assignor: request.server_assignor.as_deref().map(decode_assignor).transpose()?,
         rebalance_timeout,
         session_timeout: request.session_timeout,
@@ -163,7 +167,7 @@ pub(crate) fn encode_committed_offsets(offsets: CommittedOffsets) -> Vec<OffsetF
     let entries = offsets.into_iter().map(|(name, committed)| {
         let partition = OffsetFetchResponsePartition {
             partition_index: name.partition,
-            committed_offset: Some(committed.value.offset),
+            committed_offset: committed.value.kafka_offset(),
             committed_leader_epoch: committed.value.leader_epoch,
             metadata: Some(committed.value.metadata),
             error: None,
@@ -183,14 +187,9 @@ pub(crate) fn decode_committed_offsets(topics: Vec<OffsetFetchResponseTopic>) ->
     for OffsetFetchResponseTopic { name, partitions, topic_id } in topics {
         check_topic_name(&name).map_err(Error::invalid_request)?;
         for partition in partitions {
-            let Some(offset) = partition.committed_offset else { continue };
             let metadata = partition.metadata.unwrap_or_default();
-            let value = OffsetAndMetadata {
-                offset,
-                leader_epoch: partition.committed_leader_epoch,
-                metadata,
-                is_cleared: false,
-            };
+            let value =
+                OffsetAndMetadata::from_kafka(partition.committed_offset, partition.committed_leader_epoch, metadata);
             let committed =
                 OffsetCommit { value, commit_timestamp: partition.commit_timestamp, expire_timestamp: None, topic_id };
             offsets.push(((&*name, partition.partition_index).into(), committed));
@@ -285,7 +284,7 @@ fn decode_member(member: DescribedMember) -> Result<MemberDescription> {
         rack: member.rack_id,
         client_id: member.client_id,
         client_host: member.client_host,
-        subscription: Subscription { topics, pattern: member.subscribed_topic_regex },
+        subscription: Subscription { topics, pattern: member.subscribed_topic_regex, ..Subscription::default() },
         ..MemberDetails::default()
     };
     Ok(MemberDescription {

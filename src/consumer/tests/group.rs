@@ -61,7 +61,7 @@ impl GroupFixture {
             offset: Offset(offset),
             leader_epoch: Some(LeaderEpoch(0)),
             metadata: String::new(),
-            is_cleared: false,
+            negative_offset: None,
         };
         self.node.groups().commit_offsets("g", None, (vec![(("t", 0).into(), position)], &[]), producer).unwrap();
     }

@@ -86,7 +86,7 @@ impl Fixture {
             offset: Offset(offset),
             leader_epoch: None,
             metadata: String::new(),
-            is_cleared: false,
+            negative_offset: None,
         };
         self.node
             .groups()
@@ -99,7 +99,7 @@ impl Fixture {
             offset: Offset(offset),
             leader_epoch: Some(epoch),
             metadata: String::new(),
-            is_cleared: false,
+            negative_offset: None,
         };
         self.node
             .groups()
@@ -119,7 +119,7 @@ impl Fixture {
             (operation.kind == OperationKind::Sync && is_offsets_topic(&operation.path)).then_some(Fault::SyncFailure)
         });
         let committed =
-            OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new(), is_cleared: false };
+            OffsetAndMetadata { offset: Offset(0), leader_epoch: None, metadata: String::new(), negative_offset: None };
         let result = self.node.groups().commit_offsets(
             group,
             None,

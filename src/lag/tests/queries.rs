@@ -147,7 +147,7 @@ fn includes_assigned_partitions_without_commits() {
     let fixture = Fixture::new();
     fixture.create_topic("t", 2, retention_secs(100));
     fixture.append("t", 1, 4);
-    let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), pattern: None };
+    let subscription = Subscription { topics: SortedSet::from(["t".to_owned()]), ..Subscription::default() };
     let settings = MemberConfig::new("billing".to_owned(), MemberDetails { subscription, ..MemberDetails::default() });
     let _member = MembershipManager::join(&fixture.node, settings, &sync::Arc::new(Signal::new())).unwrap();
     fixture.advance(2 * SECOND, SECOND);

@@ -294,7 +294,7 @@ pub(crate) fn group_description(
 fn group_member(description: MemberDescription, names: &TopicNames<'_>) -> GroupMember {
     let MemberDescription { member_id, details, epoch, phase, is_replaced, assigned, revoking, target } = description;
     let details = details.unwrap_or_default();
-    let Subscription { topics: subscribed, pattern } = details.subscription;
+    let Subscription { topics: subscribed, pattern, .. } = details.subscription;
     let state = if is_replaced {
         MemberState::Fenced
     } else if epoch.is_none() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::common::{OffsetCommitRequestTopic, TopicErrors};
 use crate::error::Error;
 use crate::protocol::structs;
-use crate::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::types::{LeaderEpoch, Timestamp, TopicId};
 
 structs! {
     struct ConsumerGroupHeartbeatRequest {
@@ -232,7 +232,7 @@ structs! {
 
     struct OffsetFetchResponsePartition {
         partition_index: u32,
-        committed_offset: Option<Offset>,
+        committed_offset: i64 = -1,
         committed_leader_epoch: Option<LeaderEpoch> [versions 5..=i16::MAX],
         metadata: Option<String>,
         error: Option<Error>,

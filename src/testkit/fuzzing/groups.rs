@@ -241,7 +241,7 @@ impl SimulatedMember {
             member_id: "\u{1f6a2} new-member".to_owned(),
             intent: HeartbeatIntent::Join,
             details: MemberDetails {
-                subscription: Subscription { topics, pattern: None },
+                subscription: Subscription { topics, ..Subscription::default() },
                 rebalance_timeout: Duration::from_secs(60),
                 ..MemberDetails::default()
             },

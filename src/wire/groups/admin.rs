@@ -146,11 +146,15 @@ pub(in crate::wire) async fn consumer_group_describe(
 
 async fn describe_consumer(context: &RequestContext, group: &str) -> Result<DescribedGroup> {
     check_group(context, Operation::Describe, group)?;
-    let snapshot = execute(context, Command::Describe { group: group.to_owned() }).await?.into_description()?;
+    let mut snapshot = execute(context, Command::Describe { group: group.to_owned() }).await?.into_description()?;
     // `GROUP_ID_NOT_FOUND` makes clients retry with the classic `DescribeGroups`. That also applies to a group at epoch
     // 0, which has committed offsets but has never had a member.
     if snapshot.protocol != GroupProtocol::Consumer || snapshot.epoch == Epoch(0) {
         return Err(codes::GROUP_ID_NOT_FOUND);
+    }
+    // A member owns a partition until it has revoked it.
+    for member in &mut snapshot.members {
+        member.assigned = member.assigned.union(&member.revoking);
     }
     let mut group = encode_description(snapshot);
     for member in &mut group.members {
@@ -160,6 +164,7 @@ async fn describe_consumer(context: &RequestContext, group: &str) -> Result<Desc
         member.is_replaced = false;
 
         member.member_type = CONSUMER_MEMBER;
+        member.subscribed_topic_regex.get_or_insert_default();
         resolve_topic_names(context, &mut member.assignment)?;
         resolve_topic_names(context, &mut member.target_assignment)?;
     }

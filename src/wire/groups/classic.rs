@@ -62,6 +62,9 @@ pub(in crate::wire) async fn join_group(context: RequestContext, request: JoinGr
 }
 
 pub(in crate::wire) async fn sync_group(context: RequestContext, request: SyncGroupRequest) -> SyncGroupResponse {
+    if context.version >= 5 && (request.protocol_type.is_none() || request.protocol_name.is_none()) {
+        return SyncGroupResponse { error: Some(codes::INCONSISTENT_GROUP_PROTOCOL), ..SyncGroupResponse::default() };
+    }
     let sync = SyncRequest {
         member: identity(request.member_id, request.group_instance_id, request.generation_id),
         protocol_type: request.protocol_type,

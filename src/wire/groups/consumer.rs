@@ -2,11 +2,14 @@
 //!
 //! The request is checked and converted to a command for this node's group coordinator.
 
-use super::{check_group, client_host, execute, new_member_id, to_code};
+use super::{client_host, execute, new_member_id, to_code};
 use crate::error::{Error, GroupError, Result};
-use crate::log::group::state_machine::{ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, Reply};
+use crate::log::group::state_machine::{
+    ClientHeartbeat, Command, Epoch, HeartbeatIntent, PartitionSet, PatternScope, Reply,
+};
 use crate::protocol::{Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions};
 use crate::types::check_topic_name;
+use crate::util::collections::SortedSet;
 use crate::wire::codes;
 use crate::wire::context::RequestContext;
 use crate::wire::security::{Operation, Resource};
@@ -22,10 +25,7 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
         request.member_id = new_member_id(&context, &context.client_id);
     }
     let member_id = Some(request.member_id.clone());
-    let reply = match decode(&context, request) {
-        Ok(heartbeat) => execute(&context, Command::ClientHeartbeat(Box::new(heartbeat))).await,
-        Err(error) => Err(error),
-    };
+    let reply = send(&context, request).await;
     let response = ConsumerGroupHeartbeatResponse::default();
     match reply {
         Ok(Reply::Heartbeat(reply)) => ConsumerGroupHeartbeatResponse {
@@ -48,6 +48,32 @@ pub(in crate::wire) async fn consumer_group_heartbeat(
     }
 }
 
+async fn send(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<Reply> {
+    let mut heartbeat = decode(context, request)?;
+    if context.config().authorizer.is_some() {
+        heartbeat.pattern_scope = authorize_pattern(context, &heartbeat).await?;
+    }
+    execute(context, Command::ClientHeartbeat(Box::new(heartbeat))).await
+}
+
+/// Limits the member's pattern to the topics that the client may describe. The authorizer is the application's code, so
+/// it must not run under the coordinator's lock.
+async fn authorize_pattern(context: &RequestContext, heartbeat: &ClientHeartbeat) -> Result<PatternScope> {
+    let command = Command::MatchPattern {
+        group: heartbeat.group.clone(),
+        member_id: heartbeat.member_id.clone(),
+        pattern: heartbeat.pattern.clone(),
+    };
+    let Reply::Topics(topics) = execute(context, command).await? else { return Err(codes::UNKNOWN_SERVER_ERROR) };
+    let mut authorized = SortedSet::new();
+    for (id, name) in topics {
+        if context.is_allowed(Operation::Describe, Resource::Topic(&name)) {
+            authorized.insert(id);
+        }
+    }
+    Ok(PatternScope::Authorized(authorized))
+}
+
 fn encode_assignment(assigned: &PartitionSet) -> Assignment {
     let mut topic_partitions = Vec::new();
     for (topic_id, indexes) in assigned.topics() {
@@ -57,7 +83,7 @@ fn encode_assignment(assigned: &PartitionSet) -> Assignment {
 }
 
 fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> Result<ClientHeartbeat> {
-    check_group(context, Operation::Read, &request.group_id)?;
+    context.authorize(Operation::Read, Resource::Group(&request.group_id))?;
     for topic in request.subscribed_topic_names.iter().flatten() {
         context.authorize(Operation::Describe, Resource::Topic(topic))?;
     }
@@ -75,8 +101,7 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
     if intent == HeartbeatIntent::Join && request.rebalance_timeout.is_none() {
         return Err(codes::with_message(&codes::UNKNOWN_MEMBER_ID, "a join requires a rebalance timeout"));
     }
-    let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
-    if intent == HeartbeatIntent::Join && !has_subscription {
+    if !has_required_fields(&request, intent) {
         return Err(codes::INVALID_REQUEST);
     }
     let owned = request.topic_partitions.map(|topics| {
@@ -101,7 +126,22 @@ fn decode(context: &RequestContext, request: ConsumerGroupHeartbeatRequest) -> R
         rebalance_timeout: request.rebalance_timeout,
         topics,
         pattern: request.subscribed_topic_regex,
+        pattern_scope: PatternScope::All,
         assignor,
         owned,
     })
+}
+
+fn has_required_fields(request: &ConsumerGroupHeartbeatRequest, intent: HeartbeatIntent) -> bool {
+    if request.group_id.is_empty() || request.member_id.is_empty() || request.rack_id.as_deref() == Some("") {
+        return false;
+    }
+    match intent {
+        HeartbeatIntent::Join => {
+            let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+            has_subscription && request.topic_partitions.is_some()
+        }
+        HeartbeatIntent::LeaveTemporarily => request.instance_id.is_some(),
+        HeartbeatIntent::KeepAlive(_) | HeartbeatIntent::Leave => true,
+    }
 }

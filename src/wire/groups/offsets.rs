@@ -16,7 +16,7 @@ use crate::protocol::{
     OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchResponse,
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic, PartitionError, TopicErrors,
-    TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse, non_negative,
 };
 use crate::types::{TopicId, TopicPartition};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -79,8 +79,11 @@ fn find_partition(topic: &Result<Arc<Topic>>, index: u32) -> Result<TopicId> {
 
 /// Reports the failure of a commit for all partitions that have no error of their own.
 fn fail_remaining(results: &mut [TopicErrors], error: &Error) {
-    let error =
-        if matches!(error, Error::RecordTooLarge { .. }) { codes::INVALID_COMMIT_OFFSET_SIZE } else { to_code(error) };
+    let error = match error {
+        Error::RecordTooLarge { .. } => codes::INVALID_COMMIT_OFFSET_SIZE,
+        Error::Group(GroupError::FencedMemberEpoch { .. }) => codes::STALE_MEMBER_EPOCH,
+        other => to_code(other),
+    };
     for partition in results.iter_mut().flat_map(|topic| &mut topic.partitions) {
         if partition.error.is_none() {
             partition.error = Some(error.clone());
@@ -99,7 +102,7 @@ pub(in crate::wire) async fn offset_commit(context: RequestContext, request: Off
     let submitted = if offsets.is_empty() {
         None
     } else {
-        let epoch = request.generation_id_or_member_epoch;
+        let epoch = request.generation_id_or_member_epoch.and_then(non_negative);
         let member = epoch.map(|epoch| MemberIdentity { member_id, instance_id, epoch: Epoch(epoch) });
         let command = Command::CommitOffsets { group, member, offsets, producer: None };
         let coordinator = context.node().groups().local_coordinator().for_clients();
@@ -127,6 +130,7 @@ pub(in crate::wire) async fn txn_offset_commit(
     let topics = topics.into_iter().map(Into::into).collect();
     let Commit { offsets, topic_ids, mut results } = Commit::check(&context, &access, topics);
     if !offsets.is_empty() {
+        let generation_id = generation_id.and_then(non_negative);
         // A request with a member id but no generation is from a member that has lost its generation. Pass on its
         // identity, so that the coordinator fences it.
         let is_member = generation_id.is_some() || !member_id.is_empty();
@@ -214,7 +218,7 @@ async fn fetch_group(
     require_stable: bool,
 ) -> OffsetFetchResponseGroup {
     let OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } = request;
-    let member = match (member_id, member_epoch) {
+    let member = match (member_id, member_epoch.and_then(non_negative)) {
         (Some(member_id), Some(epoch)) => Some(MemberIdentity { member_id, instance_id: None, epoch: Epoch(epoch) }),
         _ => None,
     };
@@ -284,13 +288,14 @@ async fn read_offsets(
             pending = found;
         }
     }
+    let selects_all = partitions.is_none();
     let command = Command::FetchOffsets { group: group.to_owned(), partitions, require_stable: false };
-    let committed = execute(context, command).await?.into_offsets()?;
+    let committed = execute(context, command).await?.into_all_offsets()?;
 
     let mut offsets = FetchedOffsets::new();
     for (TopicPartition { topic, partition }, commit) in committed {
         let entry = OffsetFetchResponsePartition {
-            committed_offset: Some(commit.value.offset),
+            committed_offset: commit.value.kafka_offset(),
             committed_leader_epoch: commit.value.leader_epoch,
             metadata: Some(commit.value.metadata),
             ..no_offset(partition, None)
@@ -298,6 +303,11 @@ async fn read_offsets(
         offsets.entry(topic).or_default().insert(partition, entry);
     }
     for TopicPartition { topic, partition } in pending {
+        // As in Kafka, "all offsets" are those of the partitions that have a committed one.
+        let has_committed = offsets.get(&topic).is_some_and(|offsets| offsets.contains_key(&partition));
+        if selects_all && !has_committed {
+            continue;
+        }
         let entry = no_offset(partition, Some(codes::UNSTABLE_OFFSET_COMMIT));
         offsets.entry(topic).or_default().insert(partition, entry);
     }

@@ -1,11 +1,13 @@
 //! Tests of the group APIs. The coordinator's own tests cover the protocols in detail.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use taffrail::admin::{GroupProtocol, GroupState};
 use taffrail::error::GroupError;
 use taffrail::wire::{Access, Resource};
-use taffrail::{Error, Offset};
+use taffrail::{Error, Offset, TopicConfig};
 
 use super::client::{Client, Request, Response};
 use super::{Broker, Cluster};
@@ -132,16 +134,16 @@ fn each_partition_of_a_commit_has_its_own_error() {
 }
 
 #[test]
-fn a_negative_offset_clears_the_committed_one() {
+fn a_negative_offset_is_read_back_only_by_kafka_clients() {
     let mut broker = Broker::new();
     for negative in [-1, -2, i64::MIN] {
         let mut client = connect(&broker);
         for offset in [5, negative] {
             assert_eq!(client.call(&commit_request(&(-1, String::new()), offset)).partition().i16(), 0);
         }
-        assert_eq!(fetch_offset(&mut client), (-1, 0));
+        assert_eq!(fetch_offset(&mut client), (negative, 0));
         broker = broker.crash();
-        assert_eq!(fetch_offset(&mut connect(&broker)), (-1, 0));
+        assert_eq!(fetch_offset(&mut connect(&broker)), (negative, 0));
         assert!(broker.log.describe_group("g").unwrap().offsets.is_empty());
     }
 }
@@ -184,6 +186,59 @@ fn an_offset_fetch_checks_the_member_of_a_kip_848_group() {
     let epoch = response.skip(3).i32();
     let members = [("m", epoch), ("", -1), ("m", epoch - 1), ("m", epoch + 1), ("other", epoch)];
     assert_eq!(members.map(|(member_id, epoch)| fetch(&mut client, member_id, epoch)), [0, 0, 113, 113, 25]);
+}
+
+#[test]
+fn a_negative_partition_index_is_an_unknown_partition() {
+    let broker = Broker::new();
+    let mut client = connect(&broker);
+    let mut request = Request::new(8, 2).string("g").i32(-2).string("").i64(-1).i32(1).string("orders").i32(3);
+    for index in [-1, 0, i32::MIN] {
+        request = request.i32(index).i64(4).string("");
+    }
+    let mut response = client.call(&request);
+    response.skip(4).string();
+    assert_eq!(response.array(|partition| (partition.i32(), partition.i16())), [(-1, 3), (0, 0), (i32::MIN, 3)]);
+}
+
+/// Sends the heartbeat of a member that owns nothing, and that joins with the pattern `.*`. Updates `epoch`, and returns
+/// the member's assigned topics.
+fn heartbeat_with_pattern(broker: &Broker, epoch: &mut i32) -> Vec<String> {
+    let request = Request::flexible(68, 1).compact("g").compact("m").i32(*epoch).i16(0).i32(30_000).i8(0);
+    let request = if *epoch == 0 { request.compact(".*") } else { request.i8(0) };
+    let mut response = connect(broker).call(&request.i8(0).count(0).end(1));
+    assert_eq!(response.skip(5).i16(), 0);
+    *epoch = response.skip(3).i32();
+    let group = broker.log.describe_group("g").unwrap();
+    let mut topics: Vec<_> = group.members[0].assigned.iter().map(|partition| partition.topic.clone()).collect();
+    topics.sort();
+    topics.dedup();
+    topics
+}
+
+#[test]
+fn a_pattern_matches_internal_topics() {
+    assert_eq!(heartbeat_with_pattern(&Broker::new(), &mut 0), ["__consumer_offsets", "orders"]);
+}
+
+#[test]
+fn a_pattern_matches_only_topics_that_the_client_may_describe() {
+    let sees_orders = Arc::new(AtomicBool::new(true));
+    let permission = Arc::clone(&sees_orders);
+    let authorize = move |access: &Access<'_>| match access.resource {
+        Resource::Topic("orders") => permission.load(Ordering::Relaxed),
+        Resource::Topic(name) => name == "public",
+        _ => true,
+    };
+    let broker = Broker::with(|server| server.authorizer(authorize));
+    let mut epoch = 0;
+    assert_eq!(heartbeat_with_pattern(&broker, &mut epoch), ["orders"]);
+    for topic in ["public", "secret"] {
+        broker.log.create_topic(topic, TopicConfig::new()).unwrap();
+    }
+    assert_eq!(heartbeat_with_pattern(&broker, &mut epoch), ["orders", "public"]);
+    sees_orders.store(false, Ordering::Relaxed);
+    assert_eq!(heartbeat_with_pattern(&broker, &mut epoch), ["public"]);
 }
 
 #[test]

@@ -408,6 +408,7 @@ impl GroupRequest {
             Command::Heartbeat(heartbeat) => &heartbeat.group,
             Command::ClientHeartbeat(heartbeat) => &heartbeat.group,
             Command::Classic { group, .. }
+            | Command::MatchPattern { group, .. }
             | Command::PendingOffsets { group }
             | Command::CheckFetcher { group, .. }
             | Command::CommitOffsets { group, .. }

@@ -48,7 +48,7 @@ impl Fixture {
     }
 
     fn join(&self, group: &str, topic: &str, instance: Option<&str>) -> Arc<MembershipManager> {
-        let subscription = Subscription { topics: SortedSet::from([topic.to_owned()]), pattern: None };
+        let subscription = Subscription { topics: SortedSet::from([topic.to_owned()]), ..Subscription::default() };
         let instance_id = instance.map(str::to_owned);
         let details = MemberDetails { instance_id, subscription, ..MemberDetails::default() };
         let settings = MemberConfig::new(group.to_owned(), details);
@@ -105,7 +105,7 @@ fn offset_entry(offset: u64) -> OffsetAndMetadata {
         offset: Offset(offset),
         leader_epoch: Some(LeaderEpoch(0)),
         metadata: "here".to_owned(),
-        is_cleared: false,
+        negative_offset: None,
     }
 }
 

@@ -131,7 +131,7 @@ fn describe_member(
         instance_id: member.instance_id,
         client_id: member.client_id,
         client_host: member.client_host,
-        subscription: Subscription { topics, pattern: None },
+        subscription: Subscription { topics, ..Subscription::default() },
         ..MemberDetails::default()
     };
     MemberDescription {

@@ -8,13 +8,14 @@ use super::consumer_group::ConsumerGroup;
 use super::heartbeat::{self, add_member, check_ids, fenced_epoch_error, fenced_instance_error};
 use super::partition_set::PartitionSet;
 use super::protocol::{
-    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, Subscription,
+    ClientHeartbeat, Epoch, HeartbeatIntent, HeartbeatRequest, MemberDetails, MemberReport, PatternScope, Subscription,
 };
 use super::reconcile::CurrentAssignment;
 use super::state::GroupCoordinatorShard;
+use super::validation::check_subscription;
 use super::{CommandResult, Reply};
 use crate::clock::ClockReading;
-use crate::error::Result;
+use crate::error::{Error, GroupError, Result};
 
 /// Completes the heartbeat of a Kafka client from the member's stored state, and handles it like any other.
 pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, request: ClientHeartbeat) -> CommandResult {
@@ -27,20 +28,19 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
     if is_join && let Some(consumer_group) = consumer_group {
         check_client_join(&group, &member_id, request.instance_id.as_ref(), consumer_group)?;
     }
-    // A join inherits nothing from an earlier membership with the same id.
+    // As in Kafka, the omitted fields also keep their values if a current member joins again.
     let stored = match member {
-        Some(member) if !is_join => member.details.as_deref().cloned().unwrap_or_default(),
-        _ => MemberDetails::default(),
+        Some(member) => member.details.as_deref().cloned().unwrap_or_default(),
+        None => MemberDetails::default(),
     };
+    let pattern = pattern.or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty());
+    let pattern_scope = if pattern.is_some() { request.pattern_scope } else { PatternScope::default() };
     let details = MemberDetails {
         instance_id: request.instance_id.or(stored.instance_id),
         rack: request.rack.or(stored.rack).filter(|rack| !rack.is_empty()),
         client_id: request.client_id,
         client_host: request.client_host,
-        subscription: Subscription {
-            topics: topics.unwrap_or(stored.subscription.topics),
-            pattern: pattern.or(stored.subscription.pattern).filter(|pattern| !pattern.is_empty()),
-        },
+        subscription: Subscription { topics: topics.unwrap_or(stored.subscription.topics), pattern, pattern_scope },
         assignor: request.assignor.or(stored.assignor),
         rebalance_timeout: request.rebalance_timeout.unwrap_or(stored.rebalance_timeout),
         session_timeout: None,
@@ -67,6 +67,34 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, reque
         response.assignment = Some(owned);
     }
     Ok((events, reply))
+}
+
+/// Lists the topics that match a member's new or stored pattern, so that the server can authorize each.
+pub(super) fn match_pattern(
+    state: &mut GroupCoordinatorShard,
+    group: String,
+    member_id: &str,
+    pattern: Option<String>,
+) -> CommandResult {
+    let mut subscription = Subscription { pattern, pattern_scope: PatternScope::All, ..Subscription::default() };
+    check_subscription(&subscription)?;
+    if subscription.pattern.is_none()
+        && let Some(entry) = state.group(&group)
+        && let Some(member) = entry.consumer_group.member(member_id)
+        && let Some(details) = &member.details
+    {
+        subscription.pattern.clone_from(&details.subscription.pattern);
+    }
+    let Some(resolver) = &mut state.transient.resolver else {
+        return Err(Error::Group(GroupError::CoordinatorLoading { group }));
+    };
+    let mut topics = Vec::new();
+    for id in resolver.resolve(&subscription) {
+        if let Some(name) = resolver.name(id) {
+            topics.push((id, name.to_owned()));
+        }
+    }
+    Ok((Vec::new(), Reply::Topics(topics)))
 }
 
 /// Checks that a Kafka client may join an existing group with this member id and instance id.

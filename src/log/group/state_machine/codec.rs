@@ -17,16 +17,16 @@
 //! Records of unknown types are skipped and stay in the log. The coordinator does not use type 4, so it decodes only
 //! its tombstone. It writes that tombstone when it deletes a group, in case Kafka wrote the record.
 //!
-//! Decoded epochs and partition indexes are never negative. A negative offset decodes as a commit with `is_cleared`
-//! set, an unknown assignor as `None`, and a negative timeout as zero. A decoded partition is never both assigned and
-//! pending revocation.
+//! Decoded epochs and partition indexes are never negative. An unknown assignor decodes as `None`, and a negative
+//! timeout as zero. A decoded partition is never both assigned and pending revocation. Tags from 10000 up are additions
+//! to Kafka's format, which Kafka ignores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::offsets::{OffsetAndMetadata, OffsetCommit};
 use super::partition_set::PartitionSet;
-use super::protocol::{Assignor, Epoch, MemberDetails, ReconciliationPhase, Subscription};
+use super::protocol::{Assignor, Epoch, MemberDetails, PatternScope, ReconciliationPhase, Subscription};
 use super::reconcile::{CurrentAssignment, Presence};
 use super::{ClassicGroupRecord, Event};
 use crate::log::state_machine::CoordinatorRecord;
@@ -95,6 +95,8 @@ structs! {
         pattern: Option<String>,
         rebalance_timeout: Duration,
         assignor: Option<String>,
+        matches_all_topics: bool [tag 10000],
+        authorized_topics: Option<Vec<TopicId>> [tag 10001],
     }
 
     struct TargetAssignmentValue {
@@ -269,6 +271,11 @@ fn decode_epoch(value: &[u8]) -> DecodeResult<Epoch> {
 }
 
 fn encode_member(details: &MemberDetails) -> Vec<u8> {
+    let scope = &details.subscription.pattern_scope;
+    let authorized_topics = match scope {
+        PatternScope::Authorized(ids) => Some(ids.iter().copied().collect()),
+        PatternScope::NonInternal | PatternScope::All => None,
+    };
     let stored = MemberMetadataValue {
         instance_id: details.instance_id.clone(),
         rack: details.rack.clone(),
@@ -278,6 +285,8 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
         pattern: details.subscription.pattern.clone(),
         rebalance_timeout: round_down_to_millis(details.rebalance_timeout),
         assignor: details.assignor.map(|assignor| assignor.name().to_owned()),
+        matches_all_topics: *scope == PatternScope::All,
+        authorized_topics,
     };
     GROUP_FORMAT.encode_record(&stored, GROUP_RECORD_VERSION)
 }
@@ -285,12 +294,21 @@ fn encode_member(details: &MemberDetails) -> Vec<u8> {
 fn decode_member(value: &[u8]) -> DecodeResult<MemberDetails> {
     let mut stored = MemberMetadataValue::default();
     GROUP_FORMAT.decode_record(&mut stored, value)?;
+    let pattern_scope = match stored.authorized_topics {
+        Some(ids) => PatternScope::Authorized(ids.into_iter().collect()),
+        None if stored.matches_all_topics => PatternScope::All,
+        None => PatternScope::NonInternal,
+    };
     Ok(MemberDetails {
         instance_id: stored.instance_id,
         rack: stored.rack,
         client_id: stored.client_id,
         client_host: stored.client_host,
-        subscription: Subscription { topics: stored.topics.into_iter().collect(), pattern: stored.pattern },
+        subscription: Subscription {
+            topics: stored.topics.into_iter().collect(),
+            pattern: stored.pattern,
+            pattern_scope,
+        },
         assignor: stored.assignor.and_then(|name| name.parse::<Assignor>().ok()),
         rebalance_timeout: stored.rebalance_timeout,
         session_timeout: None,

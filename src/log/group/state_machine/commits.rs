@@ -62,10 +62,6 @@ pub(super) fn fetch(
     let mut fetched = Vec::new();
     for partition in partitions {
         let Some(committed) = offsets.get(&partition) else { continue };
-        // A Kafka client has committed a negative offset, which leaves the partition without a committed offset.
-        if committed.value.is_cleared {
-            continue;
-        }
         let topic_id = state.topic_id(&partition.topic);
         // A cluster omits the offsets of a topic that has been deleted or recreated.
         let is_current = match topic_id {

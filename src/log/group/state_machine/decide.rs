@@ -16,6 +16,9 @@ pub(super) fn decide(state: &mut GroupCoordinatorShard, now: ClockReading, comma
     match command {
         Command::Heartbeat(request) => decide_heartbeat(state, now, *request),
         Command::ClientHeartbeat(request) => client_heartbeat::decide(state, now, *request),
+        Command::MatchPattern { group, member_id, pattern } => {
+            client_heartbeat::match_pattern(state, group, &member_id, pattern)
+        }
         Command::Classic { group, request } => classic_commands::decide(state, now.wall, &group, *request),
         Command::PendingOffsets { group } => {
             let partitions = state.group(&group).map(|entry| entry.offsets.pending_partitions());

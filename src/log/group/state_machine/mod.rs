@@ -105,10 +105,12 @@ use crate::log::state_machine::{
     CoordinatorRecord, CoordinatorShard, Decision, EventContext, ProducerIdentity, StateMachine,
 };
 use crate::record::control::TransactionResult;
-use crate::types::{Offset, TopicPartition};
+use crate::types::{Offset, TopicId, TopicPartition};
 
 #[cfg_attr(not(feature = "cluster"), allow(unused_imports, reason = "used by `cluster`"))]
 pub(crate) use self::{commits::check_offsets, protocol::Incarnation};
+#[cfg(feature = "wire")]
+pub(crate) use self::{protocol::PatternScope, topics::compile_pattern};
 #[cfg_attr(not(feature = "wire"), allow(unused_imports))]
 pub(crate) use classic::{
     ClassicGroupRecord, ClassicMemberRecord, ClassicReply, ClassicRequest, JoinRequest, MemberName, NameProblem,
@@ -125,8 +127,6 @@ pub(crate) use protocol::{
 };
 pub(crate) use reconcile::CurrentAssignment;
 pub(crate) use state::GroupCoordinatorShard;
-#[cfg(feature = "wire")]
-pub(crate) use topics::compile_pattern;
 pub(crate) use topics::{AssignableTopic, TopicsSnapshot};
 pub(crate) use validation::{check_details, check_group_id, check_timeout};
 
@@ -154,6 +154,10 @@ pub(crate) enum Command {
     /// Like [`Self::Heartbeat`], for a Kafka client.
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     ClientHeartbeat(Box<ClientHeartbeat>),
+    /// Lists all topics that match `pattern`, or the member's stored pattern if it is `None`. Returns
+    /// [`Reply::Topics`].
+    #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
+    MatchPattern { group: String, member_id: String, pattern: Option<String> },
     /// Handles a request of the classic protocol. Returns [`Reply::Classic`].
     #[cfg_attr(not(feature = "wire"), allow(dead_code, reason = "only Kafka clients send it"))]
     Classic { group: String, request: Box<ClassicRequest> },
@@ -217,6 +221,8 @@ pub(crate) enum Reply {
     Left,
     Classic(Box<ClassicReply>),
     Partitions(Vec<TopicPartition>),
+    /// The ids and names of topics.
+    Topics(Vec<(TopicId, String)>),
     /// Committed offsets by partition.
     Offsets(CommittedOffsets),
     /// The state of one group.
@@ -234,7 +240,14 @@ impl Reply {
         if let Self::Heartbeat(heartbeat) = self { Ok(heartbeat) } else { Err(UNEXPECTED_REPLY) }
     }
 
+    /// Returns the committed offsets, without the negative ones that Kafka clients can commit.
     pub(crate) fn into_offsets(self) -> Result<CommittedOffsets> {
+        let mut offsets = self.into_all_offsets()?;
+        offsets.retain(|(_, committed)| committed.value.negative_offset.is_none());
+        Ok(offsets)
+    }
+
+    pub(crate) fn into_all_offsets(self) -> Result<CommittedOffsets> {
         if let Self::Offsets(offsets) = self { Ok(offsets) } else { Err(UNEXPECTED_REPLY) }
     }
 

@@ -17,21 +17,26 @@ pub(crate) struct OffsetAndMetadata {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Application metadata, at most [`MAX_OFFSET_METADATA_BYTES`](super::MAX_OFFSET_METADATA_BYTES) bytes.
     pub(crate) metadata: String,
-    /// Whether a Kafka client committed a negative offset, which leaves the partition without a committed offset.
-    /// `offset` is then zero. Unlike a tombstone, such a commit can be part of a transaction. Offset fetches omit it.
-    pub(crate) is_cleared: bool,
+    /// Set if a Kafka client committed a negative offset. `offset` is then zero. Kafka clients read the commit back as
+    /// it was, and for all other readers the partition has no committed offset.
+    pub(crate) negative_offset: Option<i64>,
 }
 
 impl OffsetAndMetadata {
     /// Converts from Kafka's representation, in which `offset` can be negative.
     pub(crate) fn from_kafka(offset: i64, leader_epoch: Option<LeaderEpoch>, metadata: String) -> Self {
-        let offset = Offset::from_i64(offset);
-        Self { offset: offset.unwrap_or_default(), leader_epoch, metadata, is_cleared: offset.is_none() }
+        match Offset::from_i64(offset) {
+            Some(offset) => Self { offset, leader_epoch, metadata, negative_offset: None },
+            None => Self { offset: Offset::ZERO, leader_epoch, metadata, negative_offset: Some(offset) },
+        }
     }
 
     /// Returns the offset in Kafka's representation.
     pub(crate) const fn kafka_offset(&self) -> i64 {
-        if self.is_cleared { -1 } else { self.offset.to_i64() }
+        match self.negative_offset {
+            Some(offset) => offset,
+            None => self.offset.to_i64(),
+        }
     }
 }
 

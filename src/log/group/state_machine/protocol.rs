@@ -60,6 +60,7 @@ pub(crate) struct ClientHeartbeat {
     pub(crate) topics: Option<SortedSet<String>>,
     /// An empty pattern removes the previous one.
     pub(crate) pattern: Option<String>,
+    pub(crate) pattern_scope: PatternScope,
     pub(crate) assignor: Option<Assignor>,
     pub(crate) owned: Option<PartitionSet>,
 }
@@ -96,12 +97,25 @@ pub(crate) struct MemberDetails {
     pub(crate) session_timeout: Option<Duration>,
 }
 
-/// The topics that a member subscribes to: those named in `topics`, which need not exist yet, and all non-internal
-/// topics whose entire name matches `pattern`.
+/// The topics that a member subscribes to: those named in `topics`, which need not exist yet, and all topics in
+/// `pattern_scope` whose entire name matches `pattern`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subscription {
     pub(crate) topics: SortedSet<String>,
     pub(crate) pattern: Option<String>,
+    pub(crate) pattern_scope: PatternScope,
+}
+
+/// The topics that a pattern can match.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PatternScope {
+    /// All but the internal topics, for this crate's consumers.
+    #[default]
+    NonInternal,
+    /// All topics, for a Kafka client of a server without an authorizer.
+    All,
+    /// The matching topics that a Kafka client was allowed to describe at its latest heartbeat.
+    Authorized(SortedSet<TopicId>),
 }
 
 /// The strategy for assigning partitions to the members of a group (Kafka's `group.remote.assignor`, KIP-848).

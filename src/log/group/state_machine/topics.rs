@@ -5,7 +5,7 @@ use std::sync::Arc;
 use regex_lite::{Regex, RegexBuilder};
 
 use super::partition_set::PartitionSet;
-use super::protocol::Subscription;
+use super::protocol::{PatternScope, Subscription};
 use crate::error::{Error, RequestError, Result};
 use crate::types::TopicId;
 use crate::util::collections::{SortedMap, SortedSet};
@@ -31,7 +31,6 @@ pub(crate) struct AssignableTopic {
     pub(crate) partitions: u32,
     /// The replica racks of each partition. May be empty or incomplete if racks are unknown.
     pub(crate) racks: Vec<SortedSet<String>>,
-    /// Whether this is an internal topic. Internal topics never match a pattern.
     pub(crate) is_internal: bool,
 }
 
@@ -79,17 +78,25 @@ impl TopicResolver {
                 self.pattern_cache.insert(pattern.clone(), matched);
             }
             if let Some(matched) = self.pattern_cache.get(pattern) {
-                topic_ids.extend(matched);
+                topic_ids.extend(matched.iter().filter(|id| self.is_in_scope(**id, &subscription.pattern_scope)));
             }
         }
         topic_ids
+    }
+
+    fn is_in_scope(&self, id: TopicId, scope: &PatternScope) -> bool {
+        match scope {
+            PatternScope::NonInternal => self.topic(id).is_some_and(|topic| !topic.is_internal),
+            PatternScope::All => true,
+            PatternScope::Authorized(ids) => ids.contains(&id),
+        }
     }
 
     fn match_pattern(&self, pattern: &str) -> SortedSet<TopicId> {
         let Ok(regex) = compile_pattern(pattern) else { return SortedSet::new() };
         let mut matching = SortedSet::new();
         for (name, topic) in &self.topics.0 {
-            if !topic.is_internal && regex.is_match(name) {
+            if regex.is_match(name) {
                 matching.insert(topic.id);
             }
         }

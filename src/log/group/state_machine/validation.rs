@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::protocol::MemberDetails;
+use super::protocol::{MemberDetails, PatternScope, Subscription};
 use super::topics::compile_pattern;
 use crate::error::{Error, Result};
-use crate::types::check_topic_name;
+use crate::types::{TopicId, check_topic_name};
 
 /// Maximum length of a string in Kafka's non-flexible encoding.
 const MAX_NAME_BYTES: usize = i16::MAX as usize;
@@ -47,12 +47,20 @@ pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
     }
     check_name_length(client_id, too_long_reason)?;
     check_name_length(client_host, too_long_reason)?;
+    check_subscription(subscription)?;
+    check_timeout("max_poll_interval", details.rebalance_timeout)
+}
+
+pub(super) fn check_subscription(subscription: &Subscription) -> Result<()> {
     for topic in &subscription.topics {
         check_topic_name(topic).map_err(|reason| Error::InvalidName { name: topic.clone(), reason })?;
     }
     let mut bytes: usize = subscription.topics.iter().map(String::len).sum();
     if let Some(pattern) = &subscription.pattern {
         bytes += pattern.len();
+    }
+    if let PatternScope::Authorized(ids) = &subscription.pattern_scope {
+        bytes += ids.len() * size_of::<TopicId>();
     }
     if bytes > MAX_SUBSCRIPTION_BYTES {
         let reason =
@@ -62,7 +70,7 @@ pub(crate) fn check_details(details: &MemberDetails) -> Result<()> {
     if let Some(pattern) = &subscription.pattern {
         compile_pattern(pattern)?;
     }
-    check_timeout("max_poll_interval", details.rebalance_timeout)
+    Ok(())
 }
 
 /// Checks that `timeout` is a positive `i32` in milliseconds, as Kafka's records require.

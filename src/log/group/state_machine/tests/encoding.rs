@@ -43,7 +43,7 @@ fn offset_records_match_kafka() {
         offset: Offset(42),
         leader_epoch: Some(LeaderEpoch(7)),
         metadata: "m".to_owned(),
-        is_cleared: false,
+        negative_offset: None,
     };
     let expected = OffsetCommit { value, topic_id: None, commit_timestamp: time, expire_timestamp: None };
     let plain = "0003 000000000000002a 00000007 00016d 0000018bcfe56800";
@@ -52,7 +52,7 @@ fn offset_records_match_kafka() {
     assert_eq!(decode_offset_commit("0004 000000000000002a 00000007 026d 0000018bcfe56800 00"), expected);
     let expiring = "0001 000000000000002a 0000 0000018bcfe56800 0000018bcfee8fc0";
     let value =
-        OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new(), is_cleared: false };
+        OffsetAndMetadata { offset: Offset(42), leader_epoch: None, metadata: String::new(), negative_offset: None };
     let expected = OffsetCommit {
         value,
         topic_id: None,
@@ -208,7 +208,7 @@ pub(super) fn any_details() -> impl Strategy<Value = MemberDetails> {
             rack: strings.1,
             client_id: strings.2,
             client_host: strings.3,
-            subscription: Subscription { topics: topics.into_iter().collect(), pattern },
+            subscription: Subscription { topics: topics.into_iter().collect(), pattern, ..Subscription::default() },
             assignor,
             rebalance_timeout: Duration::from_millis(millis.into()),
             session_timeout: None,
@@ -244,7 +244,7 @@ fn any_offset_commit() -> impl Strategy<Value = OffsetCommit> {
                 offset: Offset(offset),
                 leader_epoch: if expires.is_none() { leader_epoch } else { None },
                 metadata,
-                is_cleared: false,
+                negative_offset: None,
             },
             topic_id: None,
             commit_timestamp: Timestamp(time),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::error::GroupError;
+use crate::log::group::state_machine::protocol::PatternScope;
 
 fn heartbeat(intent: HeartbeatIntent) -> ClientHeartbeat {
     let is_join = intent == HeartbeatIntent::Join;
@@ -16,6 +17,7 @@ fn heartbeat(intent: HeartbeatIntent) -> ClientHeartbeat {
         rebalance_timeout: is_join.then_some(POLL_TIMEOUT),
         topics: is_join.then(|| subscription_to(&["orders"]).topics),
         pattern: None,
+        pattern_scope: PatternScope::All,
         assignor: None,
         owned: is_join.then(PartitionSet::default),
     }
@@ -82,4 +84,17 @@ fn an_instance_id_is_taken_over_only_after_its_member_left() {
     ));
     send(&mut harness, request("a", HeartbeatIntent::LeaveTemporarily)).unwrap();
     assert_eq!(send(&mut harness, request("b", HeartbeatIntent::Join)).unwrap(), (1, Some(4)));
+}
+
+#[test]
+fn the_scope_of_a_pattern_survives_a_restart() {
+    let authorized = PatternScope::Authorized([id("orders")].into());
+    for scope in [PatternScope::All, PatternScope::Authorized(SortedSet::new()), authorized] {
+        let mut harness = Harness::new(&[("orders", 4)]);
+        let pattern = Some(".*".to_owned());
+        let join = ClientHeartbeat { pattern, pattern_scope: scope.clone(), ..heartbeat(HeartbeatIntent::Join) };
+        send(&mut harness, join).unwrap();
+        harness.restart();
+        assert_eq!(harness.member("client").unwrap().details.unwrap().subscription.pattern_scope, scope);
+    }
 }

@@ -174,7 +174,7 @@ fn offset_and_metadata(offset: u64) -> OffsetAndMetadata {
         offset: Offset(offset),
         leader_epoch: Some(LeaderEpoch(3)),
         metadata: "m".to_owned(),
-        is_cleared: false,
+        negative_offset: None,
     }
 }
 
@@ -201,7 +201,7 @@ fn partition_set(topic: &str, indexes: impl IntoIterator<Item = u32>) -> Partiti
 }
 
 fn subscription_to(topics: &[&str]) -> Subscription {
-    Subscription { topics: topics.iter().map(|name| (*name).to_owned()).collect(), pattern: None }
+    Subscription { topics: topics.iter().map(|name| (*name).to_owned()).collect(), ..Subscription::default() }
 }
 
 /// Returns the details of a dynamic member that subscribes to `topics`.

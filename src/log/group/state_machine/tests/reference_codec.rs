@@ -95,7 +95,8 @@ fn decode_offset_commit(mut value: Bytes) -> OffsetCommit {
     });
     assert!(!value.has_remaining());
     let leader_epoch = (leader_epoch >= 0).then_some(LeaderEpoch(leader_epoch));
-    let offset_and_metadata = OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata, is_cleared: false };
+    let offset_and_metadata =
+        OffsetAndMetadata { offset: Offset(offset), leader_epoch, metadata, negative_offset: None };
     OffsetCommit {
         value: offset_and_metadata,
         topic_id,
@@ -154,7 +155,7 @@ fn decode_member(mut value: Bytes) -> MemberDetails {
         other => panic!("{other}"),
     });
     expect_end(value);
-    let subscription = Subscription { topics, pattern };
+    let subscription = Subscription { topics, pattern, ..Subscription::default() };
     let session_timeout = None;
     MemberDetails {
         instance_id,

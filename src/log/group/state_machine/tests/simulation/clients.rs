@@ -196,7 +196,7 @@ impl Simulation {
 
 pub(super) fn random_subscription(random: &mut Random) -> Subscription {
     match below(random, 5) {
-        0 => Subscription { topics: SortedSet::new(), pattern: Some("[op].*".to_owned()) },
+        0 => Subscription { topics: SortedSet::new(), pattern: Some("[op].*".to_owned()), ..Subscription::default() },
         1 => subscription_to(&["orders"]),
         2 => subscription_to(&["bills", "parcels"]),
         _ => subscription_to(&["orders", "bills", "nothing"]),
