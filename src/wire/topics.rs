@@ -16,7 +16,7 @@ use crate::protocol::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse,
     CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse,
     DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse, ElectLeadersRequest,
-    ElectLeadersResponse, ElectLeadersTopic, PartitionElectionResult, ReplicaElectionResult,
+    ElectLeadersResponse, ElectLeadersTopic, PartitionElectionResult, ReplicaElectionResult, non_negative,
 };
 use crate::types::{NodeId, PartitionState, TopicId};
 use crate::util::collections::{SortedMap, SortedSet};
@@ -172,7 +172,7 @@ fn apply_counts(
     }
 
     if let Some(count) = partitions {
-        if count == 0 {
+        if matches!(non_negative(count), None | Some(0)) {
             return Err(codes::with_message(&codes::INVALID_PARTITIONS, "a topic needs at least one partition"));
         }
         config.partitions = count;
@@ -312,6 +312,9 @@ async fn add_partitions(
     let CreatePartitionsTopic { name, count, assignments } = topic;
     admin::reject_duplicate(duplicates, &name)?;
     let config = admin::topic_config(context, Operation::Alter, name)?;
+    if non_negative(*count).is_none() {
+        return Err(codes::with_message(&codes::INVALID_PARTITIONS, "the number of partitions must not be negative"));
+    }
     let added = count.saturating_sub(config.partitions);
     take_partitions(budget, added)?;
 

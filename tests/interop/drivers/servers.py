@@ -38,9 +38,9 @@ _prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 _ports = itertools.count(int(os.environ.get("INTEROP_FIRST_PORT", 23000)))
 
 
-def java(main_class, *arguments, jvm=QUICK_JVM, log_level="warn"):
+def java(main_class, *arguments, jvm=QUICK_JVM, log_level="warn", jars="libs"):
     """Returns the command that runs one of Kafka's classes, or one of those in `clients`."""
-    class_path = f"{INSTALLED}/classes:{INSTALLED}/libs/*"
+    class_path = f"{INSTALLED}/classes:{INSTALLED}/{jars}/*"
     logging = [f"-Dorg.slf4j.simpleLogger.{option}" for option in (f"defaultLogLevel={log_level}", "showDateTime=true")]
     return ["java", *jvm, *logging, "-cp", class_path, main_class, *arguments]
 
