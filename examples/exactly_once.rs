@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     };
     if let Err(error) = result {
         eprintln!("error: {error}");
-        return ExitCode::FAILURE;
+        return ExitCode::from(2); // on Windows, 1 means that the process was killed
     }
     ExitCode::SUCCESS
 }
@@ -149,7 +149,7 @@ pub(crate) fn publish(directory: &Path) -> AppResult<Totals> {
     Ok(totals)
 }
 
-/// Starts the processor and sends it `SIGKILL` after `delay`. Returns `false` if it had already finished.
+/// Starts the processor and kills it after `delay`. Returns `false` if it had already finished.
 pub(crate) fn run_and_kill(processor: &mut Command, delay: Duration) -> AppResult<bool> {
     let mut child = processor.spawn()?;
     std::thread::sleep(delay);
@@ -157,6 +157,7 @@ pub(crate) fn run_and_kill(processor: &mut Command, delay: Duration) -> AppResul
     let status = child.wait()?;
     match status.code() {
         None => Ok(true),
+        Some(1) if cfg!(windows) => Ok(true),
         Some(0) => Ok(false),
         Some(_) => Err(format!("the processor failed with {status}").into()),
     }

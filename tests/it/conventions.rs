@@ -86,6 +86,7 @@ fn timestamp_converts_to_and_from_system_time() {
     }
     let fraction = Duration::from_micros(1_500);
     assert_eq!([UNIX_EPOCH + fraction, UNIX_EPOCH - fraction].map(Timestamp::from), [Timestamp(1), Timestamp(-2)]);
+    #[cfg(unix)]
     assert_eq!(Timestamp::from(UNIX_EPOCH + Duration::from_secs(1 << 62)), Timestamp(i64::MAX));
     assert_eq!((Timestamp(5) + fraction, Timestamp(5) - Duration::MAX), (Timestamp(6), Timestamp(i64::MIN)));
 }

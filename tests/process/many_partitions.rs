@@ -106,6 +106,7 @@ fn many_partitions_stay_within_resource_limits() {
         let temp_dir = tempfile::tempdir().unwrap();
         let peak = peak_open_files(|| run_workload(&temp_dir.path().join("data"), count));
         println!("peak open files: {peak} (limit {MAX_OPEN_FILES})");
+        #[cfg(unix)] // Windows has no such limit
         assert!(peak < MAX_OPEN_FILES);
     });
 }

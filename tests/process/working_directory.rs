@@ -22,7 +22,10 @@ fn relative_paths_ignore_working_directory_changes() {
         }
         check_storage_operations(&original_dir, &other_dir);
         check_log(&original_dir, &other_dir);
-        check_deleted_working_directory(temp_dir.path());
+        // Windows cannot delete a working directory.
+        if cfg!(unix) {
+            check_deleted_working_directory(temp_dir.path());
+        }
     });
 }
 

@@ -30,7 +30,10 @@ fn put(store: &DirectoryStore, key: &str) -> io::Result<PutOutcome> {
 
 /// Returns the relative paths of all files and directories.
 fn paths(root: &Path) -> Vec<String> {
-    snapshot_directory(root).keys().map(|path| path.strip_prefix(root).unwrap().display().to_string()).collect()
+    snapshot_directory(root)
+        .keys()
+        .map(|path| path.strip_prefix(root).unwrap().to_str().unwrap().replace(std::path::MAIN_SEPARATOR, "/"))
+        .collect()
 }
 
 /// Returns the errors of all kinds of requests for `key`.

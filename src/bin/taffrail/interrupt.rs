@@ -5,14 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use signal_hook::consts::SIGINT;
-
-#[cfg(unix)]
-const TERMINATE: i32 = signal_hook::consts::SIGTERM;
-/// Ctrl-Break. Windows never sends `SIGTERM`.
-#[cfg(windows)]
-const TERMINATE: i32 = signal_hook::consts::SIGBREAK;
-
 /// The exit status of an interrupted command, as shells report it for `SIGINT`.
 pub(crate) const EXIT_STATUS: u8 = 130;
 /// The longest time that a command blocks before it checks for a signal.
@@ -27,13 +19,31 @@ pub(crate) struct Interrupted;
 pub(crate) struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
+    #[cfg(unix)]
     pub(crate) fn register() -> io::Result<Self> {
+        use signal_hook::consts::{SIGINT, SIGTERM};
+
         let flag = Arc::new(AtomicBool::new(false));
-        for signal in [SIGINT, TERMINATE] {
+        for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register_conditional_shutdown(signal, EXIT_STATUS.into(), Arc::clone(&flag))?;
             signal_hook::flag::register(signal, Arc::clone(&flag))?;
         }
         Ok(Self(flag))
+    }
+
+    /// Handles Ctrl-C and Ctrl-Break. A process can call this only once.
+    #[cfg(windows)]
+    pub(crate) fn register() -> io::Result<Self> {
+        let flag = Arc::new(AtomicBool::new(false));
+        let interrupt = Self(Arc::clone(&flag));
+        let handler = move || {
+            let was_requested = flag.swap(true, Ordering::Relaxed);
+            if was_requested {
+                std::process::exit(EXIT_STATUS.into());
+            }
+        };
+        ctrlc::set_handler(handler).map_err(io::Error::other)?;
+        Ok(interrupt)
     }
 
     pub(crate) fn is_requested(&self) -> bool {

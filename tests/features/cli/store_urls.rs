@@ -24,7 +24,11 @@ fn rejected_urls_are_not_repeated() {
         ("file://id:secret@host/path", "URL is invalid"),
         ("s3:/id:secret@bucket", "URL is invalid"),
         ("s3:///prefix", "URL is invalid"),
-        ("file:///no/such%20bucket", "/no/such bucket"),
+        if cfg!(windows) {
+            ("file:///C:/no/such%20bucket", r"C:\no\such bucket")
+        } else {
+            ("file:///no/such%20bucket", "/no/such bucket")
+        },
         ("missing", "directory does not exist"),
     ] {
         let error = restore_error(url, &[]);

@@ -159,7 +159,7 @@ fn lost_record_of_a_loss_is_reported_until_it_is_acknowledged() {
 
             let read_only = Log::builder("data").storage(storage.snapshot().shared()).open_read_only().unwrap();
             let error = read_only.backup("backup").unwrap_err().to_string();
-            assert!(error.contains(FINDINGS_FILE), "{error}");
+            assert!(crate::support::with_slashes(&error).contains(FINDINGS_FILE), "{error}");
 
             let repaired = storage.snapshot();
             let report = Verifier::new("data").storage(repaired.shared()).repair(RepairMode::Write).unwrap();
