@@ -12,6 +12,8 @@ INCONSISTENT_GROUP_PROTOCOL = 23
 UNKNOWN_MEMBER_ID = 25
 REBALANCE_IN_PROGRESS = 27
 UNSUPPORTED_VERSION = 35
+TOPIC_ALREADY_EXISTS = 36
+INVALID_REPLICATION_FACTOR = 38
 INVALID_CONFIG = 40
 INVALID_REQUEST = 42
 POLICY_VIOLATION = 44
@@ -45,10 +47,12 @@ def changes(found):
 def other_mistake(found):
     rejected_member = {ILLEGAL_GENERATION, UNKNOWN_MEMBER_ID, REBALANCE_IN_PROGRESS,
                        GROUP_ID_NOT_FOUND, STALE_MEMBER_EPOCH}
+    invalid_topic = {INVALID_TOPIC, TOPIC_ALREADY_EXISTS, INVALID_REPLICATION_FACTOR}
     invalid_change = {INVALID_TOPIC, INVALID_CONFIG, INVALID_REQUEST}
     return (found.has_codes(COMMITS, rejected_member, {OFFSET_METADATA_TOO_LARGE})
             or found.has_codes(ALTERATIONS, invalid_change, {UNKNOWN_TOPIC_OR_PARTITION})
             or (found.has_codes(ALTERATIONS, {INVALID_REQUEST}, {INVALID_CONFIG}) and len(changes(found)) > 1)
+            or found.has_codes("CreateTopics", {POLICY_VIOLATION}, invalid_topic)
             or found.has_codes("Produce", {UNKNOWN_TOPIC_OR_PARTITION}, {INVALID_REQUIRED_ACKS})
             or found.has_codes("JoinGroup", {INCONSISTENT_GROUP_PROTOCOL}, {UNKNOWN_MEMBER_ID}))
 
@@ -159,3 +163,15 @@ def colliding_names(found):
         return False
     names = {topic["Name"] for topic in found.request["Topics"]}
     return len({name.replace(".", "_") for name in names}) < len(names)
+
+
+@published("never finds a deleted record")
+def deleted_record(found):
+    if found.api != "ListOffsets" or not found.path.endswith(("/Timestamp", "/Offset", "/LeaderEpoch")):
+        return False
+    index = int(found.path.split("/")[-2])
+    [topic] = found.response["Topics"]
+    [offset] = [partition["Offset"] for partition in topic["Partitions"] if partition["PartitionIndex"] == index]
+    earliest = {"Name": topic["Name"], "Partitions": [{"PartitionIndex": index, "Timestamp": -2}]}
+    [start] = found.kafka_server.call("ListOffsets", 1, ReplicaId=-1, Topics=[earliest])["Topics"][0]["Partitions"]
+    return 0 <= offset < start["Offset"]
