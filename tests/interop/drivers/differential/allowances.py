@@ -13,6 +13,7 @@ UNKNOWN_MEMBER_ID = 25
 REBALANCE_IN_PROGRESS = 27
 UNSUPPORTED_VERSION = 35
 TOPIC_ALREADY_EXISTS = 36
+INVALID_PARTITIONS = 37
 INVALID_REPLICATION_FACTOR = 38
 INVALID_CONFIG = 40
 INVALID_REQUEST = 42
@@ -53,6 +54,7 @@ def other_mistake(found):
             or found.has_codes(ALTERATIONS, invalid_change, {UNKNOWN_TOPIC_OR_PARTITION})
             or (found.has_codes(ALTERATIONS, {INVALID_REQUEST}, {INVALID_CONFIG}) and len(changes(found)) > 1)
             or found.has_codes("CreateTopics", {POLICY_VIOLATION}, invalid_topic)
+            or found.has_codes("CreateTopics", {INVALID_REPLICATION_FACTOR}, {INVALID_PARTITIONS})
             or found.has_codes("Produce", {UNKNOWN_TOPIC_OR_PARTITION}, {INVALID_REQUIRED_ACKS})
             or found.has_codes("JoinGroup", {INCONSISTENT_GROUP_PROTOCOL}, {UNKNOWN_MEMBER_ID}))
 
