@@ -35,6 +35,7 @@ mod producer;
 mod raw;
 mod raw_sync;
 mod rows;
+mod scrubbing;
 mod tasks;
 mod transactions;
 
@@ -73,7 +74,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    // The next two rows are slow, so a quick run includes one of them only if no earlier row has run.
+    // The next three rows are slow, so a quick run includes one of them only if no earlier row has run.
     if arguments.is_selected(cluster::IDLE_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", cluster::idle_summary(Duration::from_secs(arguments.full_or_quick(30, 10))));
@@ -81,6 +82,10 @@ fn main() -> ExitCode {
     if arguments.is_selected(durable::WRITTEN_ROW) && !(arguments.quick && has_run_a_row) {
         has_run_a_row = true;
         println!("\n{}", durable::written_summary(arguments.full_or_quick(200_000, 100_000)));
+    }
+    if arguments.is_selected(scrubbing::ROW) && !(arguments.quick && has_run_a_row) {
+        has_run_a_row = true;
+        println!("\n{}", scrubbing::summary(arguments.full_or_quick(5, 2)));
     }
     if has_run_a_row {
         return ExitCode::SUCCESS;

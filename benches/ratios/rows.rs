@@ -13,7 +13,7 @@ use crate::cluster::{self, ProducerNode};
 use crate::contention::{self, Background, Foreground};
 use crate::data::{AppendParams, SyncParams};
 use crate::measure::{Comparison, Row, Unit, Workload};
-use crate::{compaction, durable, groups, partition, producer, raw, raw_sync, tasks, transactions};
+use crate::{compaction, durable, groups, partition, producer, raw, raw_sync, scrubbing, tasks, transactions};
 
 /// Returns all rows in output order.
 pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
@@ -94,7 +94,7 @@ pub(crate) fn all(arguments: &Arguments) -> Vec<Row> {
 }
 
 pub(crate) fn names(arguments: &Arguments) -> Vec<&'static str> {
-    all(arguments).iter().map(|row| row.name).chain([cluster::IDLE_ROW, durable::WRITTEN_ROW]).collect()
+    all(arguments).iter().map(|row| row.name).chain([cluster::IDLE_ROW, durable::WRITTEN_ROW, scrubbing::ROW]).collect()
 }
 
 /// The work done for each record read.

@@ -34,6 +34,7 @@ pub struct ClusterConfig {
     pub(crate) transaction_topic_partitions: u32,
     pub(crate) internal_topic_durability: Durability,
     pub(crate) fetch_from_followers: bool,
+    pub(crate) leader_balance_interval: Option<Duration>,
 }
 
 impl ClusterConfig {
@@ -71,6 +72,7 @@ impl ClusterConfig {
             transaction_topic_partitions: 50,
             internal_topic_durability: Durability::Auto,
             fetch_from_followers: false,
+            leader_balance_interval: Some(Duration::from_secs(300)),
         }
     }
 
@@ -199,6 +201,18 @@ impl ClusterConfig {
         self
     }
 
+    /// Sets how often this node takes back the leadership of up to 1,000 partitions whose preferred replica it holds.
+    /// The interval must be at least 1 ms, and `None` disables this.
+    /// Default: 5 minutes. Kafka: `auto.leader.rebalance.enable` and `leader.imbalance.check.interval.seconds`.
+    ///
+    /// The replica must be in sync, writable and not known to be corrupt. Nothing moves to a node that is being
+    /// drained, during a partition's reassignment, or while its ISR is below the minimum size.
+    #[doc(alias = "auto.leader.rebalance.enable", alias = "leader.imbalance.check.interval.seconds")]
+    pub const fn leader_balance_interval(mut self, interval: Option<Duration>) -> Self {
+        self.leader_balance_interval = interval;
+        self
+    }
+
     /// Returns the cluster id.
     #[must_use]
     pub fn get_id(&self) -> &str {
@@ -295,6 +309,12 @@ impl ClusterConfig {
         self.fetch_from_followers
     }
 
+    /// Returns the value of [`leader_balance_interval`](Self::leader_balance_interval()).
+    #[must_use]
+    pub const fn get_leader_balance_interval(&self) -> Option<Duration> {
+        self.leader_balance_interval
+    }
+
     pub(crate) fn validate(&self) -> Result<()> {
         if !self.has_valid_voters() {
             let reason = format!("expected 1 to 255 different node ids of at most {}", i32::MAX);
@@ -302,6 +322,9 @@ impl ClusterConfig {
         }
         if self.election_timeout < Duration::from_millis(10) {
             return Err(invalid_setting("election_timeout", "must be at least 10 ms"));
+        }
+        if self.leader_balance_interval.is_some_and(|interval| interval < Duration::from_millis(1)) {
+            return Err(invalid_setting("leader_balance_interval", "must be at least 1 ms"));
         }
         if self.metadata_snapshot_interval == 0 {
             return Err(invalid_setting("metadata_snapshot_interval", "must not be zero"));

@@ -643,6 +643,6 @@ fn check_size_limit(setting: &'static str, bytes: u32) -> Result<()> {
     Ok(())
 }
 
-fn invalid_setting(setting: &'static str, reason: impl Into<String>) -> Error {
+pub(crate) fn invalid_setting(setting: &'static str, reason: impl Into<String>) -> Error {
     Error::InvalidConfig { setting, reason: reason.into() }
 }

@@ -4,7 +4,6 @@ use std::any::Any;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-#[cfg(feature = "wire")]
 use std::time::Duration;
 
 use crate::clock::{Clock, MonotonicTime, SystemClock};
@@ -17,6 +16,7 @@ use crate::error::{CloseReason, Error, Result};
 use crate::error::{ClusterError, DataError, GroupError, RequestError};
 use crate::lag::{GroupLag, LagMonitorBuilder, MonitorRegistry, group_lag};
 use crate::log::manager::disk_reserve::DEFAULT_RESERVE_BYTES;
+use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::{Command, Reply, is_internal};
 use crate::log::node::Node;
 use crate::log::startup::NodeOptions;
@@ -120,6 +120,7 @@ pub struct LogBuilder {
     disk_reserve_bytes: u64,
     journal: JournalConfig,
     groups: GroupConfig,
+    scrub: ScrubOptions,
     seed: Option<u64>,
     #[cfg(feature = "tiering")]
     pub(crate) tier: super::tier::remote::TierOptions,
@@ -178,6 +179,23 @@ impl LogBuilder {
     /// from other replicas.
     pub const fn corruption_policy(mut self, policy: CorruptionPolicy) -> Self {
         self.corruption_policy = policy;
+        self
+    }
+
+    /// Sets the pause between the passes that [scrub][crate::guide::operations#scrubbing] the log: they verify all
+    /// local records in the background. `None` disables them. Default: 7 days. Kafka has no equivalent.
+    ///
+    /// A cluster repairs the corruption that is found. A standalone log lists it in [`Log::background_errors`].
+    #[cfg_attr(not(feature = "cluster"), doc = "", doc = "[crate::guide::operations#scrubbing]: crate#cargo-features")]
+    pub const fn scrub_interval(mut self, interval: Option<Duration>) -> Self {
+        self.scrub.interval = interval;
+        self
+    }
+
+    /// Limits the bytes per second that [scrubbing](Self::scrub_interval) verifies. Must not be zero. Default: 4 MiB,
+    /// or about a terabyte in three days.
+    pub const fn scrub_bytes_per_second(mut self, bytes: u64) -> Self {
+        self.scrub.bytes_per_second = bytes;
         self
     }
 
@@ -318,6 +336,7 @@ impl LogBuilder {
             disk_reserve_bytes: self.disk_reserve_bytes,
             journal: self.journal,
             groups: self.groups,
+            scrub: self.scrub,
             seed: self.seed.unwrap_or_else(|| Random::from_system().below(u64::MAX)),
             #[cfg(feature = "tiering")]
             tier: self.tier,
@@ -349,6 +368,7 @@ impl Log {
             disk_reserve_bytes: DEFAULT_RESERVE_BYTES,
             journal: JournalConfig::new(),
             groups: GroupConfig::new(),
+            scrub: ScrubOptions::DEFAULT,
             seed: None,
             #[cfg(feature = "tiering")]
             tier: super::tier::remote::TierOptions::default(),
@@ -861,7 +881,10 @@ impl Log {
     /// deletion of topics, the coordinators, and replicas that this node cannot open. An error stays listed while its
     /// cause lasts, and for about 15 seconds afterwards.
     ///
-    /// Two errors can outlast their cause. A standalone log retries a snapshot of its metadata only with the next
+    /// An error that [scrubbing](LogBuilder::scrub_interval) finds stays listed until its segment is removed, rewritten
+    /// or scrubbed again.
+    ///
+    /// Two more can outlast their cause. A standalone log retries a snapshot of its metadata only with the next
     /// change to the metadata, and a failed replay of the journal disables the journal until the log is opened again.
     ///
     /// If a background thread panics, the log fails. The list then starts with [`Error::Internal`], which other calls

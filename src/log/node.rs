@@ -27,7 +27,7 @@
 //! | [`TransactionClient`] | requests to transaction coordinators on any node |
 //! | `LeaderAppender` | appends for producers in a cluster, and the verification of their transactions |
 //! | [`RetentionManager`] | retention, which can keep records until certain consumer groups have read them |
-//! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, metrics and checkpoints |
+//! | [`Maintenance`] | periodic work: retries of failed partition updates, retention, scrubbing and checkpoints |
 //! | `UploadManager` | with an object store, the uploads of the partitions that this node leads |
 //! | [`Admin`] | requests to create, change and delete topics |
 //!
@@ -78,6 +78,7 @@ use super::manager::local_topics::{LocalTopics, Topic};
 use super::manager::log_manager::LogManager;
 use super::manager::maintenance::Maintenance;
 use super::manager::retention::{LocalHoldingGroups, RetentionManager};
+use super::manager::scrubber::Scrubber;
 use super::metadata::cache::MetadataCache;
 use super::metadata::controller_client::{ControllerClient, ControllerMode};
 use super::metadata::producer_ids::ProducerIdManager;
@@ -90,7 +91,6 @@ use super::startup::{BaseComponents, NodeOptions, open_standalone};
 #[cfg(feature = "tiering")]
 use super::tier::manager::UploadManager;
 use crate::clock::Clock;
-use crate::config::GroupConfig;
 use crate::error::{CloseReason, Result};
 use crate::storage::checkpoint::properties::MetaProperties;
 use crate::types::TopicPartition;
@@ -153,7 +153,7 @@ impl Node {
         peers: Option<Box<dyn Peers>>,
     ) -> Result<Arc<Self>> {
         let BaseComponents { env, scheduler, metadata, log_manager, meta, was_clean } = base;
-        let node = Self::assemble(env, scheduler, peers, metadata, log_manager, mode, options.groups);
+        let node = Self::assemble(env, scheduler, peers, metadata, log_manager, mode, &options);
         if let Err(error) = node.start_components(meta.as_ref(), options.cluster_id) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
@@ -174,7 +174,7 @@ impl Node {
         metadata: Arc<MetadataCache>,
         log_manager: Arc<LogManager>,
         mode: ControllerMode,
-        group_config: GroupConfig,
+        options: &NodeOptions,
     ) -> Self {
         let topics = log_manager.topics();
         let controller = Arc::new(ControllerClient::new(Arc::clone(&env), mode));
@@ -195,7 +195,7 @@ impl Node {
             Arc::clone(&metadata),
             Arc::clone(topics),
             Arc::clone(&controller),
-            group_config,
+            options.groups,
         ));
         let transaction_mode = match &peers {
             Some(peers) => peers.connect_transactions(&group_coordinator),
@@ -228,8 +228,13 @@ impl Node {
             None => Box::new(LocalHoldingGroups::new(Arc::clone(&groups))),
         };
         let retention = RetentionManager::new(Arc::clone(&env), Arc::clone(topics), holding_groups);
-        let maintenance =
-            Arc::new(Maintenance::new(Arc::clone(&env), Arc::clone(&controller), Arc::clone(&log_manager), retention));
+        let maintenance = Arc::new(Maintenance::new(
+            Arc::clone(&env),
+            Arc::clone(&controller),
+            Arc::clone(&log_manager),
+            retention,
+            options.scrub,
+        ));
         #[cfg(feature = "tiering")]
         let uploads = log_manager.tier().map(|gate| UploadManager::start(gate, topics));
         Self {
@@ -467,6 +472,10 @@ impl Node {
         &self.reads
     }
 
+    pub(crate) fn scrubber(&self) -> &Scrubber {
+        self.maintenance.scrubber()
+    }
+
     pub(crate) fn retention(&self) -> &RetentionManager {
         self.maintenance.retention()
     }
@@ -525,6 +534,7 @@ impl Node {
         let directory = "/log".into();
         let storage = storage.shared();
         let options = NodeOptions {
+            scrub: crate::log::manager::scrubber::ScrubOptions::DEFAULT,
             disk_quota: None,
             disk_reserve_bytes: 0,
             journal: crate::config::JournalConfig::new(),
@@ -555,7 +565,7 @@ impl Node {
 mod tests {
     use super::*;
     use crate::clock::SystemClock;
-    use crate::config::CleanerConfig;
+    use crate::config::{CleanerConfig, GroupConfig};
     use crate::storage::MemoryStorage;
 
     #[test]
@@ -565,6 +575,7 @@ mod tests {
             // of any component therefore shows in the clock's reference count.
             let clock: Arc<dyn Clock> = Arc::new(SystemClock);
             let options = NodeOptions {
+                scrub: crate::log::manager::scrubber::ScrubOptions::DEFAULT,
                 disk_quota: None,
                 disk_reserve_bytes: 0,
                 journal: crate::config::JournalConfig::new(),

@@ -21,8 +21,11 @@ use super::metadata::standalone_controller::StandaloneController;
 use super::runtime::environment::{Environment, mix_seed};
 use super::runtime::scheduler::Scheduler;
 use crate::clock::Clock;
-use crate::config::{CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig};
+use crate::config::{
+    CleanerConfig, ClusterConfig, CorruptionPolicy, DiskQuota, GroupConfig, JournalConfig, invalid_setting,
+};
 use crate::error::{DataError, Error, LogDirProblem, Result};
+use crate::log::manager::scrubber::ScrubOptions;
 use crate::log::metadata::state_machine::check_cluster_id;
 #[cfg(feature = "tiering")]
 use crate::log::tier::{
@@ -49,6 +52,7 @@ pub(crate) struct NodeOptions {
     pub(crate) disk_reserve_bytes: u64,
     pub(crate) journal: JournalConfig,
     pub(crate) groups: GroupConfig,
+    pub(crate) scrub: ScrubOptions,
     pub(crate) seed: u64,
     #[cfg(feature = "tiering")]
     pub(crate) tier: TierOptions,
@@ -59,6 +63,9 @@ impl NodeOptions {
         self.cleaner.validate()?;
         self.groups.validate()?;
         self.journal.validate()?;
+        if self.scrub.bytes_per_second == 0 {
+            return Err(invalid_setting("scrub_bytes_per_second", "must be greater than zero"));
+        }
         #[cfg(feature = "tiering")]
         self.tier.config.validate()?;
         if let Some(quota) = &self.disk_quota {

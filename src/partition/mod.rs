@@ -129,6 +129,7 @@ pub(crate) use self::write::decompression_slots::DecompressionSlots;
 #[cfg(feature = "log")]
 pub(crate) use self::{
     compaction::{CompactionBacklog, DirtyRatio, EarlyRemoval},
+    corruption::scrub::{ScrubCursor, ScrubStep},
     internal_api::{AppendTicket, ListenerGuard, WeakPartition},
     metadata::offset_checkpoints::{CheckpointKind, OffsetCheckpoints},
     metadata::partition_dir::{FLAGS_FILE, SYNC_FAILED_FILE, is_own_file, is_tier_file},
@@ -148,7 +149,7 @@ pub(crate) use self::{
     metadata::manifest::manifest_for_copy,
     metadata::partition_dir::enclosing_log,
     read_only::{BatchLocation, LogSource, PartitionFiles, PartitionSource, Tail, Visibility},
-    verify::offline_repair::{is_affected_by_repair, repair_partition},
+    verify::offline_repair::{is_affected_by_repair, repair_partition, schedule_replica_repair},
     verify::problem::{PartitionSummary, Problem, ProblemKind},
     verify::stored_state::StoredCheckpoints,
     verify::verifier::{PartitionVerifier, VerifiedPartition},

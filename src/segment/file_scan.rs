@@ -272,7 +272,7 @@ impl<'a> FileScan<'a> {
 
     /// Returns the next header, or `None` if it is invalid or the file has ended. Does not verify the checksum.
     #[inline]
-    pub(super) fn peek_header(&mut self) -> io::Result<Option<BatchHeader>> {
+    pub(crate) fn peek_header(&mut self) -> io::Result<Option<BatchHeader>> {
         if self.is_at_end() {
             return Ok(None);
         }

@@ -265,6 +265,12 @@ impl SegmentReader {
         self.log.files.log()
     }
 
+    /// Opens the `.log` file again, for reads that use neither a memory map nor a cache.
+    pub(crate) fn open_uncached(&self) -> std::io::Result<Arc<dyn StorageFile>> {
+        let files = &self.log.files;
+        files.with_log_path(|path| files.storage().open_uncached(path))
+    }
+
     /// Renames the segment's files to `<name>.<serial>.deleted`. They remain readable, and are removed when the last
     /// reference to the segment is dropped.
     ///

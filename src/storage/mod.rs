@@ -121,6 +121,16 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
         self.open(path, 0)
     }
 
+    /// Like [`open_read_only`](Self::open_read_only), for verifying what the disk holds. Reads should neither use nor
+    /// fill a cache. The default calls `open_read_only`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.open_read_only(path)
+    }
+
     /// Creates and opens an empty file. See [`open`](Self::open) for `capacity`.
     ///
     /// # Errors

@@ -56,6 +56,8 @@ define_metrics! {
     CORRUPT_PARTITIONS = Gauge "taffrail_corrupt_partitions" ["topic"] "local partitions with unrepaired corruption";
     REPAIRED_SEGMENTS = Counter "taffrail_repaired_segments_total" ["topic"] "segments repaired from other replicas";
     REPAIRED_BYTES = Counter "taffrail_repaired_bytes_total" ["topic"] "bytes restored from other replicas";
+    SCRUBBED_BYTES = Counter "taffrail_scrubbed_bytes_total" [] "bytes verified in the background";
+    SCRUB_PASSES = Counter "taffrail_scrub_passes_total" [] "completed scrubs of all local partitions";
     CLUSTER_NODES = Gauge "taffrail_cluster_nodes" ["node", "status"]
         "registered nodes: active, fenced, or shut_down";
     CLUSTER_PARTITIONS = Gauge "taffrail_cluster_partitions" ["node", "state"]

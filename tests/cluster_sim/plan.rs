@@ -47,6 +47,13 @@ pub(crate) enum LastingFaultKind {
     Blocked,
 }
 
+/// The optional background work of the nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Upkeep {
+    pub(crate) scrubs: bool,
+    pub(crate) balances_leaders: bool,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
@@ -81,6 +88,7 @@ pub(crate) struct Plan {
     /// Whether faults are limited so that each partition keeps a replica with all committed records.
     pub(crate) protects_replicas: bool,
     pub(crate) journal: JournalConfig,
+    pub(crate) upkeep: Upkeep,
     /// If set, this fault replaces the random ones.
     pub(crate) lasting_fault: Option<LastingFault>,
     #[cfg(feature = "tiering")]
@@ -123,6 +131,7 @@ impl Plan {
             api_timeout: millis(rng.pick(&[400, 1_000])),
             duration: millis(rng.between(1_500, 4_500)),
             protects_replicas: true,
+            upkeep: Upkeep { scrubs: matches!(seed % 11, 3 | 5 | 8), balances_leaders: matches!(seed % 11, 5 | 8 | 9) },
             lasting_fault: None,
             #[cfg(feature = "tiering")]
             tier: TierPlan::new(seed),
@@ -171,6 +180,7 @@ impl Plan {
             .election_timeout(self.election_timeout)
             .metadata_snapshot_interval(self.snapshot_interval)
             .fetch_from_followers(self.racks > 0)
+            .leader_balance_interval(self.upkeep.balances_leaders.then_some(millis(450)))
             .max_replica_lag(self.max_replica_lag)
             .max_fetch_wait(millis(120))
             .request_timeout(millis(300))
@@ -191,6 +201,7 @@ impl Plan {
             .client_only(self.client_only_node == Some(node))
             .groups(GroupConfig::new().heartbeat_interval(millis(100)).session_timeout(millis(700)))
             .journal(self.journal)
+            .scrub_interval(self.upkeep.scrubs.then_some(Duration::ZERO))
             .cleaner(CleanerConfig::new().backoff(millis(600)))
     }
 

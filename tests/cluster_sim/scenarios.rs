@@ -31,7 +31,11 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
     };
     model.lock().trace.count(event);
     model.lock().trace.log(format_args!("a new cluster suffers one of the {event}"));
-    let cluster = TestCluster::builder(3).seed(plan.seed).config(|config| plan.configure_cluster(config)).start();
+    // The scenarios decide when the leader changes.
+    let cluster = TestCluster::builder(3)
+        .seed(plan.seed)
+        .config(|config| plan.configure_cluster(config).leader_balance_interval(None))
+        .start();
     let durability = rng.pick(&[Durability::Os, Durability::Auto, Durability::Sync]);
     cluster.create_topic(EVENTS, TopicConfig::new().durability(durability).segment_bytes(plan.segment_bytes));
     scenario(&cluster, &mut rng);

@@ -117,6 +117,10 @@ impl Storage for HookedStorage {
         Ok(self.wrap_file(path, self.inner.open_read_only(path)?))
     }
 
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        Ok(self.wrap_file(path, self.inner.open_uncached(path)?))
+    }
+
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         self.run_hook(HookPoint::BeforeCreate, path)?;
         Ok(self.wrap_file(path, self.inner.create(path, capacity)?))

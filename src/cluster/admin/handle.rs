@@ -123,7 +123,7 @@ impl Cluster {
     /// Moves the leadership of each partition to its first replica, if that replica is in sync (KIP-183). Returns the
     /// number of partitions whose leader changed.
     ///
-    /// Call this after a restarted node has caught up, to spread the leaders evenly again.
+    /// The nodes also do this by themselves, at every [`ClusterConfig::leader_balance_interval()`].
     ///
     /// # Errors
     ///

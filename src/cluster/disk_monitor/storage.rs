@@ -135,6 +135,11 @@ impl Storage for MonitoredStorage {
         Ok(self.monitor(file))
     }
 
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        let file = self.activity.track(|| self.inner.open_uncached(path))?;
+        Ok(self.monitor(file))
+    }
+
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         let file = self.activity.track_write(|| self.inner.create(path, capacity))?;
         Ok(self.monitor(file))

@@ -23,6 +23,7 @@ mod directory;
 mod elections;
 mod events;
 mod fetcher;
+mod leader_balancer;
 mod lifecycle;
 mod locator;
 mod node_state;
@@ -48,6 +49,7 @@ use std::time::Duration;
 use self::connection::{ControllerConnection, check_error_field, invalid_response};
 use self::elections::Elections;
 use self::fetcher::MetadataFetcher;
+use self::leader_balancer::LeaderBalancer;
 use self::lifecycle::Lifecycle;
 use self::locator::ControllerLocator;
 use self::publisher::MetadataPublisher;
@@ -222,6 +224,10 @@ impl ClusterMember {
         });
         let membership = executor.spawn_control(Arc::clone(&member).run(fetcher, directory, succession));
         executor.spawn(Arc::clone(&member).resign_on_failure(membership)).detach();
+        if let Some(interval) = env.cluster().and_then(ClusterConfig::get_leader_balance_interval) {
+            let topics = Arc::clone(log_manager.topics());
+            executor.spawn(LeaderBalancer { member: Arc::clone(&member), topics, interval }.run()).detach();
+        }
         member
     }
 

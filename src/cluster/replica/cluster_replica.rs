@@ -43,7 +43,7 @@ use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::next_deadline::earlier;
 #[cfg(feature = "tiering")]
 use crate::log::tier::catalog_gate::CatalogGate;
-use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions};
+use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
 #[cfg(feature = "tiering")]
 use crate::tiering::{bucket::RestartPoint, format::PartitionPrefix};
 use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
@@ -63,6 +63,8 @@ pub(crate) struct ClusterReplica {
     executor: Arc<Executor>,
     controller: Arc<ControllerQueues>,
     state: Mutex<State>,
+    /// The time until which [`Self::is_intact_source`] need not scrub the log again. Locked while it does.
+    intact_until: Mutex<MonotonicTime>,
     changed: Notify,
     /// Wakes [`Self::run`].
     waker: OnceLock<Waker>,
@@ -180,7 +182,16 @@ impl ClusterReplica {
             #[cfg(feature = "tiering")]
             tier_claim: None,
         });
-        Self { id, partition, executor, controller, state, changed: Notify::default(), waker: OnceLock::new() }
+        Self {
+            id,
+            partition,
+            executor,
+            controller,
+            state,
+            intact_until: Mutex::new(MonotonicTime(0)),
+            changed: Notify::default(),
+            waker: OnceLock::new(),
+        }
     }
 
     pub(crate) const fn id(&self) -> PartitionId {
@@ -461,6 +472,12 @@ impl ClusterReplica {
         }
     }
 
+    /// Returns `true` if this is a follower that would have no reason to give up the leadership.
+    pub(crate) fn is_fit_to_lead(&self) -> bool {
+        let has_failed_write = self.state.lock().log.writes.probe_bytes().is_some();
+        !has_failed_write && self.check_readable_follower(None).is_ok()
+    }
+
     /// Tests whether the write that failed would succeed now. Blocks on the disk.
     pub(crate) fn probe_writes(&self) {
         let Some(bytes) = self.state.lock().log.writes.probe_bytes() else { return };
@@ -504,6 +521,31 @@ impl ClusterReplica {
             sources.push((node, assignment.active_nodes.contains(node)));
         }
         Some(sources)
+    }
+
+    /// Returns whether this replica needs no repair itself. A corrupt replica of a compacted log discards its copy on
+    /// that answer, so such a log is scrubbed first. This blocks, and concurrent calls fail meanwhile.
+    pub(crate) fn is_intact_source(&self) -> Result<bool> {
+        /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
+        const VALID_FOR: Duration = Duration::from_secs(60);
+        const STEP_BYTES: u64 = 16 << 20;
+
+        let partition = &self.partition;
+        if !partition.config().cleanup_policy.compacts() {
+            return Ok(!partition.needs_repair());
+        }
+        let busy = || Error::Cluster(ClusterError::ReplicaUnderRepair { partition: partition.name().clone() });
+        let mut intact_until = self.intact_until.try_lock().ok_or_else(busy)?;
+        let mut cursor = ScrubCursor::START;
+        while !partition.needs_repair() && *intact_until <= self.executor.now() {
+            match partition.scrub(cursor, STEP_BYTES) {
+                Some(ScrubStep { error: Some(error), .. }) => return Err(error),
+                Some(step) => cursor = step.cursor,
+                None if partition.is_writable() => *intact_until = self.executor.now().after(VALID_FOR),
+                None => return Err(busy()),
+            }
+        }
+        Ok(!partition.needs_repair())
     }
 
     /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.

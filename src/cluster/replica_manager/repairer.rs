@@ -5,7 +5,8 @@
 //! each batch is valid on some replica.
 //!
 //! For a compacted log, copying a range is only the last resort, because replicas compact independently. If another
-//! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again.
+//! replica is complete and intact, the corrupt replica instead discards its log and fetches the whole log again. That
+//! other replica scrubs its log first, because it may have corruption of its own that nothing has read yet.
 //!
 //! The repairer works in *rounds*, each of which tries every corrupt segment once. It copies the segment to a new file.
 //! At each unreadable range, it asks the other replicas for a [`Patch`], which holds their batches for that range. The
@@ -305,10 +306,12 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
             let replica = replica.ok_or(Error::Protocol(ProtocolError::UnknownTopicId { id: request.topic_id }))?;
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
-            let is_intact = !replica.partition().needs_repair();
-            let read = move || replica.partition().read_for_repair(&wanted);
-            let (records, next_offset) = executor.run_scan(read).await?;
-            Ok(RepairFetchResponse { records, next_offset, is_intact })
+            let read = move || {
+                let is_intact = replica.is_intact_source()?;
+                let (records, next_offset) = replica.partition().read_for_repair(&wanted)?;
+                Ok(RepairFetchResponse { records, next_offset, is_intact })
+            };
+            executor.run_scan(read).await
         }
     });
 }

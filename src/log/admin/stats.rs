@@ -52,6 +52,10 @@ pub struct LogStats {
     pub produce_rate: Option<Rate>,
     /// The number of syncs of appended records since the log was opened.
     pub syncs: u64,
+    /// The number of bytes that [scrubbing](crate::LogBuilder::scrub_interval) has verified since the log was opened.
+    pub scrubbed_bytes: u64,
+    /// The number of scrubbing passes that have ended since the log was opened.
+    pub scrub_passes: u64,
     /// The number of groups with members or committed offsets, or `None` if the groups cannot be loaded. In a cluster,
     /// counts only the groups that this node coordinates.
     pub groups: Option<usize>,
@@ -87,6 +91,8 @@ impl LogStats {
             appended_bytes: totals.counters.appended.bytes,
             produce_rate: monitors.total_produce_rate(node.clock().monotonic()),
             syncs: totals.counters.syncs,
+            scrubbed_bytes: node.scrubber().bytes(),
+            scrub_passes: node.scrubber().passes(),
             groups: node.groups().local_group_count().ok(),
             open_files: node.log_manager().open_files(),
             malformed_frames: node.peers().map_or(0, Peers::malformed_frames),

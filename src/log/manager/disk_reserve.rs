@@ -277,6 +277,10 @@ impl Storage for ReservingStorage {
         self.inner.open_read_only(path)
     }
 
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.inner.open_uncached(path)
+    }
+
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         let file = self.reserve.run(self.entry_priority(path), || self.inner.create(path, capacity))?;
         Ok(self.wrap(path, file))

@@ -1,11 +1,13 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
-//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics and save checkpoints.
+//! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints and
+//! scrub.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::log_manager::LogManager;
 use super::retention::RetentionManager;
+use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::ControllerClient;
@@ -24,6 +26,7 @@ pub(crate) struct Maintenance {
     controller: Arc<ControllerClient>,
     log_manager: Arc<LogManager>,
     retention: RetentionManager,
+    scrubber: Scrubber,
     last_runs: Mutex<LastRuns>,
 }
 
@@ -68,10 +71,16 @@ impl Maintenance {
         controller: Arc<ControllerClient>,
         log_manager: Arc<LogManager>,
         retention: RetentionManager,
+        scrub: ScrubOptions,
     ) -> Self {
         let now = env.clock().monotonic();
         let last_runs = Mutex::new(LastRuns { maintenance: now, checkpoint: now, metrics: now });
-        Self { env, controller, log_manager, retention, last_runs }
+        let scrubber = Scrubber::new(Arc::clone(&env), Arc::clone(log_manager.topics()), scrub);
+        Self { env, controller, log_manager, retention, scrubber, last_runs }
+    }
+
+    pub(crate) const fn scrubber(&self) -> &Scrubber {
+        &self.scrubber
     }
 
     pub(crate) const fn retention(&self) -> &RetentionManager {
@@ -97,6 +106,12 @@ impl Maintenance {
             errors.report("maintain the metadata log", &error);
         }
         self.log_manager.report_journal_errors();
+        let progress = self.scrubber.run(now.wall);
+        if let Some(progress) = progress
+            && let Err(error) = self.run_if_open(|| self.scrubber.save(&progress))
+        {
+            errors.report("save the progress of scrubbing", &error);
+        }
     }
 
     /// Runs `operation` unless the node has closed or failed. Holds the admin lock, which serializes changes to the log

@@ -18,6 +18,7 @@ pub(crate) mod metrics;
 pub(crate) mod new_log;
 pub(crate) mod retention;
 pub(crate) mod retention_loss;
+pub(crate) mod scrubber;
 pub(crate) mod space_reclaimer;
 #[cfg(feature = "tiering")]
 pub(crate) mod store_checks;

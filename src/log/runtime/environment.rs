@@ -88,7 +88,6 @@ impl Environment {
         &self.directory
     }
 
-    #[cfg(feature = "tiering")]
     pub(crate) fn storage(&self) -> &dyn Storage {
         &*self.storage
     }

@@ -2,5 +2,7 @@
 
 pub(super) mod api;
 pub(super) mod findings;
+#[cfg(feature = "log")]
+pub(super) mod scrub;
 pub(super) mod segment_repair;
 pub(super) mod tracker;

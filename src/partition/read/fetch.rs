@@ -594,7 +594,7 @@ impl Partition {
     }
 
     /// Returns `true` if `view` is still the published one, and none of `offsets` has moved back.
-    fn is_view_current(&self, view: &sync::Arc<LogSegments>, offsets: LogOffsets) -> bool {
+    pub(crate) fn is_view_current(&self, view: &sync::Arc<LogSegments>, offsets: LogOffsets) -> bool {
         let (current_view, current_offsets) = self.inner.published.load();
         sync::Arc::ptr_eq(view, &current_view) && current_offsets.all_at_least(offsets)
     }

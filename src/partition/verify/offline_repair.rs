@@ -18,7 +18,7 @@ use crate::partition::open::{LogContext, PartitionBuilder};
 use crate::partition::recovery::report::CorruptRange;
 use crate::segment::{Segment, SegmentConfig, SegmentFileName};
 use crate::storage::Storage;
-use crate::storage::checkpoint::clean_shutdown_file;
+use crate::storage::checkpoint::{clean_shutdown_file, write_atomically};
 use crate::types::Offset;
 
 /// Returns whether a repair of `partition` may discard data from the file called `name`.
@@ -61,7 +61,9 @@ pub(crate) fn repair_partition(
         builder = builder.in_log(log);
     }
     let partition = builder.open()?;
-    add_corrupt_ranges(&partition.inner.dir, verified);
+    for range in corrupt_ranges(verified) {
+        partition.inner.dir.corruption.add(&range);
+    }
     partition.acknowledge_corruption()?;
     for segment in partition.inner.published.view().segments.iter() {
         // Loading the indexes rebuilds them if they are missing.
@@ -77,15 +79,39 @@ pub(crate) fn repair_partition(
     Ok(())
 }
 
-/// Adds the corrupt records that the verifier has found to the findings. Recovery can miss them, because it does not
-/// scan the whole log.
-fn add_corrupt_ranges(dir: &PartitionDir, verified: &VerifiedPartition) {
+/// Adds the corrupt records of a replica to its findings, so that its node restores them when it starts.
+pub(crate) fn schedule_replica_repair(storage: &dyn Storage, verified: &VerifiedPartition) -> Result<()> {
+    // Recovery finds missing files by itself. It also scans unsynced records, which may never have been committed.
+    let mut ranges = corrupt_ranges(verified);
+    ranges.retain(|range| verified.segments.contains(&range.path));
+    if !ranges.is_empty() && !verified.is_clean {
+        let synced_offset = Manifest::read(storage, &verified.path)?.synced_offset;
+        ranges.retain(|range| range.offsets.start < synced_offset);
+    }
+    if ranges.is_empty() {
+        return Ok(());
+    }
+    let mut findings = match read_findings(storage, &verified.path) {
+        // Recovery then scans the whole log.
+        Err(Error::CorruptFile { .. }) => return Ok(()),
+        result => result?,
+    };
+    for range in ranges {
+        findings.add(range);
+    }
+    write_atomically(storage, &verified.path.join(FINDINGS_FILE), &findings.encode().unwrap_or_default())
+}
+
+/// Returns the corrupt records that the verifier has found. Recovery can miss them, because it does not scan the whole
+/// log.
+fn corrupt_ranges(verified: &VerifiedPartition) -> Vec<CorruptRange> {
+    let mut ranges = Vec::new();
     for problem in &verified.problems {
         if problem.kind == ProblemKind::Records
             && let Some(base) = base_offset(&problem.path)
             && let Some(position) = problem.position
         {
-            dir.corruption.add(&CorruptRange {
+            ranges.push(CorruptRange {
                 path: problem.path.clone(),
                 position,
                 offsets: problem.offsets.clone().unwrap_or(base..base),
@@ -94,6 +120,7 @@ fn add_corrupt_ranges(dir: &PartitionDir, verified: &VerifiedPartition) {
             });
         }
     }
+    ranges
 }
 
 /// Deletes the invalid files that recovery can rebuild, and keeps recovery from truncating valid batches.

@@ -1378,11 +1378,17 @@ impl Writer {
         self.dir.write_clean_shutdown_file()
     }
 
-    /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
-    pub(crate) fn sync_and_reload(&mut self) -> Result<RecoveryReport> {
+    /// Makes the next recovery expect every record in the segments.
+    pub(crate) fn sync_for_reload(&mut self) -> Result<()> {
         self.sync_all()?;
         self.leave_journal()?;
         self.write_checkpoints(self.clock.monotonic())?;
+        Ok(())
+    }
+
+    /// Runs recovery on an open log. Fails if the end of the log has been lost in the meantime.
+    pub(crate) fn sync_and_reload(&mut self) -> Result<RecoveryReport> {
+        self.sync_for_reload()?;
         let end = self.published.log_end();
         let report = self.reload()?;
         let replica_lost_records = self.role.is_some() && report.lost_offsets.is_some();

@@ -67,12 +67,16 @@ const MAX_MAPPED_APPEND_BYTES: u64 = 16 << 10;
 
 /// The alternatives to plain read and write calls that a handle uses.
 #[derive(Clone, Copy, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "the methods are independent")]
 pub(super) struct AccessMethods {
     pub(super) maps_reads: bool,
     pub(super) maps_appends: bool,
     /// Whether the file is also extended with zeros ahead of appends that are not mapped. Linux then caches that space
     /// as one large unit of memory (a *folio*) instead of many pages, which saves more time than the zeros cost.
     pub(super) preallocates: bool,
+    /// Whether reads bypass the page cache.
+    #[cfg(target_os = "linux")]
+    pub(super) reads_directly: bool,
 }
 
 /// A handle to a file whose descriptor can be closed and reopened transparently.
@@ -387,6 +391,12 @@ impl FileHandle {
             return Ok(Bytes::new());
         }
         let len = usize::try_from(end - range.start).map_err(|_| io::Error::from(io::ErrorKind::OutOfMemory))?;
+        #[cfg(target_os = "linux")]
+        if self.methods.reads_directly
+            && let Some(bytes) = super::direct::read(&file, range.start, len)?
+        {
+            return Ok(bytes);
+        }
         let mut bytes = vec![0; len];
         let mut filled = 0;
         while filled < len {

@@ -5,6 +5,8 @@
 //! directory changes or a locked directory is renamed ([`resolver`]). The calls that differ between operating systems
 //! are in [`platform`].
 
+#[cfg(target_os = "linux")]
+mod direct;
 mod handle;
 mod lock;
 mod pool;
@@ -216,6 +218,8 @@ impl FileStorage {
             },
             maps_appends: self.mapped_writes && file_system.overwrites_in_place,
             preallocates: file_system.has_large_folios,
+            #[cfg(target_os = "linux")]
+            reads_directly: false,
         }
     }
 
@@ -239,6 +243,16 @@ impl Storage for FileStorage {
         let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
         let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
         Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, AccessMethods::default()))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        self.pool.evict_if_full();
+        let location = self.resolver.resolve(path)?;
+        let file = retry_with_eviction(&self.pool, || location.open_read_only())?;
+        let opened = OpenedFile { metadata: file_info(&file)?, file, is_writable: false };
+        let methods = AccessMethods { reads_directly: true, ..AccessMethods::default() };
+        Ok(FileHandle::new(&self.pool, &self.resolver, path, opened, 0, methods))
     }
 
     fn create(&self, path: &Path, capacity: u64) -> io::Result<Arc<dyn StorageFile>> {

@@ -150,8 +150,8 @@ impl<'a> Verifier<'a> {
     /// for one more segment. If the corruption destroyed records or the marker of a transaction, the repair cannot make
     /// that transaction atomic again.
     ///
-    /// In a cluster, this repairs only a metadata log that can be recovered without loss. A running node restores its
-    /// partitions from the other replicas.
+    /// In a cluster, this repairs only a metadata log that can be recovered without loss. Corrupt records are only
+    /// marked, and the node restores them from the other replicas when it starts.
     ///
     /// # Errors
     ///

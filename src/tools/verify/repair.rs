@@ -27,7 +27,7 @@ use crate::log::metadata::metadata_log::MetadataLog;
 use crate::log::metadata::quorum::RaftLog;
 use crate::partition::{
     LogContext, OffsetCheckpoints, PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition,
-    is_affected_by_repair, repair_partition,
+    is_affected_by_repair, repair_partition, schedule_replica_repair,
 };
 use crate::storage::Storage;
 use crate::storage::directory::{list, list_or_create, lock_unmanaged_partition, parent_of, sync_directory};
@@ -67,6 +67,11 @@ pub(crate) fn repair(
     }
 
     let verified = scanner.scan(on_progress)?;
+    if mode == RepairMode::Write && scanner.layout == Layout::ClusterNode {
+        for partition in &verified.partitions {
+            schedule_replica_repair(&**storage, partition)?;
+        }
+    }
     let mut plan = Plan::new(verified, scanner.layout)?;
     if mode == RepairMode::DryRun || plan.report.repaired.is_empty() {
         return Ok(plan.report);
@@ -164,7 +169,7 @@ impl Plan {
             }
         }
         for partition in verified.partitions.into_iter().filter(|partition| !partition.problems.is_empty()) {
-            // Leave the partitions of a cluster unchanged: a repair would discard offsets that other replicas can
+            // Leave the segments of a cluster unchanged: a repair would discard offsets that other replicas can
             // restore.
             if layout != Layout::ClusterNode && partition.problems.iter().all(is_repairable) {
                 plan.report.repaired.extend_from_slice(&partition.problems);

@@ -96,6 +96,10 @@ fn replication_settings(context: &RequestContext) -> Vec<(&'static str, String)>
         transaction_partitions = cluster.transaction_topic_partitions;
         settings.push(("replica.lag.time.max.ms", cluster.max_replica_lag.as_millis().to_string()));
         settings.push(("broker.session.timeout.ms", cluster.session_timeout.as_millis().to_string()));
+        settings.push(("auto.leader.rebalance.enable", cluster.leader_balance_interval.is_some().to_string()));
+        if let Some(interval) = cluster.leader_balance_interval {
+            settings.push(("leader.imbalance.check.interval.seconds", interval.as_secs().to_string()));
+        }
     }
     let defaults = &context.config().topic_defaults;
     let factor = defaults.replication_factor.unwrap_or(automatic_factor);

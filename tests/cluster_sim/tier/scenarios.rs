@@ -216,7 +216,8 @@ impl Scenario {
         let shared = Arc::clone(&store);
         let cluster = TestCluster::builder(3)
             .seed(plan.seed)
-            .config(|config| plan.configure_cluster(config).api_timeout(TIME_LIMIT))
+            // The scenarios decide when the leader changes.
+            .config(|config| plan.configure_cluster(config).leader_balance_interval(None).api_timeout(TIME_LIMIT))
             .customize(move |node, builder| shared.lock().connect(node, builder))
             .start();
         let policy = rng.weighted(&[(4, CleanupPolicy::Delete), (1, CleanupPolicy::Compact)]);

@@ -10,7 +10,7 @@ use taffrail::storage::Storage;
 use taffrail::testkit::LogTestExt as _;
 use taffrail::{BatchBuilder, Error, Offset, Partition, ReadOptions, Record, Timestamp, TopicConfig};
 
-use crate::support::cluster::TestCluster;
+use crate::support::cluster::{TestCluster, TestClusterBuilder};
 use crate::support::damage::{Damage, files_in};
 use crate::support::{fault_stride, sample, scaled, wal};
 
@@ -18,13 +18,13 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The number of records in `t-0`. Each is in its own batch, and they fill three segments with four batches each.
 const RECORD_COUNT: u64 = 12;
 /// The size of each batch that `start` writes.
-const BATCH_BYTES: usize = 72;
+pub(super) const BATCH_BYTES: usize = 72;
 
-fn topic() -> TopicConfig {
+pub(super) fn topic() -> TopicConfig {
     TopicConfig::new().partitions(1).replication_factor(3).retention(Retention::forever()).segment_bytes(300)
 }
 
-fn segment_path(base: u64) -> String {
+pub(super) fn segment_path(base: u64) -> String {
     format!("/log/t-0/{base:020}.log")
 }
 
@@ -33,8 +33,12 @@ fn values() -> Vec<String> {
 }
 
 /// Starts a cluster in which `t-0` holds [`values`]. Returns the cluster and the ids of its data nodes, leader first.
-fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
-    let cluster = TestCluster::builder(3).config(|config| config.offsets_topic_partitions(1)).start();
+pub(super) fn start(config: TopicConfig) -> (TestCluster, [u32; 3]) {
+    start_with(TestCluster::builder(3), config)
+}
+
+pub(super) fn start_with(builder: TestClusterBuilder, config: TopicConfig) -> (TestCluster, [u32; 3]) {
+    let cluster = builder.config(|config| config.offsets_topic_partitions(1)).start();
     cluster.create_topic("t", config);
     let producer = cluster.log(0).producer().open().unwrap();
     for (time, value) in (0..).zip(values()) {
@@ -53,7 +57,7 @@ fn replica(cluster: &TestCluster, node: u32) -> Partition {
 }
 
 /// Flips a bit in the value of the record at `offset` in a node's replica. The value starts at byte 69 of its batch.
-fn corrupt(cluster: &TestCluster, node: u32, offset: u8) {
+pub(super) fn corrupt(cluster: &TestCluster, node: u32, offset: u8) {
     let position = usize::from(offset % 4) * BATCH_BYTES + 69;
     Damage::Flip(position).apply(&cluster.storage(node), segment_path((offset - offset % 4).into()));
 }
@@ -73,7 +77,7 @@ fn consume(cluster: &TestCluster, node: u32) -> taffrail::Result<Vec<String>> {
 
 /// Waits until every replica is in sync and all records can be read from each.
 #[track_caller]
-fn assert_repaired(cluster: &TestCluster) {
+pub(super) fn assert_repaired(cluster: &TestCluster) {
     let is_complete = |node| {
         let records = cluster.log(node).raw_partition("t", 0).and_then(|replica| wal::read_all(&replica));
         records.is_ok_and(|records| records.into_iter().eq((0..).zip(values())))

@@ -17,6 +17,7 @@ mod page_cache;
 mod path_conflicts;
 mod power_loss;
 mod recovery_point;
+mod scrubbing;
 mod sparse_files;
 mod truncate_corruption;
 mod unacknowledged_loss;

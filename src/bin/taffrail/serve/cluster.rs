@@ -50,6 +50,9 @@ pub(super) struct ClusterArguments {
     /// Elect new leaders for a node's partitions after the node has been silent for this long
     #[arg(long, value_name = "TIME", default_value = "9s", value_parser = super::parse_timeout, requires = "node_id")]
     session_timeout: Duration,
+    /// How often this node takes back the leadership of the partitions that prefer it, or never
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = super::parse_interval, requires = "node_id")]
+    leader_balance_interval: super::Interval,
     /// Use mutual TLS between nodes, with ca.pem, node-ID.pem and node-ID.key in this directory
     #[arg(long, value_name = "DIR", requires = "node_id")]
     peer_tls: Option<PathBuf>,
@@ -86,6 +89,7 @@ impl ClusterArguments {
             .session_timeout(self.session_timeout)
             // Keep the ratio of Kafka's defaults: a heartbeat every 2 s, and a session timeout of 9 s.
             .heartbeat_interval(self.session_timeout * 2 / 9)
+            .leader_balance_interval(self.leader_balance_interval.0)
             .internal_topic_durability(durability);
         self.check_peers()?;
         let transport = Arc::new(self.listen(id, is_insecure)?);

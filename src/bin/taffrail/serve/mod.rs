@@ -74,6 +74,12 @@ pub(crate) struct Arguments {
     /// How often records are deleted for their age
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     retention_check_interval: Duration,
+    /// The pause between the passes that verify all records in the background, or never
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
+    scrub_interval: Interval,
+    /// The bytes per second that those passes verify
+    #[arg(long, value_name = "SIZE", default_value = "4MiB")]
+    scrub_rate: bytesize::ByteSize,
     /// Create a topic when a client first asks for it
     #[arg(long, help_heading = "New topics")]
     auto_create_topics: bool,
@@ -101,6 +107,17 @@ pub(crate) struct Arguments {
     logging: logging::LoggingArguments,
     #[command(flatten, next_help_heading = "Monitoring")]
     monitoring: monitoring::MonitoringArguments,
+}
+
+/// The interval of periodic work, or `None` if it is disabled.
+#[derive(Clone, Copy, Debug)]
+struct Interval(Option<Duration>);
+
+fn parse_interval(text: &str) -> Result<Interval> {
+    if text == "never" {
+        return Ok(Interval(None));
+    }
+    Ok(Interval(Some(parse_timeout(text)?)))
 }
 
 impl Arguments {
@@ -179,6 +196,8 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .tiering(tiering.config())
         .groups(groups)
         .retention_check_interval(arguments.retention_check_interval)
+        .scrub_interval(arguments.scrub_interval.0)
+        .scrub_bytes_per_second(arguments.scrub_rate.0)
         .advertised_address(host, port);
     let log = cluster.open(dir, builder, arguments.durability, security.insecure, &interrupt)?;
     let mut server = Server::builder(&log)

@@ -504,6 +504,7 @@ mod tests {
         let node_id = NodeId(0);
         let config = ClusterConfig::new("test", [NodeId(0)]);
         let options = NodeOptions {
+            scrub: crate::log::manager::scrubber::ScrubOptions::DEFAULT,
             disk_quota: None,
             disk_reserve_bytes: 0,
             journal: crate::config::JournalConfig::new(),

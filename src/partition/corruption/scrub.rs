@@ -1,0 +1,198 @@
+//! Verifies the batches of an open partition in small steps.
+//!
+//! A step opens the segment's file again and does not use its indexes. It thus sees what the disk holds, loads nothing
+//! into memory, and cannot raise `SIGBUS`. It takes the partition's locks only to confirm a problem.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::error::{Corruption, Error, Result};
+use crate::partition::Partition;
+use crate::partition::recovery::report::CorruptRange;
+use crate::partition::write::writer::Writer;
+use crate::segment::{FileScan, IndexEntry, ReadBounds, Region, SegmentReader};
+use crate::types::Offset;
+
+/// The size of one read. A write to the same disk may have to wait for it.
+const READ_BYTES: u64 = 256 << 10;
+
+/// The part of a partition that remains to be verified. It stays usable however the partition changes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ScrubCursor {
+    /// The next batch. If its position is 0, the offset only identifies a segment.
+    pub(crate) next: IndexEntry,
+    /// The lowest log end offset since the first step. Later appends are left out, so that the scrub ends.
+    pub(crate) end: Offset,
+}
+
+impl ScrubCursor {
+    pub(crate) const START: Self = Self { next: IndexEntry { offset: Offset::ZERO, position: 0 }, end: Offset::MAX };
+}
+
+/// The result of [`Partition::scrub`].
+pub(crate) struct ScrubStep {
+    pub(crate) segment: Arc<SegmentReader>,
+    pub(crate) bytes: u64,
+    /// Where to continue. After a problem, this is the next segment, because a repair covers a whole segment.
+    pub(crate) cursor: ScrubCursor,
+    /// A problem that no repair will resolve, and that the partition does not report by itself.
+    pub(crate) error: Option<Error>,
+}
+
+impl Partition {
+    /// Verifies about `max_bytes` of one segment, and at least one batch. Returns `None` if nothing remains, or if the
+    /// partition is closed or poisoned.
+    pub(crate) fn scrub(&self, cursor: ScrubCursor, max_bytes: u64) -> Option<ScrubStep> {
+        let (view, offsets) = self.inner.published.load();
+        let start = cursor.next.offset.max(view.local_log_start);
+        let end = cursor.end.min(offsets.log_end);
+        if start >= end || !self.is_writable() {
+            return None;
+        }
+        let index = view.segment_index(start);
+        let segment = view.segments.get(index)?;
+        let mut scan = SegmentScan {
+            segment,
+            bounds: ReadBounds { log_end_offset: offsets.log_end, ..view.read_bounds(index, end) },
+            log_start: view.local_log_start,
+            bytes: 0,
+        };
+        let result = scan.run(cursor.next, max_bytes);
+
+        let mut next = IndexEntry::new(scan.end_offset(), 0);
+        let mut error = None;
+        match result {
+            Ok(Outcome::Finished) => {}
+            Ok(Outcome::Paused(entry)) => next = entry,
+            problem => {
+                // A concurrent truncation or deletion can look like damage. The locks wait for it to be published.
+                let _removal = self.inner.lock_removals().ok()?;
+                let mut writer = self.inner.lock_writer().ok()?;
+                if !self.is_view_current(&view, offsets) {
+                    next = cursor.next;
+                } else if !segment.is_deleted() {
+                    error = self.handle_scrub_result(&mut writer, segment, problem).err();
+                }
+            }
+        }
+        Some(ScrubStep { segment: Arc::clone(segment), bytes: scan.bytes, cursor: ScrubCursor { next, end }, error })
+    }
+
+    /// Starts the repair of a replica, or returns the problem.
+    fn handle_scrub_result(
+        &self,
+        writer: &mut Writer,
+        segment: &SegmentReader,
+        result: io::Result<Outcome>,
+    ) -> Result<()> {
+        let inner = &*self.inner;
+        match result.map_err(|error| Error::io("read", segment.path(), error))? {
+            Outcome::Finished | Outcome::Paused(_) => Ok(()),
+            Outcome::Shortened(range) if self.is_replicated() => {
+                // A repair would read the segment's memory map beyond the end of the file. Poisoning makes the node
+                // reopen the replica first, and recovery then finds the missing range. Without the sync, it could take
+                // the damage for a lost write, and truncate the segments after it.
+                writer.sync_for_reload()?;
+                inner.health.poison(range.to_error());
+                Ok(())
+            }
+            Outcome::Corrupt(range) if self.is_replicated() => {
+                inner.dir.corruption.add(&range);
+                inner.published.notify();
+                inner.dir.save_findings()
+            }
+            Outcome::Corrupt(range) | Outcome::Shortened(range) => {
+                // Leave the findings unchanged. Otherwise, damage to records that nobody reads would take a working
+                // partition offline.
+                let known = inner.dir.corruption.findings().ranges;
+                if known.iter().any(|known| known.path == range.path) { Ok(()) } else { Err(range.to_error()) }
+            }
+        }
+    }
+}
+
+/// The reads of one step.
+struct SegmentScan<'a> {
+    segment: &'a SegmentReader,
+    bounds: ReadBounds<'a>,
+    log_start: Offset,
+    /// The number of bytes scanned so far.
+    bytes: u64,
+}
+
+enum Outcome {
+    Finished,
+    Paused(IndexEntry),
+    Corrupt(CorruptRange),
+    /// The file has lost its end since the segment was opened.
+    Shortened(CorruptRange),
+}
+
+impl SegmentScan<'_> {
+    fn run(&mut self, from: IndexEntry, max_bytes: u64) -> io::Result<Outcome> {
+        let base = self.segment.base_offset();
+        let end = self.end_offset();
+        // Load the size first, because the file may grow after it is opened.
+        let size = self.segment.size();
+        let file = match self.segment.open_uncached() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let reason = Corruption::Malformed { reason: "the file is missing".to_owned() };
+                return Ok(Outcome::Corrupt(self.range(0, base..end, reason)));
+            }
+            result => result?,
+        };
+        let len = file.len()?;
+        if len < size {
+            let reason = Corruption::Truncated { needed: size, available: len };
+            return Ok(Outcome::Shortened(self.range(len, base..end, reason)));
+        }
+        let mut scan = FileScan::with_len(&*file, size, base, &self.bounds);
+        scan.set_chunk_bytes(max_bytes.min(READ_BYTES));
+        if from.position > 0 && from.offset >= base {
+            let is_unchanged = scan.seek(from)?;
+            if !is_unchanged {
+                // The segment was just rewritten. Starting again might never end, if it is compacted often.
+                return Ok(Outcome::Finished);
+            }
+        }
+        while scan.next_offset() < self.bounds.up_to {
+            let expected = scan.next_offset();
+            let Some((positions, region)) = scan.next_region()? else {
+                if self.bounds.contiguous && self.bounds.next_base_offset.is_some() && expected < end {
+                    return Ok(Outcome::Corrupt(self.range(size, expected..end, Corruption::Missing)));
+                }
+                break;
+            };
+            self.bytes += positions.end - positions.start;
+            let damage = match region {
+                Region::Batch(..) => None,
+                // Offsets cannot be followed through Kafka's old formats.
+                Region::Legacy => break,
+                Region::Corrupt { reason, resume_offset } => Some((reason, resume_offset.unwrap_or(end))),
+                Region::Zeros => Some((Corruption::Missing, end)),
+            };
+            if let Some((reason, resume_offset)) = damage
+                && resume_offset > self.log_start
+            {
+                return Ok(Outcome::Corrupt(self.range(positions.start, expected..resume_offset, reason)));
+            }
+            if self.bytes >= max_bytes
+                && let Some(header) = scan.peek_header()?
+                && header.last_offset() < self.bounds.up_to
+            {
+                return Ok(Outcome::Paused(IndexEntry::new(header.last_offset(), scan.position())));
+            }
+        }
+        Ok(Outcome::Finished)
+    }
+
+    fn end_offset(&self) -> Offset {
+        self.bounds.next_base_offset.unwrap_or(self.bounds.log_end_offset)
+    }
+
+    fn range(&self, position: u64, offsets: Range<Offset>, reason: Corruption) -> CorruptRange {
+        let offsets = offsets.start.max(self.log_start)..offsets.end;
+        CorruptRange { path: self.segment.path(), position, offsets, reason, was_durable: true }
+    }
+}

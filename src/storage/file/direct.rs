@@ -1,0 +1,35 @@
+//! Reads that bypass Linux's page cache.
+
+use std::fs;
+use std::io;
+
+use bytes::Bytes;
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::{Errno, pread, retry_on_intr};
+
+/// The position, the length and the address of a direct read must be multiples of the disk's block size.
+const BLOCK_BYTES: usize = 4096;
+
+/// Reads `len` bytes with `O_DIRECT`. Returns `None` if that is unsupported or the read is short. The file is then
+/// ready for an ordinary read.
+pub(super) fn read(file: &fs::File, position: u64, len: usize) -> io::Result<Option<Bytes>> {
+    if fcntl_setfl(file, OFlags::DIRECT).is_err() {
+        return Ok(None);
+    }
+    let skipped = usize::try_from(position % BLOCK_BYTES as u64).unwrap_or(0);
+    let aligned_len = (skipped + len).next_multiple_of(BLOCK_BYTES);
+    let mut buffer = vec![0_u8; aligned_len + BLOCK_BYTES];
+    let padding = buffer.as_ptr().align_offset(BLOCK_BYTES);
+    let blocks = &mut buffer[padding..padding + aligned_len];
+    match retry_on_intr(|| pread(file, &mut *blocks, position - skipped as u64)) {
+        Ok(count) if count >= skipped + len => {
+            let start = padding + skipped;
+            Ok(Some(Bytes::from(buffer).slice(start..start + len)))
+        }
+        Ok(_) | Err(Errno::INVAL) => {
+            fcntl_setfl(file, OFlags::empty())?;
+            Ok(None)
+        }
+        Err(error) => Err(error.into()),
+    }
+}

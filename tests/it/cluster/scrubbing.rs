@@ -1,0 +1,161 @@
+//! Replicas find and repair damage that no client reads.
+
+use std::time::Duration;
+
+use taffrail::config::CleanupPolicy;
+use taffrail::tools::verify::{RepairMode, Verifier};
+
+use super::repair::{BATCH_BYTES, assert_repaired, corrupt, segment_path, start, start_with, topic};
+use crate::support::cluster::{DIRECTORY, TestCluster};
+use crate::support::damage::Damage;
+
+const SECOND: Duration = Duration::from_secs(1);
+const POLICIES: [CleanupPolicy; 2] = [CleanupPolicy::Delete, CleanupPolicy::Compact];
+
+/// Compaction is delayed, so that it does not find the damage first.
+fn start_scrubbing(policy: CleanupPolicy) -> (TestCluster, [u32; 3]) {
+    let cleaner = taffrail::config::CleanerConfig::new().backoff(3600 * SECOND);
+    let builder =
+        TestCluster::builder(3).customize(move |_, builder| builder.cleaner(cleaner).scrub_interval(Some(SECOND)));
+    start_with(builder, topic().cleanup_policy(policy))
+}
+
+/// Returns the batches in a node's files. Reading them through the log would start a repair.
+fn stored(cluster: &TestCluster, node: u32) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for base in 0..12 {
+        let file = cluster.storage(node).contents(segment_path(base)).unwrap_or_default();
+        bytes.extend(file.chunks(BATCH_BYTES).filter(|batch| batch.iter().any(|byte| *byte != 0)).flatten());
+    }
+    bytes
+}
+
+#[track_caller]
+fn assert_restored(cluster: &TestCluster, expected: &[u8], context: &str) {
+    cluster.run_until(context, || (1..=3).all(|node| stored(cluster, node) == expected));
+    assert_repaired(cluster);
+    assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, [], "{context}");
+}
+
+#[test]
+fn every_kind_of_damage_is_repaired_in_sealed_and_active_segments() {
+    // These byte positions are in a batch's base offset, length, leader epoch and value.
+    let flips = [7, 11, 15, 69].map(|position| Damage::Flip(BATCH_BYTES + position));
+    for policy in POLICIES {
+        for damage in flips.into_iter().chain([Damage::Delete, Damage::Empty]) {
+            let (cluster, [leader, follower, _]) = start_scrubbing(policy);
+            let expected = stored(&cluster, leader);
+            for (node, base) in [(follower, 8), (leader, 4)] {
+                damage.apply(&cluster.storage(node), segment_path(base));
+                assert_restored(&cluster, &expected, &format!("{damage:?} at {base} with {policy:?} is repaired"));
+            }
+        }
+    }
+}
+
+#[test]
+fn replicas_with_different_corruption_lose_nothing() {
+    for policy in POLICIES {
+        let (cluster, nodes) = start_scrubbing(policy);
+        let expected = stored(&cluster, 1);
+        for (node, offsets) in nodes.into_iter().zip([[1, 5], [5, 10], [1, 10]]) {
+            for offset in offsets {
+                corrupt(&cluster, node, offset);
+            }
+        }
+        assert_restored(&cluster, &expected, "all replicas are repaired");
+    }
+}
+
+#[test]
+fn replicas_with_different_truncated_segments_lose_nothing() {
+    for policy in POLICIES {
+        let (cluster, nodes) = start_scrubbing(policy);
+        let expected = stored(&cluster, 1);
+        for (node, base) in nodes.into_iter().zip([0, 4, 4]) {
+            Damage::Halve.apply(&cluster.storage(node), segment_path(base));
+        }
+        cluster.run_for(10 * SECOND);
+        for node in nodes {
+            assert!(stored(&cluster, node) == expected, "{:?}", cluster.log(node).recovery_problems());
+        }
+        assert_repaired(&cluster);
+    }
+}
+
+#[test]
+fn compacted_replica_keeps_its_log_if_the_others_have_unread_corruption() {
+    let (cluster, [leader, second, third]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
+    let expected = stored(&cluster, leader);
+    corrupt(&cluster, leader, 10);
+    corrupt(&cluster, second, 10);
+    corrupt(&cluster, third, 1);
+    assert_eq!(cluster.log(third).partition(("t", 0)).unwrap().verify().unwrap().len(), 1);
+    assert_restored(&cluster, &expected, "all replicas are repaired");
+}
+
+#[test]
+fn last_running_replica_is_reported_and_keeps_its_files() {
+    for policy in POLICIES {
+        for damage in [Damage::Flip(69), Damage::Halve] {
+            let (cluster, [leader, second, third]) = start_scrubbing(policy);
+            let expected = stored(&cluster, leader);
+            cluster.stop(second);
+            cluster.stop(third);
+            damage.apply(&cluster.storage(leader), segment_path(4));
+            let damaged = stored(&cluster, leader);
+            cluster.run_for(5 * SECOND);
+            assert_eq!(cluster.log(leader).recovery_problems().len(), 1);
+            assert_eq!(stored(&cluster, leader), damaged);
+            cluster.restart(second);
+            cluster.restart(third);
+            assert_restored(&cluster, &expected, "the replica is repaired");
+        }
+    }
+}
+
+#[test]
+fn offline_repair_makes_a_follower_restore_its_records_when_it_starts() {
+    let last_value = Damage::Flip(3 * BATCH_BYTES + 69);
+    for stop in [TestCluster::stop, TestCluster::kill] {
+        for (base, damage) in [(0, last_value), (8, last_value), (4, Damage::Halve), (4, Damage::Delete)] {
+            let builder = TestCluster::builder(3).customize(|_, builder| builder.scrub_interval(None));
+            let (cluster, [_, follower, _]) = start_with(builder, topic());
+            let expected = stored(&cluster, follower);
+            stop(&cluster, follower);
+            damage.apply(&cluster.storage(follower), segment_path(base));
+            Verifier::new(DIRECTORY).storage(cluster.storage(follower).shared()).repair(RepairMode::Write).unwrap();
+            cluster.restart(follower);
+            assert_restored(&cluster, &expected, &format!("{damage:?} at {base} is repaired"));
+        }
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn mapped_segment_that_was_truncated_is_repaired_without_a_bus_error() {
+    use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record};
+
+    let root = tempfile::tempdir().unwrap();
+    let config = ClusterConfig::new("test", [NodeId(1)]);
+    Log::format(root.path().join("1"), NodeId(1), &config).unwrap();
+    let network = InProcessNetwork::new();
+    // The voter is dropped last.
+    let logs = [NodeId(2), NodeId(1)].map(|id| {
+        let builder = Log::builder(root.path().join(id.to_string())).scrub_interval(Some(Duration::ZERO));
+        builder.cluster(id, config.clone(), network.join(id)).open().unwrap()
+    });
+    let log = &logs[0];
+    log.cluster().unwrap().wait_for_nodes(2, 60 * SECOND).unwrap();
+    log.create_topic("t", topic().replication_factor(2).segment_bytes(128 << 10)).unwrap();
+    let producer = log.producer().open().unwrap();
+    for _ in 0..3 {
+        producer.send("t", Record::new(&vec![7; 50_000])).unwrap().wait().unwrap();
+    }
+    // Reading maps the file.
+    assert_eq!(log.partition(("t", 0)).unwrap().verify().unwrap(), []);
+    let path = root.path().join("2/t-0/00000000000000000000.log");
+    let expected = std::fs::read(&path).unwrap();
+    std::fs::write(&path, []).unwrap();
+    crate::support::wait_until("the file is restored", || std::fs::read(&path).is_ok_and(|bytes| bytes == expected));
+}
