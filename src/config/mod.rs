@@ -197,6 +197,8 @@ pub struct PartitionConfig {
     pub(crate) retention: Retention,
     pub(crate) segment_bytes: u32,
     pub(crate) max_segment_age: Option<Duration>,
+    /// Kafka's `segment.jitter.ms`. Only a Kafka client can set it, on a topic.
+    pub(crate) segment_jitter_ms: u64,
     pub(crate) index_interval_bytes: u32,
     pub(crate) segment_index_bytes: u32,
     pub(crate) max_message_bytes: u32,
@@ -233,6 +235,7 @@ impl PartitionConfig {
             retention: Retention::forever(),
             segment_bytes: DEFAULT_SEGMENT_BYTES,
             max_segment_age: None,
+            segment_jitter_ms: 0,
             index_interval_bytes: 4096,
             segment_index_bytes: 10 << 20,
             max_message_bytes: 1_048_588,

@@ -202,6 +202,9 @@ impl TopicConfig {
         if let Some(max_unsynced_age) = self.max_unsynced_age {
             config.flush_interval = config.flush_interval.min(max_unsynced_age);
         }
+        if let Some(jitter_ms) = self.client_overrides.get("segment.jitter.ms") {
+            config.segment_jitter_ms = jitter_ms.parse().unwrap_or(0);
+        }
         if !config.cleanup_policy.deletes() {
             config.retention = Retention::forever();
         }

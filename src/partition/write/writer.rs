@@ -36,6 +36,7 @@
 use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::batch_split::BatchSplit;
 use super::flush_state::{FlushState, PendingSync};
@@ -69,6 +70,7 @@ use crate::storage::checkpoint::skip_if_disk_full;
 use crate::storage::directory::probe_directory;
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::collections::SortedSet;
+use crate::util::random::Random;
 use crate::util::{mutants, trace};
 #[cfg(feature = "tiering")]
 use crate::{config::PartitionTiering, partition::ProducerState, tiering::format::Manifest};
@@ -514,7 +516,10 @@ impl Writer {
     /// Rolls if the active segment cannot accept the batches. Returns `false` if the roll needs a sync first.
     #[inline]
     fn make_room(&mut self, base: Offset, bytes: u64, headers: &[BatchHeader]) -> Result<bool> {
-        let max_age = self.config.effective_max_segment_age();
+        let mut max_age = self.config.effective_max_segment_age();
+        if self.config.segment_jitter_ms > 0 {
+            max_age = max_age.map(|age| age.saturating_sub(self.roll_jitter(age)));
+        }
         if self.roll_state == RollState::Idle && !self.log.needs_roll(base, bytes, headers, max_age) {
             return Ok(true);
         }
@@ -523,6 +528,21 @@ impl Writer {
             return Ok(true);
         }
         self.try_roll(base)
+    }
+
+    /// Returns how long before `max_age` the active segment rolls. It is derived from the partition's name and the
+    /// segment's base offset, so a restart does not change it.
+    #[cold]
+    fn roll_jitter(&self, max_age: Duration) -> Duration {
+        const MULTIPLIER: u64 = 1_000_003;
+        let name = &self.dir.name;
+        let mut seed = self.log.active().base_offset().0;
+        for byte in name.topic.bytes().chain(name.partition.to_be_bytes()) {
+            seed = seed.wrapping_mul(MULTIPLIER).wrapping_add(byte.into());
+        }
+        let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
+        let bound = self.config.segment_jitter_ms.min(max_age_ms);
+        Duration::from_millis(Random::seeded(seed).below(bound))
     }
 
     /// Returns whether a roll is waiting for its sync, and a pending segment at `base` would continue the log.

@@ -334,3 +334,29 @@ fn errors_use_the_names_of_kafka() {
         "invalid setting max.compaction.lag.ms: must be greater than zero and at least min.compaction.lag.ms"
     );
 }
+
+#[test]
+fn jitter_shortens_each_segment_differently() {
+    let roll_times = |jitter_ms, index| {
+        let broker = Broker::new();
+        broker.log.create_topic("t", TopicConfig::new().partitions(2)).unwrap();
+        replace(&mut broker.connect(), &[("segment.ms", "20"), ("segment.jitter.ms", jitter_ms)]);
+        let partition = broker.log.partition(("t", index)).unwrap();
+        let producer = broker.log.producer().open().unwrap();
+        let mut times = Vec::new();
+        for time in 0..64 {
+            let segments = partition.stats().segments;
+            producer.send("t", Record::new("v").partition(index).timestamp(Timestamp(NOW.0 + time))).unwrap();
+            producer.flush().unwrap();
+            if partition.stats().segments > segments {
+                times.push(time);
+            }
+        }
+        times
+    };
+    assert_eq!(roll_times("0", 0), [21, 42, 63]);
+    assert_eq!(roll_times("10", 0), [13, 29, 47, 61]);
+    assert_eq!(roll_times("10", 1), [21, 40, 54]);
+    // The jitter is limited to `segment.ms`.
+    assert_eq!(roll_times(YEAR_MS, 0), [4, 12, 18, 28, 45, 47, 53, 63]);
+}
