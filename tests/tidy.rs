@@ -418,6 +418,83 @@ fn folders_have_few_entries() {
     assert_no_violations(violations);
 }
 
+/// Returns the target of each link definition in a Markdown page, by its label.
+fn link_definitions(page: &str) -> BTreeMap<&str, &str> {
+    page.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: ")).collect()
+}
+
+/// Returns the text between each `open` and the next `close`, outside code blocks.
+fn delimited<'a>(page: &'a str, open: &str, close: char) -> Vec<&'a str> {
+    let mut found = Vec::new();
+    for prose in page.split("```").step_by(2) {
+        for rest in prose.split(open).skip(1) {
+            found.extend(rest.split(close).next());
+        }
+    }
+    found
+}
+
+/// Returns whether a link on the page at `path` leads to a file, and to a heading if it names one.
+fn link_target_exists(path: &Path, target: &str) -> bool {
+    if target.starts_with("https://") {
+        return true;
+    }
+    let Some((file, anchor)) = target.split_once('#') else { return path.with_file_name(target).exists() };
+    let file = if file.is_empty() { path.to_owned() } else { path.with_file_name(file) };
+    let Ok(page) = fs::read_to_string(file) else { return false };
+    page.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let mut heading = line.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-");
+        heading.retain(|c| is_identifier_char(c) || c == '-');
+        heading == anchor
+    })
+}
+
+/// Rustdoc itself checks the targets in `rustdoc_links.md`.
+#[test]
+fn links_work_in_a_repository_browser_and_in_rustdoc() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let guide = root.join("src/guide");
+    let in_rustdoc = link_definitions(include_str!("../src/guide/rustdoc_links.md"));
+    let mut paths: Vec<_> = fs::read_dir(&guide).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.retain(|path| !path.ends_with("mod.rs") && !path.ends_with("rustdoc_links.md"));
+    paths.extend([root.join("README.md"), root.join("CHANGELOG.md")]);
+
+    let mut violations = Vec::new();
+    for path in paths {
+        let name = path.display();
+        let page = fs::read_to_string(&path).unwrap();
+        let definitions = link_definitions(&page);
+        let inline_targets = delimited(&page, "](", ')');
+        for target in inline_targets.iter().chain(definitions.values()) {
+            if !link_target_exists(&path, target) {
+                violations.push(format!("{name}: {target} does not exist"));
+            }
+        }
+        if !path.starts_with(&guide) {
+            continue;
+        }
+        for target in inline_targets {
+            if !target.starts_with('#') && !target.starts_with("https://") {
+                violations.push(format!("{name}: use a reference link for {target}"));
+            }
+        }
+        let mut labels = delimited(&page, "][", ']');
+        labels.extend(definitions.keys());
+        for text in delimited(&page, "[", ']') {
+            let has_other_target = page.contains(&format!("[{text}][")) || page.contains(&format!("[{text}]("));
+            if text.starts_with('`') && !has_other_target {
+                labels.push(text);
+            }
+        }
+        for label in labels {
+            if !definitions.contains_key(label) || !in_rustdoc.contains_key(label) {
+                violations.push(format!("{name}: define [{label}] at the end of the page and in rustdoc_links.md"));
+            }
+        }
+    }
+    assert_no_violations(violations);
+}
+
 #[test]
 fn crate_root_exports_few_names() {
     let code = strip_comments_and_tests(include_str!("../src/lib.rs"));

@@ -1,20 +1,11 @@
 //! The user guide. This module contains only documentation.
 //!
-//! 1. [Concepts](concepts): topics, producers, consumer groups, transactions and unmanaged partitions;
-//!    [async services](async_services);
-//!    [write-ahead logs](write_ahead_logs) for databases and Raft
-//! 2. [Durability](durability): acknowledgements, the disk model, guarantees and recovery
-//! 3. [Clusters](clusters): replication, failures and unknown outcomes; [growing and shrinking](scaling);
-//!    [tiered storage](tiered_storage)
-//! 4. [Deployment](deployment) over TCP and TLS, and [writing a transport](transports); serving
-//!    [Kafka clients](kafka_clients)
-//! 5. [Configuration](configuration): settings, their Kafka names and their defaults
-//! 6. [Operations](operations): lag, metrics, errors and limits; the [runbook], the [command-line tool](cli) and
-//!    [moving to Kafka](moving_to_kafka); [monitoring] a server
-//! 7. [File formats](file_formats): the directory structure and byte layouts; [compatibility] between releases
-//! 8. [Architecture](architecture): the components, and the path of one record
-//! 9. [Performance](performance): benchmark results and how to reproduce them
-//! 10. [Testing](testing): running the tests and reproducing a failure
+#![doc = include_str!("rustdoc_links.md")]
+#![doc = include_str!("README.md")]
+#![allow(rustdoc::redundant_explicit_links, reason = "a definition must override the one at the end of the page")]
+
+// Each link has two definitions. The one at the end of the page names a file, for repository browsers. The one in
+// `rustdoc_links.md` names an item, and takes precedence here because it comes first. `tests/tidy.rs` checks both.
 
 // Lets the pages link to API items by their short names.
 use crate::cluster::{Cluster, transport};
@@ -22,101 +13,70 @@ use crate::error::{ClusterError, DataError, GroupError, RequestError, Transactio
 use crate::log::admin::partition_handle::PartitionHandle;
 use crate::{config::*, consumer::*, lag::*, partition::*, producer::*, storage::*, types::*, *};
 
-// A page links to other pages by file name, so that it also works as a plain file. The link definitions here come
-// first and therefore take precedence in rustdoc.
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("tutorial.md"))]
+pub mod tutorial {}
 
-/// [durability]: durability
-/// [configuration]: configuration
-/// [clusters]: clusters
-/// [write-ahead logs]: write_ahead_logs
-#[doc = include_str!("concepts.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("concepts.md"))]
 pub mod concepts {}
 
-#[doc = include_str!("async_services.md")]
-pub mod async_services {}
-
-#[doc = include_str!("write_ahead_logs.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("write_ahead_logs.md"))]
 pub mod write_ahead_logs {}
 
-/// [clusters]: clusters
-#[doc = include_str!("durability.md")]
-pub mod durability {}
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("async_services.md"))]
+pub mod async_services {}
 
-/// [configuration]: configuration
-/// [deployment]: deployment
-/// [growing and shrinking]: scaling
-/// [runbook]: runbook
-#[doc = include_str!("clusters.md")]
-pub mod clusters {}
-
-#[doc = include_str!("scaling.md")]
-pub mod scaling {}
-
-/// [cli]: cli
-/// [configuration]: configuration
-/// [operations]: operations
-/// [performance]: performance
-/// [scaling]: scaling
-#[doc = include_str!("tiered_storage.md")]
-pub mod tiered_storage {}
-
-/// [clusters]: clusters
-/// [scaling]: scaling
-/// [transports]: transports
-#[doc = include_str!("deployment.md")]
+#[cfg(any(not(doctest), feature = "tls"))]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("deployment.md"))]
 pub mod deployment {}
 
-/// [deployment]: deployment
-#[doc = include_str!("transports.md")]
+#[cfg(any(not(doctest), feature = "tiering"))]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("tiered_storage.md"))]
+pub mod tiered_storage {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("transports.md"))]
 pub mod transports {}
 
-/// [durability]: durability
-/// [deployment]: deployment
-/// [scaling]: scaling
-#[doc = include_str!("kafka_clients.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("kafka_clients.md"))]
 pub mod kafka_clients {}
 
-#[doc = include_str!("configuration.md")]
-pub mod configuration {}
-
-/// [durability]: durability
-/// [clusters]: clusters
-/// [deployment]: deployment
-/// [runbook]: runbook
-/// [cli]: cli
-#[doc = include_str!("operations.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("operations.md"))]
 pub mod operations {}
 
-/// [operations]: operations#metrics
-/// [runbook]: runbook
-#[doc = include_str!("monitoring.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("monitoring.md"))]
 pub mod monitoring {}
 
-/// [cli]: cli
-#[doc = include_str!("runbook.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("scaling.md"))]
+pub mod scaling {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("runbook.md"))]
 pub mod runbook {}
 
-/// [runbook]: runbook
-#[doc = include_str!("cli.md")]
-pub mod cli {}
-
-/// [cli]: cli
-#[doc = include_str!("moving_to_kafka.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("moving_to_kafka.md"))]
 pub mod moving_to_kafka {}
 
-/// [durability]: durability
-#[doc = include_str!("file_formats.md")]
-pub mod file_formats {}
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("configuration.md"))]
+pub mod configuration {}
 
-/// [file formats]: file_formats
-#[doc = include_str!("compatibility.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("durability.md"))]
+pub mod durability {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("clusters.md"))]
+pub mod clusters {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("cli.md"))]
+pub mod cli {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("compatibility.md"))]
 pub mod compatibility {}
 
-#[doc = include_str!("architecture.md")]
-pub mod architecture {}
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("file_formats.md"))]
+pub mod file_formats {}
 
-#[doc = include_str!("performance.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("performance.md"))]
 pub mod performance {}
 
-#[doc = include_str!("testing.md")]
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("architecture.md"))]
+pub mod architecture {}
+
+#[doc = concat!(include_str!("rustdoc_links.md"), "\n", include_str!("testing.md"))]
 pub mod testing {}
