@@ -63,8 +63,8 @@ pub(crate) struct ClusterReplica {
     executor: Arc<Executor>,
     controller: Arc<ControllerQueues>,
     state: Mutex<State>,
-    /// The time until which [`Self::is_intact_source`] need not scrub the log again. Locked while it does.
-    intact_until: Mutex<MonotonicTime>,
+    /// The result of the latest scrub by [`Self::is_intact_source`].
+    last_scrub: Mutex<Option<ScrubResult>>,
     changed: Notify,
     /// Wakes [`Self::run`].
     waker: OnceLock<Waker>,
@@ -152,6 +152,12 @@ enum Role {
     Failed,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct ScrubResult {
+    is_readable: bool,
+    valid_until: MonotonicTime,
+}
+
 impl ClusterReplica {
     pub(crate) fn new(
         id: PartitionId,
@@ -188,7 +194,7 @@ impl ClusterReplica {
             executor,
             controller,
             state,
-            intact_until: Mutex::new(MonotonicTime(0)),
+            last_scrub: Mutex::new(None),
             changed: Notify::default(),
             waker: OnceLock::new(),
         }
@@ -524,28 +530,48 @@ impl ClusterReplica {
     }
 
     /// Returns whether this replica needs no repair itself. A corrupt replica of a compacted log discards its copy on
-    /// that answer, so such a log is scrubbed first. This blocks, and concurrent calls fail meanwhile.
-    pub(crate) fn is_intact_source(&self) -> Result<bool> {
+    /// that answer, so such a log is scrubbed first. This blocks while holding the node's `scrub_lock`, and fails if
+    /// that is taken, so that scrubs cannot occupy every thread for long reads.
+    pub(crate) fn is_intact_source(&self, scrub_lock: &Mutex<()>) -> Result<bool> {
         /// Scrubbing can outlast the request, so its result also applies to the retries within this time.
         const VALID_FOR: Duration = Duration::from_secs(60);
         const STEP_BYTES: u64 = 16 << 20;
 
         let partition = &self.partition;
-        if !partition.config().cleanup_policy.compacts() {
-            return Ok(!partition.needs_repair());
+        if partition.needs_repair() {
+            return Ok(false);
         }
+        if !partition.config().cleanup_policy.compacts() {
+            return Ok(true);
+        }
+        let last_scrub = *self.last_scrub.lock();
+        if let Some(result) = last_scrub
+            && self.executor.now() < result.valid_until
+        {
+            return Ok(result.is_readable);
+        }
+
         let busy = || Error::Cluster(ClusterError::ReplicaUnderRepair { partition: partition.name().clone() });
-        let mut intact_until = self.intact_until.try_lock().ok_or_else(busy)?;
+        let _scrubbing = scrub_lock.try_lock().ok_or_else(busy)?;
         let mut cursor = ScrubCursor::START;
-        while !partition.needs_repair() && *intact_until <= self.executor.now() {
+        let is_readable = loop {
+            if partition.needs_repair() {
+                return Ok(false);
+            }
             match partition.scrub(cursor, STEP_BYTES) {
-                Some(ScrubStep { error: Some(error), .. }) => return Err(error),
+                Some(ScrubStep { error: Some(error), .. }) => {
+                    // The range that the other replica needs may still be readable.
+                    trace::warn(partition.path(), || format!("failed to verify the replica for a repair: {error}"));
+                    break false;
+                }
                 Some(step) => cursor = step.cursor,
-                None if partition.is_writable() => *intact_until = self.executor.now().after(VALID_FOR),
+                None if partition.is_writable() => break true,
                 None => return Err(busy()),
             }
-        }
-        Ok(!partition.needs_repair())
+        };
+        let valid_until = self.executor.now().after(VALID_FOR);
+        *self.last_scrub.lock() = Some(ScrubResult { is_readable, valid_until });
+        Ok(is_readable && !partition.needs_repair())
     }
 
     /// Returns `true` if `node` is in the ISR or an eligible leader, and so has all committed records.

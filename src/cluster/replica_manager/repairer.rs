@@ -27,6 +27,7 @@ use crate::partition::{Partition, Patch, RepairStep, SegmentRepair, WantedRange}
 use crate::protocol::{RepairFetchRequest, RepairFetchResponse};
 use crate::types::{NodeId, Offset};
 use crate::util::collections::{SortedMap, SortedSet};
+use crate::util::sync::Mutex;
 use crate::util::{metrics, trace};
 
 /// The pause between rounds, which limits the cost of a repair that cannot succeed yet.
@@ -299,7 +300,9 @@ const fn is_unreachable(error: &Error) -> bool {
 pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, registry: &Arc<Registry>) {
     let executor = Arc::clone(executor);
     let registry = Arc::clone(registry);
+    let scrub_lock = Arc::new(Mutex::new(()));
     router.register(move |_, request: RepairFetchRequest| {
+        let scrub_lock = Arc::clone(&scrub_lock);
         let executor = Arc::clone(&executor);
         let replica = registry.get((request.topic_id, request.partition));
         async move {
@@ -307,7 +310,7 @@ pub(super) fn register_handler(router: &Router, executor: &Arc<Executor>, regist
             let wanted =
                 WantedRange { offsets: request.start_offset..request.end_offset, leader_epoch: request.leader_epoch };
             let read = move || {
-                let is_intact = replica.is_intact_source()?;
+                let is_intact = replica.is_intact_source(&scrub_lock)?;
                 let (records, next_offset) = replica.partition().read_for_repair(&wanted)?;
                 Ok(RepairFetchResponse { records, next_offset, is_intact })
             };

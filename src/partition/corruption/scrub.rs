@@ -170,6 +170,8 @@ impl SegmentScan<'_> {
                 // Offsets cannot be followed through Kafka's old formats.
                 Region::Legacy => break,
                 Region::Corrupt { reason, resume_offset } => Some((reason, resume_offset.unwrap_or(end))),
+                // Preallocated space after the last batch.
+                Region::Zeros if expected >= end => break,
                 Region::Zeros => Some((Corruption::Missing, end)),
             };
             if let Some((reason, resume_offset)) = damage

@@ -33,7 +33,9 @@ pub(super) struct Encoder(Option<CCtx<'static>>);
 impl Encoder {
     #[cfg(feature = "wire")]
     pub(super) fn with_level(level: i32) -> Result<Self, BatchError> {
-        Ok(Self(Some(new_context(level)?)))
+        /// The levels above this one need up to 700 MiB for a large batch, and a Kafka client chooses both.
+        const MAX_LEVEL: i32 = 19;
+        Ok(Self(Some(new_context(level.min(MAX_LEVEL))?)))
     }
 
     pub(super) fn compress(&mut self, input: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, BatchError> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use taffrail::config::CleanupPolicy;
+use taffrail::storage::{Fault, OperationKind};
 use taffrail::tools::verify::{RepairMode, Verifier};
 
 use super::repair::{BATCH_BYTES, assert_repaired, corrupt, segment_path, start, start_with, topic};
@@ -92,6 +93,22 @@ fn compacted_replica_keeps_its_log_if_the_others_have_unread_corruption() {
     corrupt(&cluster, third, 1);
     assert_eq!(cluster.log(third).partition(("t", 0)).unwrap().verify().unwrap().len(), 1);
     assert_restored(&cluster, &expected, "all replicas are repaired");
+}
+
+#[test]
+fn compacted_replica_is_repaired_although_the_others_cannot_read_another_segment() {
+    let (cluster, [leader, second, third]) = start(topic().cleanup_policy(CleanupPolicy::Compact));
+    let expected = stored(&cluster, leader);
+    for node in [leader, second] {
+        cluster.storage(node).fail_when(|operation| {
+            let is_bad_sector =
+                operation.kind == OperationKind::Read && operation.path.ends_with("t-0/00000000000000000004.log");
+            if is_bad_sector { Some(Fault::Io) } else { None }
+        });
+    }
+    corrupt(&cluster, third, 1);
+    assert_eq!(cluster.log(third).partition(("t", 0)).unwrap().verify().unwrap().len(), 1);
+    cluster.run_until("the replica is repaired", || stored(&cluster, third) == expected);
 }
 
 #[test]
