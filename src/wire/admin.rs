@@ -7,7 +7,7 @@ use super::context::RequestContext;
 use super::security::{Operation, Resource};
 use crate::cluster::membership::ClusterMember;
 use crate::config::TopicConfig;
-use crate::error::{Error, ProtocolError, Result};
+use crate::error::{Error, ProtocolError, Result, TierProblem};
 use crate::log::metadata::state_machine::{Command, MetadataImage, Reply, SettingChange};
 use crate::log::runtime::executor::{BoxFuture, join_all};
 use crate::log::state_machine::StateMachine as _;
@@ -59,6 +59,10 @@ pub(super) async fn call(context: &RequestContext, topic: &str, command: Command
     match context.node().admin().execute_async(topic, command, context.deadline()).await {
         Err(error @ Error::Protocol(ProtocolError::NodeUnavailable { .. })) => {
             Err(codes::with_message(&codes::REQUEST_TIMED_OUT, error))
+        }
+        // As a storage error, this would be retried.
+        Err(Error::Tier { problem: TierProblem::NoStore, detail, .. }) => {
+            Err(Error::InvalidConfig { setting: "remote.storage.enable", reason: detail })
         }
         result => result,
     }

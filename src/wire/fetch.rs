@@ -21,6 +21,7 @@ use crate::partition::{Partition, RawFetch, ReadOptions};
 use crate::protocol::{
     AbortedTransaction, FetchPartition, FetchPartitionData, FetchRequest, FetchResponse, non_negative,
 };
+use crate::record::encode::empty_batch;
 use crate::types::{IsolationLevel, Offset};
 
 /// The size limit of the records in a response, which a single batch can exceed. Kafka: `fetch.max.bytes`.
@@ -195,7 +196,7 @@ impl PartitionReader {
 
         let max_bytes = self.remaining_bytes.min(byte_count(query.partition_max_bytes));
         let options = ReadOptions::new().isolation_level(self.isolation).max_bytes(max_bytes);
-        let fetched = match partition.read_raw(offset, None, options) {
+        let mut fetched = match partition.read_raw(offset, None, options) {
             Ok(fetched) => fetched,
             Err(error) => {
                 // A replica that has just lost its leadership may have truncated its log. In that case, report the
@@ -205,11 +206,16 @@ impl PartitionReader {
             }
         };
 
-        let size = fetched.records.len();
         let end = match self.isolation {
             IsolationLevel::ReadCommitted => fetched.last_stable_offset,
             IsolationLevel::ReadUncommitted => fetched.high_watermark,
         };
+        // Only a batch moves a client's position, so a gap at the end of the log would keep it from reaching the end.
+        let gap_end = fetched.next_offset.min(end);
+        if fetched.records.is_empty() && gap_end > offset {
+            fetched.records = empty_batch(Offset(gap_end.0 - 1), fetched.leader_epoch).into();
+        }
+        let size = fetched.records.len();
         if size > 0 && fetched.next_offset < end {
             self.has_stopped_early = true;
         }

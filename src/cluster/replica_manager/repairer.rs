@@ -169,7 +169,11 @@ impl Repairer {
         }
         self.executor.run_blocking(move || repair.install()).await?;
         trace::info(replica.partition().path(), || {
-            format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
+            if restored_bytes == 0 {
+                format!("rewrote the segment at offset {base} from this replica's readable batches")
+            } else {
+                format!("repaired the segment at offset {base} with {restored_bytes} bytes from other replicas")
+            }
         });
         metrics::REPAIRED_SEGMENTS.increment(&[topic], 1);
         metrics::REPAIRED_BYTES.increment(&[topic], restored_bytes);

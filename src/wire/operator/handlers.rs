@@ -54,12 +54,18 @@ impl Handle for GetStatus {
             }
         }
         let mut partitions = Vec::new();
+        let mut corrupt_replicas = Vec::new();
         for topic in node.local_topics().snapshot().values() {
             for (index, route) in (0..).zip(&topic.routes) {
                 partitions.push(PartitionEntry { partition: (&*topic.name, index).into(), state: route.state.clone() });
+                let Some(replica) = &route.replica else { continue };
+                let status = replica_status(replica.partition());
+                if status.has_loss || status.is_repairing {
+                    corrupt_replicas.push((&*topic.name, index).into());
+                }
             }
         }
-        Ok(Status { node: node.env().node_id(), cluster, addresses, partitions })
+        Ok(Status { node: node.env().node_id(), cluster, addresses, partitions, corrupt_replicas })
     }
 }
 
@@ -162,14 +168,7 @@ impl Handle for AcknowledgeDataLoss {
 impl Handle for GetReplicaStatus {
     async fn handle(self, context: &RequestContext) -> Result<ReplicaStatus> {
         let partition = local_replica(context, self.node, &self.partition).await?;
-        if partition.is_replicated() {
-            let (lost_offsets, is_repairing) = partition.repair_progress();
-            return Ok(ReplicaStatus { is_repairing, has_loss: !lost_offsets.is_empty(), lost_offsets });
-        }
-        let report = partition.recovery();
-        let mut lost_offsets: Vec<_> = report.corrupt_ranges.iter().map(|range| range.offsets.clone()).collect();
-        lost_offsets.extend(report.lost_offsets.clone());
-        Ok(ReplicaStatus { is_repairing: false, has_loss: !report.is_intact(), lost_offsets })
+        Ok(replica_status(&partition))
     }
 }
 
@@ -187,6 +186,17 @@ impl Handle for AcknowledgeCorruption {
         partition.acknowledge_corruption()?;
         Ok(Done {})
     }
+}
+
+fn replica_status(partition: &Partition) -> ReplicaStatus {
+    if partition.is_replicated() {
+        let (lost_offsets, is_repairing) = partition.repair_progress();
+        return ReplicaStatus { is_repairing, has_loss: !lost_offsets.is_empty(), lost_offsets };
+    }
+    let report = partition.recovery();
+    let mut lost_offsets: Vec<_> = report.corrupt_ranges.iter().map(|range| range.offsets.clone()).collect();
+    lost_offsets.extend(report.lost_offsets.clone());
+    ReplicaStatus { is_repairing: false, has_loss: !report.is_intact(), lost_offsets }
 }
 
 fn member(context: &RequestContext) -> Result<Arc<ClusterMember>> {

@@ -103,6 +103,7 @@ structs! {
         cluster: Option<ClusterDescription>,
         addresses: Vec<NodeAddress>,
         partitions: Vec<PartitionEntry>,
+        corrupt_replicas: Vec<TopicPartition> [tag 10000],
     }
     struct NodeAddress { node: NodeId, host: String, port: u16 }
     struct PartitionEntry { partition: TopicPartition, state: PartitionState }

@@ -19,6 +19,9 @@ pub struct ServerStatus {
     pub addresses: BTreeMap<NodeId, (String, u16)>,
     /// All partitions, including those of the internal topics.
     pub partitions: BTreeMap<TopicPartition, PartitionState>,
+    /// The partitions whose replica on the responding node has known damage, which is neither repaired nor
+    /// acknowledged yet. See [`ReplicaStatus`].
+    pub corrupt_replicas: Vec<TopicPartition>,
 }
 
 /// The known damage to one replica, returned by

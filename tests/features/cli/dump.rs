@@ -295,3 +295,9 @@ fn problems_set_the_exit_status() {
     let run = workspace.run("dump data/orders-0 --json");
     assert!(run.code == Some(1) && run.stderr.starts_with("problem: partition.metadata: "), "{run:?}");
 }
+
+#[test]
+fn totals_of_one_are_singular() {
+    let text = Workspace::with_orders(1).ok("dump data orders:0");
+    assert!(text.contains("\n1 segment, 1 batch, 1 record, "), "{text}");
+}

@@ -360,3 +360,16 @@ fn jitter_shortens_each_segment_differently() {
     // The jitter is limited to `segment.ms`.
     assert_eq!(roll_times(YEAR_MS, 0), [4, 12, 18, 28, 45, 47, 53, 63]);
 }
+
+#[test]
+fn remote_storage_without_a_store_is_an_invalid_setting() {
+    let broker = Broker::new();
+    let cluster = Cluster::start(1);
+    for mut client in [broker.connect(), cluster.connect(1)] {
+        let topic = Request::new(19, 2).i32(1).string("t").i32(1).i16(-1).i32(0);
+        let request = with_settings(topic, &[("remote.storage.enable", "true")]).i32(30_000).i8(0);
+        assert_eq!(topic_error(client.call(&request)), 40);
+        create(&mut client, &[]);
+        assert_eq!(alter(&mut client, "remote.storage.enable", 0, Some("true")), 40);
+    }
+}

@@ -1,11 +1,11 @@
 //! Connects to a node and logs in, and explains the failures of connections.
 
 use std::cell::OnceCell;
-use std::env;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{env, fmt};
 
 use rustls::{AlertDescription, CertificateError};
 use taffrail::NodeId;
@@ -18,6 +18,8 @@ use crate::output::{escape, format_duration};
 use crate::serve::{parse_timeout, split_address};
 
 const DEFAULT_SERVER: &str = "127.0.0.1:9092";
+/// Kafka's error code.
+const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConnectionArguments {
@@ -52,6 +54,9 @@ impl ConnectionArguments {
             Some(address) => address.clone(),
             None => env::var("TAFFRAIL_SERVER").unwrap_or_else(|_| DEFAULT_SERVER.to_owned()),
         };
+        if address.contains(',') {
+            return Err(format!("cannot connect to {address}: give the address of only one node").into());
+        }
         self.connect_to(address)
     }
 
@@ -191,7 +196,13 @@ impl Connection<'_> {
         };
         let result = request(&mut self.client);
         self.is_accepted = true;
-        Ok(result.map_err(|error| self.arguments.explain(&self.address, &error, advice))?)
+        result.map_err(|error| {
+            let message = self.arguments.explain(&self.address, &error, advice);
+            match error {
+                AdminError::Rejected { code: CLUSTER_AUTHORIZATION_FAILED, .. } => PermissionDenied(message).into(),
+                _ => message.into(),
+            }
+        })
     }
 
     /// Like [`Self::call`], for a request whose duration depends on the size of a replica.
@@ -205,3 +216,15 @@ impl Connection<'_> {
         result
     }
 }
+
+/// The error for a request that the user may not make.
+#[derive(Debug)]
+pub(super) struct PermissionDenied(String);
+
+impl fmt::Display for PermissionDenied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for PermissionDenied {}

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use taffrail::NodeId;
+use taffrail::cluster::ClusterDescription;
 use taffrail::wire::ServerStatus;
 
 use super::connection::Connection;
@@ -39,15 +40,19 @@ pub(super) fn run(
     let node = arguments.node;
     let status = connection.status()?;
     check(&status, change, node)?;
-    let mut voters: BTreeSet<_> = topology::cluster(&status)?.quorum.voters.iter().map(|voter| voter.id).collect();
+    let cluster = topology::cluster(&status)?;
+    let mut voters: BTreeSet<_> = cluster.quorum.voters.iter().map(|voter| voter.id).collect();
     let plan = match change {
         Change::AddVoter => {
             voters.insert(node);
-            format!("make node {node} a voter; {}", describe_quorum(&voters))
+            format!("make node {node} a voter; {}", describe_quorum(cluster, &voters))
+        }
+        Change::RemoveVoter if !is_quorum_member(cluster, node) => {
+            format!("change nothing; node {node} is not a voter")
         }
         Change::RemoveVoter => {
             voters.remove(&node);
-            format!("remove node {node} from the voters; {}", describe_quorum(&voters))
+            format!("remove node {node} from the voters; {}", describe_quorum(cluster, &voters))
         }
         Change::Cordon => format!("stop placing new replicas on node {node}"),
         Change::Uncordon => format!("let node {node} receive replicas again"),
@@ -74,7 +79,7 @@ pub(super) fn run(
 fn check(status: &ServerStatus, change: Change, node: NodeId) -> Result<()> {
     let cluster = topology::cluster(status)?;
     let quorum = &cluster.quorum;
-    let is_member = quorum.voters.iter().chain(&quorum.learners).any(|member| member.id == node);
+    let is_member = is_quorum_member(cluster, node);
     let is_last_voter = matches!(quorum.voters.as_slice(), [voter] if voter.id == node);
     let description = cluster.nodes.iter().find(|other| other.id == node);
     let is_active = description.is_some_and(|description| description.is_active);
@@ -93,10 +98,20 @@ fn check(status: &ServerStatus, change: Change, node: NodeId) -> Result<()> {
     Err(format!("node {node} {problem}").into())
 }
 
-fn describe_quorum(voters: &BTreeSet<NodeId>) -> String {
+fn is_quorum_member(cluster: &ClusterDescription, node: NodeId) -> bool {
+    cluster.quorum.voters.iter().chain(&cluster.quorum.learners).any(|member| member.id == node)
+}
+
+fn describe_quorum(cluster: &ClusterDescription, voters: &BTreeSet<NodeId>) -> String {
     let ids = Cell::Nodes(voters.iter().copied().collect());
     let tolerated = voters.len().saturating_sub(1) / 2;
-    format!("the voters are then {ids}, of which {tolerated} may fail")
+    let mut clauses = vec![format!("the voters are then {ids}, of which {tolerated} may fail")];
+    for node in &cluster.nodes {
+        if voters.contains(&node.id) && !node.is_active {
+            clauses.push(format!("voter {} is already fenced", node.id));
+        }
+    }
+    clauses.join("; ")
 }
 
 pub(super) fn parse_id(text: &str) -> Result<NodeId> {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use taffrail::wire::ReplicaStatus;
 use taffrail::{NodeId, Offset, TopicPartition};
 
-use super::connection::Connection;
+use super::connection::{Connection, PermissionDenied};
 use super::{nodes, topology};
 use crate::Result;
 use crate::output::{Output, exit_code, note, note_dry_run};
@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// Each node reads its whole replica, and repairs it from the others. A standalone server instead takes a corrupt
 /// partition offline until you acknowledge the corruption. The exit status is 1 if a problem remains.
+///
+/// This checks the batches. A wrong offset index is rebuilt when a read finds it, and is not reported here.
 #[derive(Debug, clap::Args)]
 pub(super) struct VerifyArguments {
     /// The partitions [default: all]
@@ -99,7 +101,8 @@ pub(super) fn acknowledge(
     Ok(code)
 }
 
-/// Calls `action` for each selected replica, with a connection to its node. Reports errors, and continues after them.
+/// Calls `action` for each selected replica, with a connection to its node. Reports errors, and continues after them,
+/// unless a permission is missing.
 fn for_each_replica(
     mut connection: Connection<'_>,
     selector: Option<&Selector>,
@@ -138,6 +141,7 @@ fn for_each_replica(
             // An error can leave the connection unusable.
             match action(&mut node_connection, Replica { node, name }) {
                 Ok(()) => reusable = Some(node_connection),
+                Err(error) if error.is::<PermissionDenied>() => return Err(error),
                 Err(error) => {
                     note(format_args!("error: {name} on node {node}: {error}"));
                     is_success = false;

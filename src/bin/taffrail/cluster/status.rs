@@ -1,23 +1,24 @@
 //! `taffrail cluster status`: shows the nodes, and whatever needs attention.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
-use taffrail::TopicPartition;
 use taffrail::cluster::{ClusterDescription, NodeDescription};
 use taffrail::types::PartitionState;
 use taffrail::wire::{AdminClient, ServerStatus};
+use taffrail::{NodeId, TopicPartition};
 
 use super::connection::Connection;
 use super::{losses, moves, topology};
 use crate::Result;
-use crate::output::{Cell, Output, Row, exit_code, json_object, plural};
+use crate::output::{Cell, Output, Row, exit_code, json_object, note, plural};
 use crate::selection::Selector;
 
 /// Show the nodes, the unhealthy partitions, the running moves and any possible loss
 ///
 /// The exit status is 1 if there is no controller, a node is fenced, a partition is unhealthy, or records may be lost.
-/// This does not check for corruption; see verify.
+/// It is also 1 if a node knows of a corrupt replica. To search for corruption, run verify.
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
     /// List these partitions instead of the unhealthy ones
@@ -29,14 +30,19 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
     let status = connection.status()?;
     let selected = topology::select(&status, arguments.partitions.as_ref())?;
     let partition_count = status.partitions.len();
+    let corrupt = corrupt_partitions(&connection, &status);
+    let corruption_problems: Vec<_> = corrupt.iter().map(describe_corruption).collect();
     let Some(cluster) = &status.cluster else {
         out.text(format_args!("a standalone server with {}", plural(partition_count, "partition")))?;
-        out.json(&json!({"standalone": true, "partition_count": partition_count}))?;
-        return Ok(ExitCode::SUCCESS);
+        for problem in &corruption_problems {
+            out.text(format_args!("problem: {problem}"))?;
+        }
+        out.json(&json!({"standalone": true, "partition_count": partition_count, "problems": corruption_problems}))?;
+        return Ok(exit_code(corrupt.is_empty()));
     };
     let mut partitions = Vec::new();
     for (name, state) in selected {
-        let problem = partition_problem(cluster, name);
+        let problem = partition_problem(cluster, &corrupt, name);
         if problem.is_some() || arguments.partitions.is_some() {
             partitions.push(partition_row(name, state, problem));
         }
@@ -48,7 +54,8 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         ("moves", reassignments.iter().map(moves::progress_row).collect()),
         ("possible_loss", cluster.possible_loss.iter().map(losses::loss_row).collect()),
     ];
-    let problems = problems(cluster);
+    let mut problems = problems(cluster);
+    problems.extend(corruption_problems);
     if out.json {
         let mut report = json!({
             "standalone": false,
@@ -74,6 +81,39 @@ pub(super) fn run(mut connection: Connection<'_>, arguments: &Arguments, out: Ou
         }
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+/// Returns the partitions with known corruption. Each node knows only about its own replicas.
+fn corrupt_partitions(connection: &Connection<'_>, status: &ServerStatus) -> BTreeSet<TopicPartition> {
+    let mut corrupt = status.corrupt_replicas.iter().cloned().collect::<BTreeSet<_>>();
+    let Some(cluster) = &status.cluster else { return corrupt };
+    // Without a controller, nodes that are down still appear active, and each would delay the report.
+    if cluster.quorum.leader.is_none() {
+        return corrupt;
+    }
+    for node in &cluster.nodes {
+        if node.id == status.node || !node.is_active || topology::replica_count(status, node.id) == 0 {
+            continue;
+        }
+        match status_of(connection, status, node.id) {
+            Ok(other) => corrupt.extend(other.corrupt_replicas),
+            // The cluster can still be healthy, for example if a tunnel reaches only one node.
+            Err(error) => note(format_args!("warning: cannot ask node {} about corruption: {error}", node.id)),
+        }
+    }
+    corrupt
+}
+
+fn status_of(connection: &Connection<'_>, status: &ServerStatus, node: NodeId) -> Result<ServerStatus> {
+    let other = connection.connect_to_node(status, node)?.status()?;
+    if other.node != node {
+        return Err(format!("its address leads to node {}", other.node).into());
+    }
+    Ok(other)
+}
+
+fn describe_corruption(name: &TopicPartition) -> String {
+    format!("{name} has corrupt or missing records; run `taffrail cluster verify {}:{}`", name.topic, name.partition)
 }
 
 fn problems(cluster: &ClusterDescription) -> Vec<String> {
@@ -130,13 +170,19 @@ fn node_row(status: &ServerStatus, cluster: &ClusterDescription, node: &NodeDesc
     ]
 }
 
-fn partition_problem(cluster: &ClusterDescription, name: &TopicPartition) -> Option<&'static str> {
+fn partition_problem(
+    cluster: &ClusterDescription,
+    corrupt: &BTreeSet<TopicPartition>,
+    name: &TopicPartition,
+) -> Option<&'static str> {
     if cluster.offline.contains(name) {
         Some("offline")
     } else if cluster.under_min_isr.contains(name) {
         Some("under-min-isr")
     } else if cluster.under_replicated.contains(name) {
         Some("under-replicated")
+    } else if corrupt.contains(name) {
+        Some("corrupt")
     } else {
         None
     }

@@ -8,16 +8,18 @@ use taffrail::types::LeaderEpoch;
 
 use super::directory::{PartitionFiles, ProducerEntry, Tier};
 use super::{Event, Summary};
-use crate::output::Output;
+use crate::output::{Output, plural};
 
 /// Prints the totals and all problems.
 pub(super) fn print_summary(summary: &Summary, out: Output) -> io::Result<()> {
-    let Summary { segments, batches, records, .. } = summary;
+    let segments = plural(summary.segments, "segment");
+    let batches = plural(summary.batches, "batch");
+    let records = plural(summary.records, "record");
     let offsets = match &summary.offsets {
         Some(range) => format!("first offset {}, next offset {}", range.start, range.end),
         None => "no offsets".to_owned(),
     };
-    out.text(format_args!("\n{segments} segments, {batches} batches, {records} records, {offsets}"))?;
+    out.text(format_args!("\n{segments}, {batches}, {records}, {offsets}"))?;
     for problem in &summary.problems {
         out.text(format_args!("problem: {problem}"))?;
     }

@@ -79,7 +79,13 @@ pub(crate) fn progress_bar(action: &'static str) -> ProgressBar {
 /// Formats a count with a noun that has a regular plural.
 pub(crate) fn plural(count: impl Display, noun: &str) -> String {
     let count = count.to_string();
-    let suffix = if count == "1" { "" } else { "s" };
+    let suffix = if count == "1" {
+        ""
+    } else if noun.ends_with("ch") {
+        "es"
+    } else {
+        "s"
+    };
     format!("{count} {noun}{suffix}")
 }
 

@@ -26,6 +26,7 @@ fn unreachable_and_silent_servers_are_reported() {
     let workspace = Workspace::new();
     workspace.fails("cluster status", "cannot connect to 127.0.0.1:0: ");
     workspace.fails("cluster status --server host", "expected HOST:PORT");
+    workspace.fails("cluster status --server a:1,b:2", "give the address of only one node");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     workspace.fails(&format!("cluster status --server {address} --timeout 200ms"), "did not respond within 200ms");
@@ -137,4 +138,16 @@ fn only_admins_change_the_cluster() {
         workspace.ok(&format!("{cordon} {admin}"));
         assert!(is_cordoned());
     }
+}
+
+#[test]
+fn verify_reports_a_missing_permission_once() {
+    let workspace = Workspace::with_orders(1);
+    workspace.ok("create-topic data payments");
+    fs::write(workspace.path("password"), "secret").unwrap();
+    workspace.set_password("bob", "secret");
+    let (_server, address) = serve(&workspace, "--users users --admin ann");
+    let refused = workspace.run(&format!("cluster verify --server {address} --user bob --password-file password"));
+    assert_eq!(refused.code, Some(1));
+    assert_eq!(refused.stderr, "error: user bob lacks the permission Alter on the cluster\n");
 }

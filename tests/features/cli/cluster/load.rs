@@ -128,15 +128,19 @@ fn append_on(socket: &mut TcpStream, topic: &str, value: &str) -> Option<u64> {
 
 /// Returns the records of one fetch, or `None` after any error.
 pub(super) fn fetch(address: &str, topic: &str, offset: u64) -> Option<Records> {
+    let batches = fetch_batches(address, topic, offset)?;
+    let records = batches.iter().flat_map(|batch| batch.records());
+    Some(records.map(|record| (record.offset().0, record.value_str().unwrap().to_owned())).collect())
+}
+
+pub(super) fn fetch_batches(address: &str, topic: &str, offset: u64) -> Option<Batches> {
     let mut response = call(&mut connect(address)?, &fetch_request(topic, offset.cast_signed(), 0))?;
     let error = response.skip(4).partition().i16();
     if error != 0 {
         return None;
     }
     // Skip the high watermark, the last stable offset and the number of aborted transactions.
-    let batches = Batches::parse(response.skip(20).bytes(), 1 << 20).unwrap();
-    let records = batches.iter().flat_map(|batch| batch.records());
-    Some(records.map(|record| (record.offset().0, record.value_str().unwrap().to_owned())).collect())
+    Some(Batches::parse(response.skip(20).bytes(), 1 << 20).unwrap())
 }
 
 fn connect(address: &str) -> Option<TcpStream> {

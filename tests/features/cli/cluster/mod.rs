@@ -7,7 +7,7 @@ mod nodes;
 
 use serde_json::{Value, json};
 
-use self::load::{Load, append, fetch};
+use self::load::{Load, append, fetch, fetch_batches};
 use self::nodes::Nodes;
 use super::Workspace;
 use super::serve::serve;
@@ -57,6 +57,7 @@ fn grow_to_four_nodes(nodes: &mut Nodes) {
     nodes.start(3);
     assert_eq!(nodes.ok("add-voter 2"), "plan: make node 2 a voter; the voters are then 1,2, of which 0 may fail\n");
     assert_eq!(nodes.status()["voters"], json!([1]));
+    assert_eq!(nodes.ok("remove-voter 2"), "plan: change nothing; node 2 is not a voter\n");
     nodes.ok("add-voter 2 --write");
     nodes.ok("add-voter 3 --write");
     for topic in TOPICS {
@@ -219,4 +220,71 @@ fn convert_changes_only_a_standalone_log_and_only_with_write() {
     assert_eq!(workspace.snapshot(), before);
     workspace.ok("cluster convert data --node-id 1 --write");
     workspace.fails("cluster convert data --node-id 1 --write", "already belongs to a cluster");
+}
+
+/// Corrupts `value 2`, the last record of `orders`, which `leader` stores in `directory`. Commands go to `contact`.
+fn lose_the_last_batch(workspace: &Workspace, directory: &str, leader: &str, contact: &str) {
+    let run = |command: &str| workspace.run(&format!("cluster --server {contact} {command}"));
+    workspace.corrupt(directory, "value 2");
+    assert_eq!(run("verify orders").code, Some(1));
+    let status = run("status");
+    let problem = "orders-0 has corrupt or missing records; run `taffrail cluster verify orders:0`";
+    assert!(status.code == Some(1) && status.stdout.ends_with(&format!("problem: {problem}\n")), "{status:?}");
+    assert_eq!(run("status --json").json()["problems"], json!([problem]));
+
+    run("acknowledge-corruption orders --write").success();
+    wait_until("the problem is gone", || run("status").code == Some(0));
+    wait_until("the gap is readable", || fetch(leader, "orders", 2) == Some(Vec::new()));
+    let batches = fetch_batches(leader, "orders", 2).unwrap();
+    let next_offsets: Vec<_> = batches.iter().map(|batch| batch.header().next_offset().0).collect();
+    assert_eq!(next_offsets, [3]);
+    assert!(fetch_batches(leader, "orders", 3).unwrap().is_empty());
+    assert_eq!(append(leader, "orders", "next"), Some(3));
+    assert_eq!(fetch(leader, "orders", 2), Some(vec![(3, "next".into())]));
+}
+
+#[test]
+fn standalone_server_reports_and_skips_a_lost_last_batch() {
+    let workspace = Workspace::new();
+    workspace.ok("create-topic data orders --create-log");
+    let (_server, address) = serve(&workspace, "");
+    for index in 0..3 {
+        assert_eq!(append(&address, "orders", &format!("value {index}")), Some(index));
+    }
+    lose_the_last_batch(&workspace, "data/orders-0", &address, &address);
+}
+
+#[test]
+fn cluster_reports_and_skips_a_lost_last_batch_on_another_node() {
+    let mut nodes = Nodes::convert(&["orders"]);
+    nodes.start(2);
+    for index in 0..3 {
+        nodes.append("orders", &format!("value {index}"));
+    }
+    lose_the_last_batch(&nodes.workspace, "data-1/orders-0", &nodes.address(1), &nodes.address(2));
+}
+
+#[test]
+fn plan_names_the_fenced_voters() {
+    let mut nodes = Nodes::convert(&["orders"]);
+    for node in [2, 3] {
+        nodes.start(node);
+        nodes.ok(&format!("add-voter {node} --write"));
+    }
+    nodes.stop(2);
+    nodes.wait_until_fenced(2);
+    assert!(nodes.ok("remove-voter 3").ends_with("of which 0 may fail; voter 2 is already fenced\n"));
+    assert!(nodes.ok("remove-voter 2").ends_with("of which 0 may fail\n"));
+}
+
+#[test]
+fn convert_names_the_setting_to_change() {
+    let workspace = Workspace::with_orders(1);
+    let convert = "cluster convert data --node-id 1 --write";
+    workspace.ok("configure data orders --set max.message.bytes=67108865 --write");
+    let refused = workspace.run(convert);
+    assert_eq!(refused.code, Some(1));
+    assert!(refused.stderr.contains("max.message.bytes: must be at most 67108864 in a cluster"), "{refused:?}");
+    workspace.ok("configure data orders --set max.message.bytes=67108864 --write");
+    workspace.ok(convert);
 }
