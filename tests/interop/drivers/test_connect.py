@@ -158,7 +158,13 @@ def fill(cluster):
     deletion.result(TIMEOUT)
     group = f"{cluster.name}-readers"
     request = ConsumerGroupTopicPartitions(group, [TopicPartition("orders", 0, 100)])
-    client.alter_consumer_group_offsets([request])[group].result(TIMEOUT)
+
+    def commit():
+        # The client does not retry while a new broker is loading its coordinator.
+        result = client.alter_consumer_group_offsets([request])[group].result(TIMEOUT)
+        return result.topic_partitions[0].error is None
+
+    eventually("the commit is accepted", commit)
     assert committed(cluster, group) == {("orders", 0): 100}
 
 

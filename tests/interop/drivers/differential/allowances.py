@@ -25,6 +25,8 @@ COMMITS = "OffsetCommit TxnOffsetCommit"
 ALTERATIONS = "AlterConfigs IncrementalAlterConfigs"
 
 ALLOWANCES = {}
+# The groups that Kafka has described as empty, and taffrail as missing.
+UNUSED_GROUPS = set()
 
 
 def published(quote):
@@ -112,10 +114,16 @@ def new_assignor(found):
 
 @published("A group without members and offsets")
 def unused_group(found):
+    if found.has_codes("DeleteGroups OffsetDelete", {NONE}, {GROUP_ID_NOT_FOUND}):
+        group = found.request["GroupId"] if found.api == "OffsetDelete" else found.path.split("/")[-2]
+        return group in UNUSED_GROUPS
     if found.api != "DescribeGroups":
         return False
     is_gone = found.taffrail in ("Dead", GROUP_ID_NOT_FOUND)
-    return is_gone and found.response["Groups"][0]["GroupState"] == "Empty"
+    if not is_gone or found.response["Groups"][0]["GroupState"] != "Empty":
+        return False
+    UNUSED_GROUPS.add(found.request["Groups"][0])
+    return True
 
 
 @published("without its outdated assignments")
