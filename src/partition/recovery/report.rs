@@ -26,7 +26,7 @@ pub struct RecoveryReport {
     ///
     /// The log continues after this range. Under
     /// [`CorruptionPolicy::Tolerate`](crate::config::CorruptionPolicy::Tolerate), the offsets are instead reused under
-    /// a new leader epoch, provided that a segment survived.
+    /// a new leader epoch, provided that a segment survived and the topic is not tiered.
     pub lost_offsets: Option<Range<Offset>>,
     /// The log start offset, if the log ended below it and was restarted there as an empty log.
     pub restarted_at: Option<Offset>,
