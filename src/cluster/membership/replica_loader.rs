@@ -443,7 +443,7 @@ impl ReplicaLoader {
         let has_lost_end = report.lost_offsets.is_some() || report.first_corrupt_offset().is_some();
         let has_lost_unsynced = report.may_have_lost_tail
             || report.restarted_at.is_some()
-            || report.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
+            || report.truncated_tail.as_ref().is_some_and(|tail| tail.is_possible_loss);
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
         if has_lost_end || (has_lost_unsynced && !self.state.may_have_lost_data) {

@@ -153,13 +153,11 @@ impl Findings {
             entry.push(u8::from(range.was_durable));
             entries.push(entry);
         }
-        if let Some(tail) = &self.truncated_tail
-            && let Some(copy) = &tail.saved_to
-        {
+        if let Some(tail) = &self.truncated_tail {
             let mut entry = vec![TRUNCATED_TAIL];
             put_location(&tail.path, tail.position, &tail.reason, &mut entry);
             entry.extend(tail.bytes.to_be_bytes());
-            put_file_name(copy, &mut entry);
+            put_file_name(tail.saved_to.as_deref().unwrap_or(Path::new("")), &mut entry);
             entries.push(entry);
         }
         if let Some(lost) = &self.lost_offsets {
@@ -198,8 +196,10 @@ impl Findings {
                 TRUNCATED_TAIL => {
                     let (path, position, reason) = decode_location(reader, directory)?;
                     let bytes = reader.u64("the number of bytes")?;
-                    let saved_to = Some(directory.join(reader.string("the file name")?));
-                    findings.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
+                    let name = reader.string("the file name")?;
+                    let saved_to = if name.is_empty() { None } else { Some(directory.join(name)) };
+                    findings.truncated_tail =
+                        Some(TruncatedTail { path, position, bytes, reason, saved_to, is_possible_loss: true });
                 }
                 LOST_OFFSETS => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
                 RESTART => findings.restarted_at = Some(read_offset(reader)?),

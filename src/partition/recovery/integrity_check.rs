@@ -301,7 +301,7 @@ fn create_missing_segments(
 /// Adds the losses in `report` to `findings`. The lost offsets are combined, and the other losses replace earlier ones.
 fn copy_losses_to_findings(report: &RecoveryReport, findings: &mut Findings) {
     if let Some(tail) = &report.truncated_tail
-        && tail.saved_to.is_some()
+        && tail.is_possible_loss
     {
         findings.truncated_tail = Some(tail.clone());
     }

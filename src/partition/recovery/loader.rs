@@ -681,7 +681,8 @@ impl LogLoader<'_> {
             state.report.may_have_lost_tail = true;
         }
         let bytes = segment.reader().size().saturating_sub(tail.position);
-        let saved_to = if was_durable || precedes_valid_batch {
+        let is_possible_loss = was_durable || precedes_valid_batch;
+        let saved_to = if is_possible_loss {
             match self.save_tail(segment, tail.position) {
                 Ok(copy) => Some(copy),
                 // Opening on a full disk takes priority over keeping a copy of unsynced data.
@@ -692,8 +693,14 @@ impl LogLoader<'_> {
             None
         };
         trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
-        state.report.truncated_tail =
-            Some(TruncatedTail { path, position: tail.position, bytes, reason: tail.reason.clone(), saved_to });
+        state.report.truncated_tail = Some(TruncatedTail {
+            path,
+            position: tail.position,
+            bytes,
+            reason: tail.reason.clone(),
+            saved_to,
+            is_possible_loss,
+        });
         state.report.clean_shutdown = false;
         segment.truncate_bytes(tail.position)
     }

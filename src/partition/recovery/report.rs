@@ -47,7 +47,7 @@ impl RecoveryReport {
     /// neither.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.saved_to.is_some());
+        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.is_possible_loss);
         !truncated_valid_batches
             && self.corrupt_ranges.is_empty()
             && self.lost_offsets.is_none()
@@ -73,8 +73,11 @@ pub struct TruncatedTail {
     pub bytes: u64,
     /// The corruption found at `position`.
     pub reason: Corruption,
-    /// Path of a copy of the removed bytes, saved if they contain valid batches or had been durable.
+    /// Path of a copy of the removed bytes, saved if they contain valid batches or had been durable. On a full disk,
+    /// there is no copy of bytes that are not known to have been durable.
     pub saved_to: Option<PathBuf>,
+    /// Whether the removed bytes contain valid batches or had been durable, unlike a torn last write.
+    pub(crate) is_possible_loss: bool,
 }
 
 /// A range of a segment that cannot be read.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::Durability;
 use taffrail::partition::{ReadLimit, TruncateMode};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage, OperationKind};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::support::damage::reboot;
@@ -94,6 +94,32 @@ fn check_torn_batch_below_old_recovery_point(durability: Durability) {
     let tail = partition.recovery().truncated_tail.clone().unwrap();
     assert_eq!(tail.position, 5 * size as u64);
     assert!(tail.saved_to.is_some_and(|path| survivor.contents(path).is_some()));
+}
+
+#[test]
+fn batches_after_a_hole_are_reported_although_their_copy_does_not_fit() {
+    let storage = MemoryStorage::new(1);
+    let clock = Arc::new(ManualClock::at(Timestamp(1_000_000)));
+    let partition = open(&storage, Durability::Os, &clock);
+    let value = "a record ".repeat(20);
+    let size = usize::try_from(append(&partition, &value)).unwrap();
+    append(&partition, &value);
+    append(&partition, &value);
+    let survivor = reboot(&storage.kill());
+    drop(partition);
+    tear(&survivor, size..2 * size);
+    survivor.fail_when(|operation| {
+        let is_copy = operation.kind == OperationKind::Create && operation.path.to_string_lossy().contains(".cut-");
+        if is_copy { Some(Fault::NoSpace) } else { None }
+    });
+
+    for run in ["first", "second"] {
+        let partition = open(&survivor, Durability::Os, &clock);
+        assert_eq!(partition.log_end_offset(), Offset(1));
+        assert!(!partition.recovery().is_intact(), "{run} run");
+        assert_eq!(partition.recovery().truncated_tail.clone().unwrap().saved_to, None);
+        partition.close().unwrap();
+    }
 }
 
 #[test]
