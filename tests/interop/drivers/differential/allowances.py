@@ -25,8 +25,6 @@ COMMITS = "OffsetCommit TxnOffsetCommit"
 ALTERATIONS = "AlterConfigs IncrementalAlterConfigs"
 
 ALLOWANCES = {}
-# The groups that Kafka has described as empty, and taffrail as missing.
-UNUSED_GROUPS = set()
 
 
 def published(quote):
@@ -115,15 +113,14 @@ def new_assignor(found):
 @published("A group without members and offsets")
 def unused_group(found):
     if found.has_codes("DeleteGroups OffsetDelete", {NONE}, {GROUP_ID_NOT_FOUND}):
-        group = found.request["GroupId"] if found.api == "OffsetDelete" else found.path.split("/")[-2]
-        return group in UNUSED_GROUPS
+        # After a rejected first commit, Kafka can delete a group that it does not describe.
+        name = found.request["GroupId"] if found.api == "OffsetDelete" else found.path.split("/")[-2]
+        groups = found.taffrail_server.call("ListGroups", 0)["Groups"]
+        return name not in [group["GroupId"] for group in groups]
     if found.api != "DescribeGroups":
         return False
     is_gone = found.taffrail in ("Dead", GROUP_ID_NOT_FOUND)
-    if not is_gone or found.response["Groups"][0]["GroupState"] != "Empty":
-        return False
-    UNUSED_GROUPS.add(found.request["Groups"][0])
-    return True
+    return is_gone and found.response["Groups"][0]["GroupState"] == "Empty"
 
 
 @published("without its outdated assignments")

@@ -84,6 +84,7 @@ class Difference:
     version: int
     request: dict
     kafka_server: Server = field(repr=False)
+    taffrail_server: Server = field(repr=False)
     response: dict = field(repr=False)  # Kafka's
     path: str
     kafka: object
@@ -143,4 +144,5 @@ def send_to_both(kafka, taffrail, api, version, request):
     if api in METADATA_CHANGES:
         kafka.wait_for_metadata()
     differences = compare(normalize(expected), normalize(actual))
-    return expected, [Difference(api, version, resolved, kafka, expected, *difference) for difference in differences]
+    context = (api, version, resolved, kafka, taffrail, expected)
+    return expected, [Difference(*context, *difference) for difference in differences]
