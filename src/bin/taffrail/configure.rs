@@ -39,7 +39,7 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, write, .. } = arguments;
-    let log = directory::preview(dir, &arguments.store)?;
+    let log = directory::preview_partitions(dir, &arguments.store, *write)?;
     let stored = log.topic(topic)?;
     let old = stored.config.clone();
     if arguments.settings.is_empty() {

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use taffrail::clock::{Clock as _, ManualClock, SystemClock};
 use taffrail::config::GroupConfig;
+use taffrail::error::LogDirProblem;
 use taffrail::tools::ReadOnlyLog;
 use taffrail::{Error, Log, LogBuilder};
 
 use crate::Result;
-use crate::output::{format_time, note};
+use crate::output::{describe_error, format_time, note};
 use crate::store::{self, Store};
 
 const METADATA_DIR: &str = "__taffrail_metadata-0";
@@ -65,6 +66,37 @@ pub(crate) fn preview(directory: &Path, store: &Store) -> Result<ReadOnlyLog> {
         return Ok(log);
     };
     Err(format!("cannot open {} for writing: {reason}", directory.display()).into())
+}
+
+/// Like [`preview`], for a command that reads partitions to plan its change. After a power loss, they can be unreadable
+/// until the journal is replayed. This replays it if `write` is set, because a dry run must change nothing.
+pub(crate) fn preview_partitions(directory: &Path, store: &Store, write: bool) -> Result<ReadOnlyLog> {
+    let log = preview(directory, store)?;
+    if !write || !needs_journal_replay(&log)? {
+        return Ok(log);
+    }
+    drop(log);
+    note("note: replaying the journal, because the log was not closed cleanly");
+    let paused = PausedLog::open(directory, store)?;
+    // Skip the upload and only warn, so that neither the store nor a full disk keeps the operator from freeing space.
+    if let Err(error) = paused.log.close() {
+        note(format_args!("warning: cannot close the log after the replay: {}", describe_error(&error)));
+    }
+    preview(directory, store)
+}
+
+/// Returns `true` if any partition has records that are only in the journal. Other problems of a partition are left to
+/// the command, which may not need that partition.
+fn needs_journal_replay(log: &ReadOnlyLog) -> Result<bool> {
+    for topic in log.list_topics()? {
+        for &index in &topic.partitions {
+            let status = log.partition((&topic.name, index)).and_then(|mut partition| partition.status());
+            if matches!(status, Err(Error::InvalidLogDir { reason: LogDirProblem::UnreplayedJournal, .. })) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// Returns `true` if `directory` does not exist, is empty, or contains only the `lost+found` of a new file system.

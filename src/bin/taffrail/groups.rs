@@ -180,7 +180,7 @@ fn describe_problem(lag: &PartitionLag) -> Option<String> {
 }
 
 fn reset(arguments: &Arguments, group: &str, target: Target, out: Output) -> Result<ExitCode> {
-    let log = directory::preview(&arguments.dir, &arguments.store)?;
+    let log = directory::preview_partitions(&arguments.dir, &arguments.store, arguments.write)?;
     let selector = arguments.topic.as_ref();
     let committed: BTreeMap<_, _> = match log.describe_group(group) {
         Ok(found) => found.offsets.into_iter().map(|offset| (offset.partition, offset.committed.offset)).collect(),

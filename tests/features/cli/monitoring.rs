@@ -193,6 +193,16 @@ fn failed_authentication_is_logged_despite_a_flood_of_other_events() {
 }
 
 #[test]
+fn admin_who_is_not_a_user_causes_a_warning() {
+    let workspace = Workspace::new();
+    workspace.set_password("ann", "secret");
+    let mut server = spawn(&workspace, "--users users --admin ann --admin bob");
+    client_address(&mut server);
+    let events = wait_for_event(&workspace, " WARN the admin bob is not in the --users file");
+    assert!(!events.contains("admin ann"), "{events}");
+}
+
+#[test]
 fn blocked_or_closed_stderr_only_loses_events() {
     let workspace = Workspace::new();
     let (mut server, address) = serve(&workspace, "--log-level debug --auto-create-topics");

@@ -3,11 +3,13 @@
 use std::fs;
 
 use serde_json::json;
-use taffrail::Offset;
+use taffrail::storage::MemoryStorage;
+use taffrail::testkit::LogTestExt as _;
+use taffrail::{BatchBuilder, Log, Offset, Partition, Record, TopicConfig};
 
 use super::Workspace;
 use crate::support::platform::unpack;
-use crate::support::trees::{copy_tree, snapshot_directory};
+use crate::support::trees::{copy_tree, snapshot_directory, snapshot_storage};
 
 const FIRST_SEGMENT: &str = "data/orders-0/00000000000000000000.log";
 const METADATA_SEGMENT: &str = "data/__taffrail_metadata-0/00000000000000000000.log";
@@ -19,6 +21,33 @@ impl Workspace {
     pub(super) fn extract_broker(&self) {
         let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kafka-broker/broker.tar.gz");
         unpack(archive, self.path(""));
+    }
+
+    /// Creates a log whose topic `orders` has one record in each of four partitions. That of partition 0 is only in the
+    /// journal. The log is written in memory, so that its files are not from this machine's current boot.
+    fn after_power_loss() -> Self {
+        let storage = MemoryStorage::new(1);
+        let builder = Log::builder("data").storage(storage.shared()).background_threads(false).disk_reserve_bytes(0);
+        let log = builder.open().unwrap();
+        log.create_topic("orders", TopicConfig::new().partitions(4)).unwrap();
+        let partitions: Vec<_> = (0..4).map(|index| log.raw_partition("orders", index).unwrap()).collect();
+        for partition in &partitions {
+            let mut batch = BatchBuilder::new();
+            batch.push(&Record::new("value 0")).unwrap();
+            // The partitions are synced together below.
+            let _append = partition.append(&mut batch).unwrap();
+        }
+        Partition::sync_many(&partitions).unwrap();
+
+        let workspace = Self::new();
+        for (path, contents) in snapshot_storage(&storage) {
+            let Some(contents) = contents else { continue };
+            let target = workspace.0.path().join(path);
+            fs::create_dir_all(target.parent().unwrap()).unwrap();
+            fs::write(target, contents).unwrap();
+        }
+        fs::write(workspace.path(FIRST_SEGMENT), b"").unwrap();
+        workspace
     }
 
     /// Returns the offsets of the records that `consume` prints for the topic `orders`.
@@ -54,6 +83,33 @@ fn configure_delete_records_and_delete_topic_free_space() {
     assert_eq!((&report["freed_bytes"], &report["new_start_offset"]), (&json!(5 * BATCH_BYTES), &json!(10)));
     workspace.ok("delete-topic data orders --write");
     assert!(workspace.ok("topics data") == "no topics\n" && !workspace.path("data/orders-0").exists());
+}
+
+#[test]
+fn changes_replay_the_journal_after_a_power_loss() {
+    for (line, field, expected) in [
+        ("configure data orders --retention-size 0", "freed_bytes", 4 * BATCH_BYTES),
+        ("delete-records data orders:0 --before latest", "freed_bytes", BATCH_BYTES),
+        ("delete-topic data orders", "size_bytes", 4 * BATCH_BYTES),
+        ("groups data billing --reset latest --topic orders:0", "new_offset", 1),
+    ] {
+        let workspace = Workspace::after_power_loss();
+        workspace.fails("consume data orders:0", "only in the log's journal");
+        let before = workspace.snapshot();
+        workspace.run(line);
+        assert_eq!(workspace.snapshot(), before, "{line}");
+        let report = workspace.run(&format!("{line} --write --json")).success().json();
+        assert_eq!(report[field], expected, "{line}");
+    }
+}
+
+#[test]
+fn produce_continues_after_the_records_in_the_journal() {
+    let workspace = Workspace::after_power_loss();
+    workspace.run_with_input("produce data orders:0", b"value 1\n").success();
+    let records = workspace.run("consume data orders:0 --json").success().json_lines();
+    let values: Vec<_> = records.iter().map(|record| record["value"].as_str().unwrap()).collect();
+    assert_eq!(values, ["value 0", "value 1"]);
 }
 
 #[test]

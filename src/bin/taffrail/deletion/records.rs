@@ -37,7 +37,7 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
-    let log = directory::preview(&arguments.dir, &arguments.store)?;
+    let log = directory::preview_partitions(&arguments.dir, &arguments.store, arguments.write)?;
     let topic = &arguments.selector.topic;
     if log.topic(topic)?.config.get_cleanup_policy() == CleanupPolicy::Compact {
         return Err(format!("cannot delete records of {topic}, because its cleanup.policy is compact").into());

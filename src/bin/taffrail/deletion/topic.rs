@@ -26,7 +26,7 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, out: Output) -> Result<ExitCode> {
     let Arguments { dir, topic, write, .. } = arguments;
-    let log = directory::preview(dir, &arguments.store)?;
+    let log = directory::preview_partitions(dir, &arguments.store, *write)?;
     let stored = log.topic(topic)?;
     if stored.is_internal {
         return Err(format!("cannot delete {topic}, because it is an internal topic").into());

@@ -206,6 +206,7 @@ fn open_and_serve(arguments: &Arguments, out: Output) -> Result<ExitCode> {
         .max_connections(max_connections)
         .idle_timeout(arguments.idle_timeout);
     if let Some(users) = users {
+        security.warn_about_unknown_admins(&users);
         server = server.users(users);
     }
     if let Some(admins) = security.admins() {

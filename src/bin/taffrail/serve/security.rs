@@ -56,6 +56,15 @@ impl SecurityArguments {
         self.users.as_deref().map(users::load).transpose()
     }
 
+    /// Warns about each admin who is not in `users`. This is not an error, because users can be created later.
+    pub(super) fn warn_about_unknown_admins(&self, users: &Users) {
+        for admin in &self.admins {
+            if !users.names().any(|name| name == admin) {
+                tracing::warn!("the admin {admin} is not in the --users file; check the name, or see `taffrail users`");
+            }
+        }
+    }
+
     pub(super) fn admins(&self) -> Option<Admins> {
         if self.admins.is_empty() { None } else { Some(Admins(self.admins.clone())) }
     }
