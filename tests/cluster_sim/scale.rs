@@ -45,12 +45,12 @@ fn large_cluster_survives_node_failure() {
     println!(
         "{NODES} nodes, {partitions} partitions\n\
          idle:     {} messages/s, {} bytes/s, {metadata_before} bytes of metadata\n\
-         failover: {} messages, {} bytes, {} bytes of new metadata, {pause:?} until all partitions accepted a record",
+         failover: {} messages, {} bytes, {} bytes of metadata, {pause:?} until all partitions accepted a record",
         idle.messages,
         idle.bytes,
         failover.messages,
         failover.bytes,
-        metadata_bytes(&cluster) - metadata_before,
+        metadata_bytes(&cluster),
     );
     let config = cluster.config();
     assert!(pause <= config.get_session_timeout() + 2 * config.get_election_timeout() + Duration::from_secs(1));
