@@ -29,9 +29,9 @@ mod lease;
 #[cfg(any(test, feature = "testkit"))]
 mod memory;
 mod mmap;
-mod platform;
 #[cfg(any(windows, test, feature = "testkit"))]
-mod tombstones;
+mod pending_removals;
+mod platform;
 
 use std::fmt;
 use std::io::{self, IoSlice};

@@ -38,7 +38,7 @@ pub use self::faults::{Fault, Operation, OperationKind};
 use self::file::{MemoryFile, MemoryLock};
 use self::inode::Inode;
 use self::machine::SimulatedMachine;
-use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock, tombstones};
+use super::{BootId, DirEntry, LockMode, Storage, StorageFile, StorageLock, pending_removals};
 use crate::types::Timestamp;
 use crate::util::sync::Mutex;
 
@@ -262,7 +262,7 @@ impl MemoryStorage {
     pub fn paths(&self) -> Vec<PathBuf> {
         let machine = self.machine.lock();
         let paths = machine.namespace.current().files().map(|(path, _)| PathBuf::from(path));
-        paths.filter(|path| !tombstones::is_tombstone(path)).collect()
+        paths.filter(|path| !pending_removals::is_pending_removal(path)).collect()
     }
 
     /// Returns a file's current contents, or `None` if it does not exist.

@@ -17,7 +17,7 @@ use super::faults::{Fault, FaultDecision, OperationKind, PendingOperation};
 use super::inode::{Change, Inode};
 use super::machine::{BLOCK_BYTES, Handle, LockState, SimulatedMachine, path_error, power_loss_error};
 use super::namespace::{NamespaceChange, Node, parent};
-use crate::storage::{DirEntry, LockMode, tombstones};
+use crate::storage::{DirEntry, LockMode, pending_removals};
 use crate::types::Timestamp;
 
 /// Operations on paths. `open` and `create` return a handle number.
@@ -51,7 +51,7 @@ impl SimulatedMachine {
         self.begin_operation(&PendingOperation::new(OperationKind::Remove, path))?;
         self.lookup_file(path)?;
         if self.has_windows_rules {
-            return tombstones::remove(self, Path::new(path));
+            return pending_removals::remove(self, Path::new(path));
         }
         self.change_namespace(NamespaceChange::Remove { path: Arc::from(path) });
         Ok(())
@@ -61,7 +61,7 @@ impl SimulatedMachine {
         self.begin_operation(&PendingOperation::new(OperationKind::RemoveDirectory, path))?;
         self.check_directory(path)?;
         if self.has_windows_rules {
-            tombstones::list(self, Path::new(path))?;
+            pending_removals::list(self, Path::new(path))?;
         }
         if !self.namespace.current().list(path).is_empty() {
             return Err(path_error(io::ErrorKind::DirectoryNotEmpty, "is not empty", path));
@@ -100,7 +100,7 @@ impl SimulatedMachine {
             entries.push(DirEntry { name: name.to_owned(), len, is_directory: node == Node::Directory });
         }
         if self.has_windows_rules {
-            let names = tombstones::list(self, Path::new(directory))?;
+            let names = pending_removals::list(self, Path::new(directory))?;
             entries.retain(|entry| names.binary_search_by(|name| name.as_os_str().cmp(entry.name.as_ref())).is_ok());
         }
         Ok(entries)
@@ -361,7 +361,7 @@ impl SimulatedMachine {
         self.namespace
             .current()
             .files()
-            .any(|(name, file)| file == inode && name != path && !tombstones::is_tombstone(name))
+            .any(|(name, file)| file == inode && name != path && !pending_removals::is_pending_removal(name))
     }
 
     /// Durably replaces `path` with a copy of the first `len` bytes. Other hard links keep the original inode.

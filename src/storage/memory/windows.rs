@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::machine::{SimulatedMachine, path_error};
 use super::namespace::{NamespaceChange, Node};
 use super::normalize_path;
-use crate::storage::tombstones::Volume;
+use crate::storage::pending_removals::Volume;
 
 impl SimulatedMachine {
     /// Fails if the rules apply, and the file at `path` is open through a handle other than `closing`.

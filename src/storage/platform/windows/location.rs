@@ -23,8 +23,8 @@ use windows_sys::Win32::Storage::FileSystem::{
 use super::file_info;
 use super::win32::{self, has_code};
 use crate::clock::coarse_monotonic;
+use crate::storage::pending_removals::{self, Volume};
 use crate::storage::platform::FileId;
-use crate::storage::tombstones::{self, Volume};
 use crate::types::Timestamp;
 use crate::util::random::Random;
 
@@ -166,7 +166,7 @@ impl Location {
         if self.entry_type()?.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
         }
-        tombstones::remove(&mut SystemVolume, &self.path)
+        pending_removals::remove(&mut SystemVolume, &self.path)
     }
 
     pub(crate) fn remove_directory(&self) -> io::Result<()> {
@@ -239,7 +239,7 @@ impl Location {
         if !self.status()?.is_directory {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        let names = tombstones::list(&mut SystemVolume, &self.path)?;
+        let names = pending_removals::list(&mut SystemVolume, &self.path)?;
         Ok(names.into_iter().map(PathBuf::from).collect())
     }
 }

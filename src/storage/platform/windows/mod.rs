@@ -3,7 +3,7 @@
 //! | Rule of Windows | Consequence |
 //! |---|---|
 //! | A mapped file can be neither truncated nor deleted. | Files are never mapped. |
-//! | A deleted file may keep its name while it is open. | It is renamed first: see `storage::tombstones`. |
+//! | A deleted file may keep its name while it is open. | It is renamed first: see `storage::pending_removals`. |
 //! | An open file may not be replaceable. | The log closes it first, and waits for other programs to do so. |
 //! | A directory with open files cannot be renamed. | The log renames only files. |
 //! | File locks are mandatory, and directories have none. | See [`lock`]. |

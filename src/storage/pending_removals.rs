@@ -1,8 +1,8 @@
 //! Removes open files under the rules of Windows. `FileStorage` on Windows and `MemoryStorage` share this code.
 //!
 //! Except on NTFS in recent versions of Windows, a deleted file keeps its name until its last handle is closed. Until
-//! then it is listed, and the name cannot be used again. Such a file is therefore first renamed to a *tombstone*, which
-//! has a unique name that listings omit. A crash can leave a tombstone behind, so each listing also deletes them.
+//! then it is listed, and the name cannot be used again. Such a file therefore first gets a unique name that listings
+//! omit, which makes it a *pending removal*. A crash can leave these behind, so each listing also deletes them.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -35,11 +35,11 @@ pub(super) fn remove(volume: &mut impl Volume, path: &Path) -> io::Result<()> {
     if is_removed {
         return Ok(());
     }
-    let tombstone = path.with_file_name(format!("{:016x}{SUFFIX}", volume.unique_number()));
-    match volume.rename_entry(path, &tombstone) {
+    let pending_removal = path.with_file_name(format!("{:016x}{SUFFIX}", volume.unique_number()));
+    match volume.rename_entry(path, &pending_removal) {
         Ok(()) => {
             // After a failure, the next listing tries again.
-            let _ = volume.remove_when_closed(&tombstone);
+            let _ = volume.remove_when_closed(&pending_removal);
             Ok(())
         }
         // Freeing space must not need any, so the name stays in use while the file is open.
@@ -48,11 +48,11 @@ pub(super) fn remove(volume: &mut impl Volume, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the names in a directory without the tombstones, and deletes those.
+/// Returns the names in a directory without the pending removals, and deletes those.
 pub(super) fn list(volume: &mut impl Volume, directory: &Path) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for name in volume.entry_names(directory)? {
-        if is_tombstone(&name) {
+        if is_pending_removal(&name) {
             // This fails if the file is already deleted, or if this process may only read.
             let _ = volume.remove_when_closed(&directory.join(name));
         } else {
@@ -62,6 +62,6 @@ pub(super) fn list(volume: &mut impl Volume, directory: &Path) -> io::Result<Vec
     Ok(names)
 }
 
-pub(super) fn is_tombstone(path: impl AsRef<OsStr>) -> bool {
+pub(super) fn is_pending_removal(path: impl AsRef<OsStr>) -> bool {
     path.as_ref().as_encoded_bytes().ends_with(SUFFIX.as_bytes())
 }
