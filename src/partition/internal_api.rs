@@ -7,6 +7,7 @@
 use std::sync::Weak;
 
 use super::health::Status;
+use super::metadata::synced_marker;
 use super::producers::state::{OpenTransaction, ProducerStateEntry};
 use super::replica::role::LeadershipId;
 use super::write::append::AppendInfo;
@@ -106,6 +107,12 @@ impl Partition {
     /// Returns whether the partition was reopened after the append, and recovery has kept the append.
     pub(crate) fn was_recovered(&self, ticket: AppendTicket) -> bool {
         self.inner.flusher.state().was_recovered(ticket.end, ticket.generation)
+    }
+
+    /// Durably records the synced offset, so that recovery takes no damage below it for a torn write. The partition
+    /// must never be truncated.
+    pub(crate) fn persist_synced_offset(&self) -> Result<()> {
+        synced_marker::write(&self.inner.dir, self.inner.flusher.state().synced_offset())
     }
 
     /// Returns whether the partition has state for this producer.

@@ -64,7 +64,7 @@ pub(crate) struct LogContext {
     pub(crate) topic_id: TopicId,
     /// Schedules a flush for appends that no caller waits on.
     pub(crate) flush_listener: Option<Arc<dyn FlushListener>>,
-    /// Makes opening fail, rather than truncate, if corruption is followed by valid batches or affects synced data.
+    /// Makes opening fail, rather than truncate, if there is damage that no crash explains.
     pub(crate) fail_on_corruption: bool,
     /// Makes the partition a replica in a cluster. It starts as a follower, and always uses
     /// `HighWatermarkMode::Manual`, because replication advances its high watermark.

@@ -9,12 +9,10 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use super::bounds::ReadBounds;
 use super::index::offset_index::IndexEntry;
-use super::scan::{BatchCursor, find_next_valid_batch};
+use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES, find_next_valid_batch};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
-#[cfg(feature = "tools")]
-use crate::record::header::HEADER_BYTES;
-use crate::record::header::{BatchHeader, CRC_DATA_START};
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
 use crate::storage::StorageFile;
 use crate::types::Offset;
 
@@ -204,11 +202,45 @@ impl<'a> FileScan<'a> {
         self.remaining.start >= self.remaining.end
     }
 
-    /// Returns whether the place of the next batch's header holds only zeros.
-    #[cfg(feature = "tools")]
-    pub(crate) fn is_at_zeros(&mut self) -> io::Result<bool> {
-        let header = self.cursor.read_bytes(self.remaining.start, HEADER_BYTES as u64)?;
-        Ok(header.iter().all(|byte| *byte == 0))
+    /// Returns whether the invalid bytes at the current position are what a killed process leaves.
+    pub(crate) fn is_interrupted_write(&mut self) -> io::Result<bool> {
+        let position = self.position();
+        if self.cursor.is_zero_filled(position)? {
+            return Ok(true);
+        }
+        Ok(!self.is_complete_batch(position)? && self.find_next_valid_batch()?.is_none())
+    }
+
+    /// Returns whether the invalid batch at `position` appears to have been written in full and corrupted later. An
+    /// interrupted write instead leaves the start of a valid batch, followed by preallocated zeros or the end of the
+    /// file.
+    fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
+        /// The most zero bytes that a complete batch is assumed to end with. A transaction marker, for example, can end
+        /// in zeros, which must not be mistaken for unwritten space.
+        const MAX_TRAILING_ZEROS: usize = 16;
+        if self.cursor.is_zero_filled(position + HEADER_BYTES as u64)? {
+            return Ok(false);
+        }
+        let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
+        // Data follows the header, so the header was written in full. If it is invalid, it was corrupted later.
+        let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
+        let end = position + header.size();
+        if end == self.remaining.end {
+            return Ok(true);
+        }
+        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
+        let written = last_nonzero.map_or(0, |position| position + 1);
+        // The length field may be corrupt, because the checksum does not cover it. The batch then ends up to
+        // `MAX_TRAILING_ZEROS` bytes after the last nonzero byte, and its checksum matches at that end.
+        for candidate_end in written..=written + MAX_TRAILING_ZEROS {
+            if let Some(data) = bytes.get(CRC_DATA_START..candidate_end)
+                && crc32c(data) == header.checksum()
+            {
+                return Ok(true);
+            }
+        }
+        // Otherwise, the batch is complete only if there is nonzero data near or after its declared end.
+        Ok(end < self.remaining.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
     }
 
     /// Moves forward to the batch that ends at `entry.offset`, if valid headers lead there from `entry.position`.
@@ -332,7 +364,7 @@ impl<'a> FileScan<'a> {
         *self = self.without_buffer();
     }
 
-    fn is_legacy(&self) -> io::Result<bool> {
+    pub(crate) fn is_legacy(&self) -> io::Result<bool> {
         let end = self.remaining.end.min(self.position() + MAX_LEGACY_BYTES);
         let mut cursor = BatchCursor::new(self.cursor.file(), end, 0);
         let magic = cursor.legacy_magic(self.position())?;

@@ -28,7 +28,7 @@ use super::index::txn_index::AbortedTransaction;
 use super::log_file::LogFile;
 use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES};
 use crate::error::{Corruption, Result};
-use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
+use crate::record::header::BatchHeader;
 use crate::types::{Offset, Timestamp};
 
 /// A hook for validating batches and rebuilding partition state during segment recovery.
@@ -130,9 +130,8 @@ pub(crate) struct InvalidTail {
     pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
     pub(crate) all_zeros: bool,
-    /// Whether the first invalid batch appears to have been written in full and corrupted later, rather than left
-    /// incomplete by an interrupted write.
-    pub(crate) is_complete_batch: bool,
+    /// Whether the tail is what a killed process leaves.
+    pub(crate) is_interrupted_write: bool,
     /// The byte position of the next valid batch within the tail, if any.
     pub(crate) next_valid_position: Option<u64>,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
@@ -194,7 +193,6 @@ pub(super) fn recover_log(
     let mut scan = RecoveryScan {
         batches,
         cursor: BatchCursor::new(log.file(), log.size(), RECOVERY_CHUNK_BYTES),
-        end: log.size(),
         options: *options,
         offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &log.files)),
         time_index: TimeIndex(SparseIndex::file_backed(base_offset, &log.files)),
@@ -214,7 +212,6 @@ struct RecoveryScan<'a> {
     batches: FileScan<'a>,
     /// Reads the invalid tail.
     cursor: BatchCursor<'a>,
-    end: u64,
     options: RecoveryOptions,
     offset_index: OffsetIndex,
     time_index: TimeIndex,
@@ -313,41 +310,9 @@ impl RecoveryScan<'_> {
         let position = self.batches.position();
         let all_zeros = self.cursor.is_zero_filled(position)?;
         let next_valid_position = if all_zeros { None } else { self.batches.find_next_valid_batch()? };
-        let is_complete_batch = !all_zeros && self.is_complete_batch(position)?;
+        let is_interrupted_write = all_zeros || self.batches.is_interrupted_write()?;
         let legacy_magic = self.cursor.legacy_magic(position)?;
-        Ok(InvalidTail { position, reason, all_zeros, is_complete_batch, next_valid_position, legacy_magic })
-    }
-
-    /// Returns whether the invalid batch at `position` appears to have been written in full and corrupted later. An
-    /// interrupted write instead leaves the start of a valid batch, followed by preallocated zeros or the end of the
-    /// file.
-    fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
-        /// The most zero bytes that a complete batch is assumed to end with. A transaction marker, for example, can end
-        /// in zeros, which must not be mistaken for unwritten space.
-        const MAX_TRAILING_ZEROS: usize = 16;
-        if self.cursor.is_zero_filled(position + HEADER_BYTES as u64)? {
-            return Ok(false);
-        }
-        let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
-        // Data follows the header, so the header was written in full. If it is invalid, it was corrupted later.
-        let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
-        let end = position + header.size();
-        if end == self.end {
-            return Ok(true);
-        }
-        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
-        let written = last_nonzero.map_or(0, |position| position + 1);
-        // The length field may be corrupt, because the checksum does not cover it. The batch then ends up to
-        // `MAX_TRAILING_ZEROS` bytes after the last nonzero byte, and its checksum matches at that end.
-        for candidate_end in written..=written + MAX_TRAILING_ZEROS {
-            if let Some(data) = bytes.get(CRC_DATA_START..candidate_end)
-                && crc32c(data) == header.checksum()
-            {
-                return Ok(true);
-            }
-        }
-        // Otherwise, the batch is complete only if there is nonzero data near or after its declared end.
-        Ok(end < self.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
+        Ok(InvalidTail { position, reason, all_zeros, is_interrupted_write, next_valid_position, legacy_magic })
     }
 
     /// Records that the next batch is corrupt, and moves to the next valid batch or to the end of the file.

@@ -441,9 +441,7 @@ impl ReplicaLoader {
         // Only damage to the end of the log counts as a loss, because it can hide that records are missing. Corruption
         // elsewhere in the log is repaired in place.
         let has_lost_end = report.lost_offsets.is_some() || report.first_corrupt_offset().is_some();
-        let has_lost_unsynced = report.may_have_lost_tail
-            || report.restarted_at.is_some()
-            || report.truncated_tail.as_ref().is_some_and(|tail| tail.is_possible_loss);
+        let has_lost_unsynced = report.may_have_lost_tail || report.restarted_at.is_some();
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
         if has_lost_end || (has_lost_unsynced && !self.state.may_have_lost_data) {

@@ -32,6 +32,7 @@ use crate::partition::{CheckpointKind, FLAGS_FILE, is_own_file, is_tier_file};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::properties::{self, MetaProperties};
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, write_atomically};
+pub(crate) use crate::storage::directory::NODE_STATE_FILE;
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, file_exists, list, list_or_create, lock_if_log, lock_partition_in_log, parent_of,
     remove_if_unused, restrict_access, sync_ancestors, sync_directory,
@@ -57,7 +58,6 @@ pub(crate) const RESTORE_MARKER_FILE: &str = "restore.taffrail";
 /// The prefix of taffrail's own directories.
 const RESERVED_PREFIX: &str = "__taffrail_";
 pub(crate) const METADATA_DIR: &str = "__taffrail_metadata-0";
-pub(crate) const NODE_STATE_FILE: &str = "node.taffrail";
 /// The identity of a voter in the metadata quorum. The file is in the directory of the metadata log.
 pub(crate) const VOTER_FILE: &str = "voter.taffrail";
 /// Exists while a repair replaces the metadata log.

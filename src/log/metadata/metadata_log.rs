@@ -10,8 +10,10 @@
 //! ```
 //!
 //! A snapshot is made durable first. The remaining Raft log is then rewritten to a new segment with a *snapshot
-//! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted. If there is
-//! corruption in the middle of this partition, opening it fails, because truncating it would lose topics.
+//! marker*, a record that names the last entry in the snapshot. Finally, the older segments are deleted.
+//!
+//! The synced offset is made durable before an entry or a vote is acknowledged. Recovery cuts an invalid tail above that
+//! offset. If there is corruption below it, opening the partition fails, because truncating it would lose topics.
 //!
 //! A snapshot from another voter is ahead of the local log, so it cannot replace the current snapshot until its
 //! snapshot marker has been appended to the log. Until then it is kept in `received.taffrail`, in the same format.
@@ -119,6 +121,8 @@ impl MetadataLog {
             let result = raft_log.apply(raft_log.snapshot_marker(last_included));
             result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
         }
+        // Recovery may have kept entries that were never acknowledged. From now on, they count as stored.
+        self.partition.persist_synced_offset()?;
         Ok((raft_log, snapshot))
     }
 
@@ -180,10 +184,16 @@ impl MetadataLog {
     }
 
     /// Appends the quorum's records as one batch. The caller must wait for the sync by passing the returned ticket to
-    /// `Partition::wait_durable`.
+    /// [`Self::wait_durable`].
     pub(crate) fn append(&mut self, persist: &Persist) -> Result<AppendTicket> {
         let records = RaftRecord::from_persist(persist);
         self.append_records(&records)
+    }
+
+    /// Returns once the records of an append may be acknowledged.
+    pub(crate) fn wait_durable(&self, ticket: AppendTicket) -> Result<()> {
+        self.partition.wait_durable(ticket)?;
+        self.partition.persist_synced_offset()
     }
 
     fn append_records(&mut self, records: &[RaftRecord]) -> Result<AppendTicket> {
@@ -223,7 +233,8 @@ impl MetadataLog {
         if !batch.is_empty() {
             self.append_records(&batch)?;
         }
-        self.partition.sync_log()
+        self.partition.sync_log()?;
+        self.partition.persist_synced_offset()
     }
 
     /// Like [`Self::write_snapshot`], for a snapshot that includes entries that the stored log may lack.
@@ -235,7 +246,7 @@ impl MetadataLog {
     ) -> Result<()> {
         self.write_snapshot_file(RECEIVED_SNAPSHOT_FILE, last_included, snapshot)?;
         let ticket = self.append_records(&[raft_log.snapshot_marker(last_included)])?;
-        self.partition.wait_durable(ticket)?;
+        self.wait_durable(ticket)?;
         self.write_snapshot(raft_log, last_included, snapshot)?;
         let received = self.path.join(RECEIVED_SNAPSHOT_FILE);
         self.storage.remove(&received).map_err(|error| Error::io("remove", received, error))

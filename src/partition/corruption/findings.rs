@@ -83,8 +83,7 @@ impl Findings {
         }
     }
 
-    /// Describes one of the losses, or returns `None` if there is none. A truncated tail and a range that was never
-    /// synced do not count, because any power loss can leave them.
+    /// Describes one of the losses, or returns `None` if there is none.
     #[cfg(feature = "tools")]
     pub(crate) fn describe_loss(&self) -> Option<String> {
         if let Some(lost) = &self.lost_offsets {
@@ -198,8 +197,7 @@ impl Findings {
                     let bytes = reader.u64("the number of bytes")?;
                     let name = reader.string("the file name")?;
                     let saved_to = if name.is_empty() { None } else { Some(directory.join(name)) };
-                    findings.truncated_tail =
-                        Some(TruncatedTail { path, position, bytes, reason, saved_to, is_possible_loss: true });
+                    findings.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
                 }
                 LOST_OFFSETS => findings.lost_offsets = Some(read_offset(reader)?..read_offset(reader)?),
                 RESTART => findings.restarted_at = Some(read_offset(reader)?),

@@ -5,5 +5,6 @@ pub(super) mod manifest;
 pub(super) mod offset_checkpoints;
 pub(super) mod partition_dir;
 pub(super) mod store;
+pub(super) mod synced_marker;
 pub(super) mod timestamp_cache;
 pub(super) mod user_metadata;

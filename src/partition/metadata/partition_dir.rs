@@ -23,6 +23,7 @@
 //!     user-metadata.taffrail      the application's own value
 //!     journaled-v2-<id>.taffrail  present while entries in the log's journal apply
 //!     tier-<id>-*.taffrail        present if the partition is tiered; prevents opening it without its log
+//!     synced-<offset>.taffrail    the synced offset of the metadata log
 //!     sync-failed.taffrail        present after a failed fsync
 //!     export-unfinished.taffrail  present until an export completes; prevents opening
 //! ```
@@ -43,6 +44,7 @@
 //!                 bit 3: user-metadata.taffrail must exist
 //!                 bit 4: corruption.taffrail must exist
 //!                 bit 5: tier-<id>-*.taffrail must exist
+//!                 bit 6: a segment may have been started before the previous one was synced
 //!        1     4  highest leader epoch ever started, big-endian (optional;
 //!                 defaults to the last entry of the epoch checkpoint, as does -1)
 //!        5     4  leader epoch in which a replica caught up, or -1 (this and the next two fields are optional)
@@ -54,6 +56,7 @@
 //! batch, which is early enough because recovery scans everything above the recovery point. If there are segments but
 //! no file, as in a directory copied from a broker, bits 0 to 2 count as set. Bits 3 and 4 are set once their
 //! files are durable, and bit 4 is cleared before its file is removed, so that a crash cannot make a file look lost.
+//! Bit 6 is synced before the first such roll.
 //!
 //! As in Kafka, truncation drops epochs without records from the epoch checkpoint. The highest epoch is saved in this
 //! file first, so that it is never reused.
@@ -115,6 +118,7 @@ const REQUIRES_FINDINGS_BIT: u8 = 1 << 4;
 /// Bit 5 of the flags. Like bit 4, it does not apply to copies.
 #[cfg(feature = "tiering")]
 const REQUIRES_TIER_FILE_BIT: u8 = 1 << 5;
+const HAS_UNSYNCED_ROLLS_BIT: u8 = 1 << 6;
 
 /// Persistent facts about everything the partition has ever contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,6 +129,9 @@ pub(crate) struct PartitionFlags {
     /// Set from the start in the partitions of a log, and otherwise by the first batch with a producer id.
     pub(crate) has_producers: bool,
     pub(crate) has_user_metadata: bool,
+    /// Whether a segment may have been started before the previous one was synced. If not, no crash explains damage to
+    /// a sealed segment.
+    pub(crate) has_unsynced_rolls: bool,
     /// The highest leader epoch ever started, if the epoch checkpoint may lack it.
     pub(crate) highest_epoch: Option<LeaderEpoch>,
     pub(crate) replica: ReplicaHistory,
@@ -137,6 +144,7 @@ impl PartitionFlags {
         has_transactions: false,
         has_producers: false,
         has_user_metadata: false,
+        has_unsynced_rolls: false,
         highest_epoch: None,
         replica: ReplicaHistory::NONE,
     };
@@ -149,6 +157,14 @@ impl PartitionFlags {
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
         let file = FlagsFile::read(storage, directory)?;
         Ok(file.map(|file| file.flags))
+    }
+
+    /// Like [`Self::read`], but a corrupt file counts as [`Self::UNKNOWN`].
+    pub(crate) fn read_or_unknown(storage: &dyn Storage, directory: &Path) -> Result<Option<Self>> {
+        match Self::read(storage, directory) {
+            Err(Error::CorruptFile { .. }) => Ok(Some(Self::UNKNOWN)),
+            result => result,
+        }
     }
 
     #[cfg(feature = "tools")]
@@ -166,6 +182,7 @@ impl PartitionFlags {
             // Transactions imply producers, even if the bit for producers is clear.
             has_producers: flags & (HAS_PRODUCERS_BIT | HAS_TRANSACTIONS_BIT) != 0,
             has_user_metadata: flags & HAS_USER_METADATA_BIT != 0,
+            has_unsynced_rolls: flags & HAS_UNSYNCED_ROLLS_BIT != 0,
             highest_epoch,
             replica,
         }
@@ -184,6 +201,9 @@ impl PartitionFlags {
         }
         if self.has_user_metadata {
             flags |= HAS_USER_METADATA_BIT;
+        }
+        if self.has_unsynced_rolls {
+            flags |= HAS_UNSYNCED_ROLLS_BIT;
         }
         let mut bytes = vec![flags];
         let has_replica_history = self.replica != ReplicaHistory::NONE;
@@ -619,6 +639,14 @@ impl PartitionDir {
         }
     }
 
+    /// Removes the `.log` file and the indexes of a segment that is not part of the open log.
+    pub(crate) fn remove_segment_files(&self, base: Offset) -> Result<()> {
+        for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
+            self.remove(&SegmentFileName::new(base, suffix).to_string())?;
+        }
+        Ok(())
+    }
+
     /// Creates the file that tells the next recovery that unsynced data may be lost. If the file cannot be created,
     /// closing the partition tries again.
     pub(crate) fn mark_failed_sync(&self) {
@@ -815,11 +843,8 @@ impl PartitionDir {
 
     /// Reads the flags file. A corrupt or missing one counts as [`PartitionFlags::UNKNOWN`].
     pub(crate) fn stored_flags(&self) -> Result<PartitionFlags> {
-        match self.read_flags() {
-            Ok(Some(flags)) => Ok(flags),
-            Ok(None) | Err(Error::CorruptFile { .. }) => Ok(PartitionFlags::UNKNOWN),
-            Err(error) => Err(error),
-        }
+        let flags = PartitionFlags::read_or_unknown(&*self.storage, &self.path)?;
+        Ok(flags.unwrap_or(PartitionFlags::UNKNOWN))
     }
 
     /// Replaces the flags, without changing whether `corruption.taffrail` must exist.

@@ -19,6 +19,8 @@ use bytes::Bytes;
 use super::remote::RemoteRecords;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags};
+use crate::partition::recovery::expected_log::ExpectedLog;
+use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::segment::{FileScan, IndexEntry, OffsetIndex, ReadBounds, TimeIndex};
 use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, render_epochs};
@@ -72,16 +74,11 @@ pub(crate) struct PartitionFiles {
     /// `None` unless the partition is tiered.
     #[cfg(feature = "tiering")]
     pub(crate) remote: Option<RemoteRecords>,
-    /// The offset below which the log is known to be synced. An invalid batch counts as corruption below this offset.
-    /// From this offset on, it can be an unfinished write.
-    pub(super) durable_end: Offset,
+    pub(super) expected: ExpectedLog,
     /// The offset up to which records may be read, if the files specify one.
     pub(crate) high_watermark: Option<Offset>,
     /// The offset ranges of the segments that are known to be missing or too short.
     pub(super) missing: Vec<Range<Offset>>,
-    /// The base offsets of the sealed segments whose size is not recorded in the manifest (the partition's stored list
-    /// of segments). Compaction has not produced them, so an offset gap at their end means that data is missing.
-    pub(super) unrecorded_segments: Vec<Offset>,
     /// The error for a loss that the writer has recorded, and that has been neither repaired nor acknowledged.
     pub(super) loss: Option<Error>,
     /// The offsets of the producer snapshots, in ascending order.
@@ -91,8 +88,6 @@ pub(crate) struct PartitionFiles {
     pub(super) flags: PartitionFlags,
     /// Whether the directory came from a broker, whose leader epoch checkpoint can lag behind the batches.
     pub(super) is_imported: bool,
-    /// Whether there has been no reboot and no failed sync, so that only the last write can be incomplete.
-    pub(super) unsynced_writes_survived: bool,
 }
 
 impl PartitionFiles {
@@ -155,9 +150,9 @@ impl PartitionFiles {
     }
 
     /// Reports missing data if the first segment starts after `from`. If there are no segments, reports the offsets
-    /// from `from` to `durable_end` as missing.
+    /// from `from` to the expected end as missing.
     pub(crate) fn check_first_segment(&self, from: Offset) -> Result<()> {
-        let offsets = from..self.segments.first().map_or(self.durable_end, |first| first.base_offset);
+        let offsets = from..self.segments.first().map_or(self.expected.end, |first| first.base_offset);
         if offsets.is_empty() {
             return Ok(());
         }
@@ -174,7 +169,7 @@ impl PartitionFiles {
         visit: Visitor<'_>,
     ) -> Result<Option<Offset>> {
         self.check_first_segment(from)?;
-        let mut end = self.durable_end;
+        let mut end = self.expected.end;
         for (index, segment) in self.segments.iter().enumerate().skip(self.segment_index(from)) {
             let hint = match *last {
                 Some(last) if last.segment == segment.base_offset && last.header.base_offset() <= from => {
@@ -208,8 +203,8 @@ impl PartitionFiles {
         let io_error = |error| Error::io("read", path, error);
         let file = self.open(path)?;
         let mut scan = self.start_scan(&*file, index, from, hint).map_err(io_error)?;
-        // A sealed segment must reach the next segment, and the active one must reach the synced offset.
-        let required_end = next_segment.map_or(self.durable_end, |next| next.base_offset);
+        // A sealed segment must reach the next segment, and the active one must reach the expected end.
+        let required_end = next_segment.map_or(self.expected.end, |next| next.base_offset);
         let mut previous = None;
         loop {
             let position = scan.position();
@@ -241,12 +236,12 @@ impl PartitionFiles {
 
             // Report the corruption, unless it lies entirely before the offsets that the caller wants.
             let next_valid_offset = scan.skip_corruption().map_err(io_error)?;
-            let offsets = next_offset..next_valid_offset.unwrap_or(required_end);
+            let offsets = next_offset..next_valid_offset.unwrap_or(required_end.max(next_offset.plus(1)));
             if offsets.end > from {
                 return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
             }
             if next_valid_offset.is_none() {
-                return Ok(Some(required_end.max(next_offset)));
+                return Ok(Some(offsets.end));
             }
         }
     }
@@ -257,8 +252,7 @@ impl PartitionFiles {
         let Some(next_segment) = self.segments.get(index + 1) else { return false };
         let gap = end..next_segment.base_offset;
         let is_known_missing = self.missing.iter().any(|missing| missing.start < gap.end && gap.start < missing.end);
-        let is_unrecorded = self.unrecorded_segments.contains(&self.segments[index].base_offset);
-        if !self.flags.has_gaps || is_known_missing || is_unrecorded {
+        if is_known_missing || !self.expected.allows_gap_after(self.segments[index].base_offset) {
             return false;
         }
         match reason {
@@ -283,15 +277,15 @@ impl PartitionFiles {
         let bounds = ReadBounds {
             next_base_offset: self.segments.get(index + 1).map(|next| next.base_offset),
             leader_epochs: if self.is_imported { None } else { Some(&self.epochs) },
-            contiguous: !self.flags.has_gaps,
+            contiguous: !self.expected.has_had_gaps,
             ..ReadBounds::default()
         };
         let len = if segment.is_merged { segment.sealed_size } else { file.len()? };
         let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
         scan.set_chunk_bytes(CHUNK_BYTES);
         let is_active = bounds.next_base_offset.is_none();
-        if is_active && self.durable_end > self.local_log_start {
-            scan.set_synced_offset(self.durable_end);
+        if is_active && self.expected.synced_end > self.local_log_start {
+            scan.set_synced_offset(self.expected.synced_end);
         }
         // Seek to the hint first, and read the offset index only if the hint does not reach `from`.
         let mut reached = segment.base_offset;
@@ -319,17 +313,7 @@ impl PartitionFiles {
         previous: Option<BatchLocation>,
         path: &Path,
     ) -> Result<bool> {
-        let io_error = |error| Error::io("read", path, error);
-        if !self.unsynced_writes_survived || scan.is_at_zeros().map_err(io_error)? {
-            return Ok(false);
-        }
-        if scan.find_next_valid_batch().map_err(io_error)?.is_none() {
-            return Ok(false);
-        }
-        // A later batch is complete, so this one is not an unfinished write. But the writer may have completed it since
-        // it was read, so read it again.
-        scan.discard_buffer();
-        if scan.peek().map_err(io_error)?.is_ok() {
+        if is_end_of_log(scan, &self.expected).map_err(|error| Error::io("read", path, error))? {
             return Ok(false);
         }
         // If the previous batch is gone, the writer has truncated the log and written other batches here.

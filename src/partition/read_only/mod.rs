@@ -201,7 +201,7 @@ impl ReadOnlyPartition {
         self.with_tail(|_, files, tail| {
             let mut missing = files.missing.clone();
             if files.segments.is_empty() && missing.is_empty() {
-                missing.push(files.local_log_start..files.durable_end.max(tail.log_end));
+                missing.push(files.local_log_start..files.expected.end.max(tail.log_end));
             }
             missing.retain(|offsets| offsets.end > offsets.start.max(files.local_log_start));
             Ok(missing)

@@ -28,19 +28,22 @@ use crate::partition::journal::{self, JournalToken, PendingReplays};
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
-    EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset, read_findings,
+    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, FLAGS_FILE, PartitionFlags, SYNC_FAILED_FILE, file_base_offset,
+    read_findings,
 };
-use crate::partition::recovery::integrity_check::end_of_lost_directory;
+use crate::partition::metadata::synced_marker;
+use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::merged_segments::{Merge, find_merges, swap_end_offset};
+use crate::partition::recovery::unsynced_tail::find_torn_segment;
 #[cfg(feature = "tiering")]
 use crate::partition::verify::stored_tier::read_tier_file;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{clean_shutdown_file, partition_metadata, read_all, read_epochs};
-use crate::storage::directory::{file_exists, list_partition};
+use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition};
 use crate::storage::{DirEntry, Storage};
 #[cfg(feature = "tiering")]
 use crate::tiering::bucket::Bucket;
-use crate::types::{Offset, TopicId, TopicPartition};
+use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
 use crate::util::sync::Mutex;
 
@@ -58,6 +61,8 @@ pub(crate) struct LogSource {
     pending_replays: PendingReplays,
     /// The last search for merged segments in each partition that came from a broker.
     merges: Mutex<SortedMap<TopicPartition, KnownMerges>>,
+    /// The last search for a torn segment in each partition that can have one.
+    torn_segments: Mutex<SortedMap<TopicPartition, TornSegmentSearch>>,
     #[cfg(feature = "tiering")]
     remote: Arc<RemoteSource>,
 }
@@ -91,6 +96,14 @@ impl KnownMerges {
     }
 }
 
+/// The inputs and the result of [`find_torn_segment`].
+#[derive(Debug)]
+struct TornSegmentSearch {
+    files: Vec<(Offset, u64)>,
+    expected: ExpectedLog,
+    torn: Option<Offset>,
+}
+
 impl LogSource {
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path) -> Self {
         Self {
@@ -99,6 +112,7 @@ impl LogSource {
             checkpoints: Default::default(),
             pending_replays: PendingReplays::default(),
             merges: Mutex::default(),
+            torn_segments: Mutex::default(),
             #[cfg(feature = "tiering")]
             remote: Arc::default(),
         }
@@ -152,18 +166,6 @@ pub(crate) struct PartitionSource {
     pub(crate) visibility: Visibility,
 }
 
-/// The synced and committed offsets of a partition, according to the manifest and the checkpoints.
-struct WriterProgress {
-    /// Whether the machine has kept running since the manifest was written.
-    is_from_current_boot: bool,
-    /// Whether the log has a recovery point for the partition, which shows that the partition once existed.
-    has_recovery_point: bool,
-    /// The offset below which the log is known to be synced.
-    durable_end: Offset,
-    /// `None` if all records are visible.
-    high_watermark: Option<Offset>,
-}
-
 impl PartitionSource {
     pub(crate) fn directory(&self) -> PathBuf {
         self.log.directory.join(self.name.to_string())
@@ -181,7 +183,7 @@ impl PartitionSource {
             }
             let has_new_start =
                 later.log_start() != files.log_start() || later.local_log_start != files.local_log_start;
-            let has_shrunk = has_new_start || later.durable_end < files.durable_end;
+            let has_shrunk = has_new_start || later.expected.end < files.expected.end;
             // Also retry an error if the active segment has changed. That looks like a roll, but a truncation inside a
             // batch also creates a segment, and moves the remaining part of the batch into it (see `batch_split.rs`).
             let has_rolled = later.active_base_offset() != files.active_base_offset();
@@ -191,7 +193,7 @@ impl PartitionSource {
             }
             files = later;
         }
-        Err(Error::LogChanged { offset: files.durable_end })
+        Err(Error::LogChanged { offset: files.expected.end })
     }
 
     /// Fails if the partition has remote records, but no store or no manifest for them.
@@ -212,52 +214,61 @@ impl PartitionSource {
         let storage = &*self.log.storage;
         let directory = self.directory();
         let manifest = Manifest::read(storage, &directory)?;
-        let progress = self.read_progress(&directory, &manifest)?;
+        if !manifest.is_from_current_boot(storage) {
+            // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
+            // everything that was written, synced or not.
+            self.log.pending_replays.check(storage, &self.log.directory, &directory)?;
+        }
+        let mut checkpoints = self.read_progress()?;
 
         // List the segment files.
         let entries = list_partition(storage, &directory)?;
-        self.check_journal_exists(&directory, &entries, &progress)?;
+        self.check_journal_exists(&directory, &entries, &manifest)?;
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         let has_flags = exists(FLAGS_FILE);
         let mut segments = current_segments(storage, &directory, &entries);
         let sizes = sizes_of(&segments);
 
         // Determine the offsets that those files should cover.
-        let checkpointed_start =
-            self.log.checkpoint(CheckpointKind::LogStart, &self.name)?.unwrap_or(manifest.log_start);
-        let mut durable_end = progress.durable_end;
-        let has_lost_all_files = progress.has_recovery_point && segments.is_empty() && !has_flags;
-        if has_lost_all_files && !self.is_replica() {
-            let was_clean = file_exists(storage, &self.log.directory.join(clean_shutdown_file::NAME))?;
-            durable_end = end_of_lost_directory(durable_end, checkpointed_start, was_clean);
-        }
+        checkpoints.log_start = self.log.checkpoint(CheckpointKind::LogStart, &self.name)?;
+        let findings = read_findings(storage, &directory)?;
+        findings.check_complete()?;
+        let stored_flags = PartitionFlags::read_or_unknown(storage, &directory)?;
+        // A lock file shows that the partition was last opened without its log.
+        let closed_directory = if exists(LOCK_FILE_NAME) { &directory } else { &self.log.directory };
+        let was_clean = file_exists(storage, &closed_directory.join(clean_shutdown_file::NAME))?;
+        let mut expected = self.expect(&Evidence {
+            files: &sizes,
+            manifest: &manifest,
+            checkpoints,
+            synced_marker: synced_marker::find(&entries),
+            flags: stored_flags,
+            findings: &findings,
+            writes: UnsyncedWrites::new(storage, &manifest, was_clean, exists(SYNC_FAILED_FILE)),
+            is_replica: self.is_replica(),
+        })?;
 
-        // Hide the segments that a merged segment replaces.
+        // Hide the segments that recovery would remove.
         let is_swapping = segments.iter().any(SegmentFile::is_swap);
         let merges = if is_swapping { Vec::new() } else { self.find_merges(&sizes, has_flags, &manifest)? };
         apply_merges(&mut segments, &merges);
-        let has_merges = !merges.is_empty();
-
-        // Find out which data is missing.
-        let findings = read_findings(storage, &directory)?;
-        findings.check_complete()?;
-        let missing = missing_ranges(&manifest, &findings, &sizes, checkpointed_start..durable_end);
-        let unrecorded_segments =
-            if has_merges { Vec::new() } else { self.unrecorded_segments(&manifest, &findings, &sizes)? };
-
-        let log_start = checkpointed_start.max(first_offset(&sizes, &missing));
+        if !merges.is_empty() {
+            expected.has_had_gaps = true;
+            expected.unrecorded_segments.clear();
+        }
+        let log_start = expected.log_start;
         remove_segments_below(&mut segments, log_start);
+        let epochs = default_if_corrupt(read_epochs(storage, &directory.join(EPOCH_CHECKPOINT_FILE)))?;
+        let epochs = epochs.unwrap_or_default();
+        if let Some(torn) = self.find_torn_segment(sizes_of(&segments), &expected, &epochs)? {
+            segments.retain(|segment| segment.base_offset <= torn);
+        }
         if let Some(active) = segments.last_mut() {
             // The active segment can still grow, so its listed size means nothing.
             active.sealed_size = 0;
             active.is_merged = false;
         }
 
-        // Read the remaining metadata files.
-        let epochs = default_if_corrupt(read_epochs(storage, &directory.join(EPOCH_CHECKPOINT_FILE)))?;
-        let stored_flags = default_if_corrupt(PartitionFlags::read(storage, &directory))?;
-        let mut flags = stored_flags.unwrap_or(PartitionFlags::UNKNOWN);
-        flags.has_gaps |= has_merges;
         #[cfg(feature = "tiering")]
         let tier_file = read_tier_file(storage, &directory, &entries)?;
         #[cfg(not(feature = "tiering"))]
@@ -267,20 +278,21 @@ impl PartitionSource {
         Ok(PartitionFiles {
             storage: Arc::clone(&self.log.storage),
             snapshots: snapshot_offsets(&entries),
-            epochs: epochs.unwrap_or_default(),
+            epochs,
             directory,
             segments,
             local_log_start: log_start,
             #[cfg(feature = "tiering")]
             remote: tier_file.map(|file| RemoteRecords::new(&self.log.remote, file, &self.name, log_start)),
-            durable_end,
-            high_watermark: progress.high_watermark,
-            missing,
-            unrecorded_segments,
+            high_watermark: self.high_watermark(&manifest, &checkpoints, &expected),
+            missing: missing_ranges(&expected, &findings),
             loss: self.loss_error(&findings),
-            flags,
+            flags: PartitionFlags {
+                has_gaps: expected.has_had_gaps,
+                ..stored_flags.unwrap_or(PartitionFlags::UNKNOWN)
+            },
             is_imported: !has_flags,
-            unsynced_writes_survived: progress.is_from_current_boot && !exists(SYNC_FAILED_FILE),
+            expected,
         })
     }
 
@@ -288,57 +300,77 @@ impl PartitionSource {
         matches!(self.visibility, Visibility::Replicated(_))
     }
 
-    /// Reads the synced offset and the high watermark. Fails if the segments lack records that are in the journal.
-    fn read_progress(&self, directory: &Path, manifest: &Manifest) -> Result<WriterProgress> {
-        let storage = &*self.log.storage;
-        let is_from_current_boot = manifest.is_from_current_boot(storage);
-        if !is_from_current_boot {
-            // Only a reboot can leave the segments without data that is in the journal. Otherwise they contain
-            // everything that was written, synced or not.
-            self.log.pending_replays.check(storage, &self.log.directory, directory)?;
-        }
-        let recovery_point = self.log.checkpoint(CheckpointKind::RecoveryPoint, &self.name)?;
-        let durable_end = manifest.synced_offset.max(recovery_point.unwrap_or_default());
-        let high_watermark = match self.visibility {
-            Visibility::Synced if is_from_current_boot => Some(durable_end),
-            Visibility::Written | Visibility::Synced => None,
-            Visibility::Replicated(known) => Some(known.max(self.checkpointed_high_watermark()?)),
-        };
-        Ok(WriterProgress {
-            is_from_current_boot,
-            has_recovery_point: recovery_point.is_some(),
-            durable_end,
-            high_watermark,
+    /// Reads the checkpoints that must not be newer than the listing.
+    fn read_progress(&self) -> Result<CheckpointedOffsets> {
+        let checkpoint = |kind| self.log.checkpoint(kind, &self.name);
+        Ok(CheckpointedOffsets {
+            recovery_point: checkpoint(CheckpointKind::RecoveryPoint)?,
+            high_watermark: if self.is_replica() { checkpoint(CheckpointKind::HighWatermark)? } else { None },
+            cleaned_offset: checkpoint(CheckpointKind::Cleaner)?,
+            log_start: None,
         })
     }
 
+    /// Returns the offset up to which records are visible, or `None` if all are.
+    fn high_watermark(
+        &self,
+        manifest: &Manifest,
+        checkpoints: &CheckpointedOffsets,
+        expected: &ExpectedLog,
+    ) -> Option<Offset> {
+        match self.visibility {
+            Visibility::Synced if manifest.is_from_current_boot(&*self.log.storage) => Some(expected.synced_end),
+            Visibility::Written | Visibility::Synced => None,
+            Visibility::Replicated(known) => {
+                Some(known).max(checkpoints.high_watermark).max(checkpoints.cleaned_offset)
+            }
+        }
+    }
+
     /// Fails if records may have been lost together with a file of the journal.
-    fn check_journal_exists(&self, directory: &Path, entries: &[DirEntry], progress: &WriterProgress) -> Result<()> {
+    fn check_journal_exists(&self, directory: &Path, entries: &[DirEntry], manifest: &Manifest) -> Result<()> {
         // The journal is needed only after a reboot, and a replica can fetch the records again.
-        if progress.is_from_current_boot || self.is_replica() {
+        if manifest.is_from_current_boot(&*self.log.storage) || self.is_replica() {
             return Ok(());
         }
         let tokens = JournalToken::find(directory, entries);
         journal::check_exists(&*self.log.storage, &self.log.directory, &tokens)
     }
 
-    /// Returns the base offsets of the sealed segments whose size is not in the manifest. Compaction has not produced
-    /// these segments, so an offset gap at their end means that data is missing.
-    fn unrecorded_segments(
-        &self,
-        manifest: &Manifest,
-        findings: &Findings,
-        sizes: &[(Offset, u64)],
-    ) -> Result<Vec<Offset>> {
-        let mut unrecorded = manifest.unrecorded_segments(sizes, findings);
-        if !unrecorded.is_empty() {
-            // The writer may have compacted these segments since `manifest` was read. The writer updates the manifest
+    /// Returns what the listed files must contain.
+    fn expect(&self, evidence: &Evidence<'_>) -> Result<ExpectedLog> {
+        let mut expected = ExpectedLog::new(evidence);
+        if !expected.unrecorded_segments.is_empty() {
+            // The writer may have compacted these segments since the manifest was read. The writer updates the manifest
             // before it replaces a segment, so reading the manifest again reveals that.
-            let latest_manifest = Manifest::read(&*self.log.storage, &self.directory())?;
-            let still_unrecorded = latest_manifest.unrecorded_segments(sizes, findings);
-            unrecorded.retain(|base| still_unrecorded.contains(base));
+            let manifest = Manifest::read(&*self.log.storage, &self.directory())?;
+            let latest = ExpectedLog::new(&Evidence { manifest: &manifest, ..*evidence });
+            expected.unrecorded_segments.retain(|base| latest.unrecorded_segments.contains(base));
         }
-        Ok(unrecorded)
+        Ok(expected)
+    }
+
+    /// Calls [`find_torn_segment`], unless the sealed segments have not changed since the last call.
+    fn find_torn_segment(
+        &self,
+        mut files: Vec<(Offset, u64)>,
+        expected: &ExpectedLog,
+        epochs: &[(LeaderEpoch, Offset)],
+    ) -> Result<Option<Offset>> {
+        match files.last_mut() {
+            Some((active_base, active_size)) if *active_base > expected.holes_possible_from => *active_size = 0,
+            _ => return Ok(None),
+        }
+        if let Some(last) = self.log.torn_segments.lock().get(&self.name)
+            && last.files == files
+            && last.expected == *expected
+        {
+            return Ok(last.torn);
+        }
+        let torn = find_torn_segment(&*self.log.storage, &self.directory(), &files, expected, epochs)?;
+        let search = TornSegmentSearch { files, expected: expected.clone(), torn };
+        self.log.torn_segments.lock().insert(self.name.clone(), search);
+        Ok(torn)
     }
 
     /// Fails if the topic was deleted, even if a new topic has taken its name.
@@ -352,13 +384,6 @@ impl PartitionSource {
     fn loss_error(&self, findings: &Findings) -> Option<Error> {
         let reason = findings.describe_loss()?;
         Some(Error::Data(DataError::UnacknowledgedLoss { partition: self.name.clone(), reason }))
-    }
-
-    /// Returns the highest offset that the checkpoints show to be committed.
-    fn checkpointed_high_watermark(&self) -> Result<Offset> {
-        let high_watermark = self.log.checkpoint(CheckpointKind::HighWatermark, &self.name)?.unwrap_or_default();
-        let cleaned_offset = self.log.checkpoint(CheckpointKind::Cleaner, &self.name)?.unwrap_or_default();
-        Ok(high_watermark.max(cleaned_offset))
     }
 
     /// Returns the merged segments among `files`, which holds the base offset and size of each segment.
@@ -392,35 +417,16 @@ fn sizes_of(segments: &[SegmentFile]) -> Vec<(Offset, u64)> {
     sizes
 }
 
-/// Returns the offset ranges of the segments within `expected` that are absent or too short, followed by the ranges
-/// that the writer has recorded as missing.
-fn missing_ranges(
-    manifest: &Manifest,
-    findings: &Findings,
-    sizes: &[(Offset, u64)],
-    expected: Range<Offset>,
-) -> Vec<Range<Offset>> {
-    let mut missing = manifest.incomplete_segments(sizes, expected);
+/// Returns the offset ranges of the segments that are absent or too short, followed by the ranges that the writer has
+/// recorded as missing.
+fn missing_ranges(expected: &ExpectedLog, findings: &Findings) -> Vec<Range<Offset>> {
+    let mut missing = expected.incomplete.clone();
     for range in &findings.ranges {
         if range.is_missing() {
             missing.push(range.offsets.clone());
         }
     }
     missing
-}
-
-/// Returns the offset at which the first segment or missing range starts, or zero if there is neither. Missing ranges
-/// count, so that a lost first segment is not mistaken for one that retention has deleted.
-fn first_offset(sizes: &[(Offset, u64)], missing: &[Range<Offset>]) -> Offset {
-    let mut first = match (sizes.first(), missing.first()) {
-        (Some((base, _)), _) => *base,
-        (None, Some(range)) => range.start,
-        (None, None) => Offset::ZERO,
-    };
-    for range in missing {
-        first = first.min(range.start);
-    }
-    first
 }
 
 /// Removes the segments that precede the one that contains `log_start`.

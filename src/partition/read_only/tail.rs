@@ -97,7 +97,7 @@ impl Tail {
     fn starting_point(files: &PartitionFiles, visible_end: Option<Offset>) -> Result<Self> {
         let active = files.active_base_offset();
         let tail_at = |log_end, producers| Self { active: Some(active), log_end, producers, ..Self::default() };
-        let known_end = files.durable_end.max(active);
+        let known_end = files.expected.end.max(active);
         if !files.flags.has_transactions {
             return Ok(tail_at(known_end, ProducerState::default()));
         }

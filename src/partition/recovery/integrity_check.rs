@@ -1,10 +1,8 @@
-//! Detects missing data during recovery. The *manifest* is a file that lists the expected segments and the synced
-//! offset. Data that the manifest lists but the segments lack is added to the *findings*, the persistent record of
-//! unresolved corruption.
+//! Compares the segments with the [`ExpectedLog`] during recovery, and keeps the findings and the manifest up to date.
 //!
 //! The loader calls the methods of [`IntegrityCheck`] in this order:
 //!
-//! 1. `start` compares the directory listing with the manifest.
+//! 1. `start` reads the manifest, and `expect` decides what the log must contain.
 //! 2. `prepare` updates the findings before the batches are verified.
 //! 3. `check_segment_ends` and `record_lost_tail` add the losses that the verification has revealed.
 //! 4. `save_findings` stores the findings.
@@ -12,14 +10,15 @@
 
 use std::ops::Range;
 
+use super::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
+use super::leftover_files::DirectoryContents;
 use super::replay::{RecoveryState, readers_of};
 use super::report::{CorruptRange, RecoveryReport};
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::findings::Findings;
 use crate::partition::corruption::tracker::{CorruptionHandling, CorruptionState};
 use crate::partition::metadata::manifest::Manifest;
-use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir};
-
+use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionDir, PartitionFlags};
 use crate::segment::{Decoding, ReadBounds, Segment, SegmentFileName};
 use crate::types::Offset;
 
@@ -29,96 +28,64 @@ const READ_BYTES: usize = 1 << 20;
 pub(crate) struct IntegrityCheck<'a> {
     dir: &'a PartitionDir,
     manifest: Manifest,
-    /// Set if the process was restarted, but there was no reboot and no failed sync. The last write may then be
-    /// incomplete, but all earlier writes are intact.
-    unsynced_writes_survived: bool,
-    /// Records below this offset should have survived the crash, so a missing one indicates corruption.
-    durable_end: Offset,
-    /// The highest offset that a completed sync is known to have reached.
-    synced_end: Offset,
-    /// The offset ranges of the sealed segments that are missing or too short.
-    incomplete: Vec<Range<Offset>>,
-    /// The base offsets of the sealed segments that are newer than the manifest, or whose size differs from the size in
-    /// the manifest.
-    unrecorded_segments: Vec<Offset>,
-    is_active_segment_missing: bool,
+    writes: UnsyncedWrites,
+}
+
+/// The event that a recovery follows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecoveryCause {
+    CleanShutdown,
+    Crash,
+    /// The partition is open already, and a write or sync may have failed.
+    Reopen,
 }
 
 impl<'a> IntegrityCheck<'a> {
-    /// Compares `files`, the base offset and size of each segment file, with the manifest. Creates an empty file in
-    /// place of each missing sealed segment, so that the log start offset stays the same and every missing range
-    /// belongs to a segment. If `checkpoints` has no log start offset, takes it from the manifest.
     pub(crate) fn start(
         dir: &'a PartitionDir,
-        files: &mut Vec<(Offset, u64)>,
-        checkpoints: &mut CheckpointedOffsets,
-        is_reopen: bool,
+        contents: &DirectoryContents,
+        cause: RecoveryCause,
         requires_findings: bool,
     ) -> Result<Self> {
-        if !is_reopen || dir.fails_on_corruption() {
+        let storage = &*dir.storage;
+        if cause != RecoveryCause::Reopen || dir.fails_on_corruption() {
             dir.load_findings(requires_findings)?;
         }
-
-        let manifest =
-            if dir.manifest.is_some() { Manifest::read(&*dir.storage, &dir.path)? } else { Manifest::default() };
-        if checkpoints.log_start.is_none() && manifest.log_start > Offset::ZERO {
-            checkpoints.log_start = Some(manifest.log_start);
+        let manifest = if dir.manifest.is_some() { Manifest::read(storage, &dir.path)? } else { Manifest::default() };
+        if cause == RecoveryCause::Reopen {
+            return Ok(Self { dir, manifest, writes: UnsyncedWrites::MayBeLost });
         }
-        if !is_reopen && let Some(writer) = &dir.manifest {
+        if let Some(writer) = &dir.manifest {
             // Record the base offset from which segments were written entirely since the machine last booted, and so
             // cannot have been through a power loss. After a reboot, that excludes every segment that has data.
-            writer.set_boot_start(manifest.boot_start(&*dir.storage).unwrap_or(first_unwritten_base(files)));
+            writer
+                .set_boot_start(manifest.boot_start(storage).unwrap_or(first_unwritten_base(&contents.segment_files)));
         }
-        let synced_end = manifest.synced_offset.max(checkpoints.recovery_point.unwrap_or_default());
-        let unsynced_writes_survived =
-            !is_reopen && manifest.is_from_current_boot(&*dir.storage) && !dir.has_failed_sync()?;
-        let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
-
-        let mut durable_end = synced_end;
-        let mut is_active_segment_missing = false;
-        if unsynced_writes_survived {
-            // No write was lost, so unsynced data must exist too: every segment that the manifest lists and, for a
-            // replica, all records below the high watermark.
-            if let Some(active_base) = manifest.active_base_offset() {
-                durable_end = durable_end.max(active_base);
-                is_active_segment_missing = match files.last() {
-                    Some(&(last_base, _)) => last_base < active_base,
-                    None => true,
-                };
-            }
-            if is_replica && let Some(high_watermark) = checkpoints.high_watermark {
-                durable_end = durable_end.max(high_watermark);
-            }
-        }
-
-        let log_start = checkpoints.log_start.unwrap_or_default();
-        let mut incomplete = manifest.incomplete_segments(files, log_start..durable_end);
-        if is_replica && let Some(&(first, _)) = files.first() {
-            // A power loss can leave an outdated manifest or none. A gap before the first segment may therefore be a
-            // deliberate deletion or a lost file. Treat it as lost. Otherwise the other replicas could adopt the higher
-            // log start offset and delete their copies too.
-            let start = checkpoints.log_start.max(manifest.first_base_offset()).unwrap_or_default();
-            let is_already_listed = incomplete.iter().any(|offsets| offsets.start < first);
-            if start < first && !is_already_listed {
-                incomplete.push(start..first);
-            }
-        }
-        create_missing_segments(dir, files, &incomplete)?;
-        let unrecorded_segments = manifest.unrecorded_segments(files, &dir.corruption.findings());
-        Ok(Self {
-            dir,
-            manifest,
-            unsynced_writes_survived,
-            durable_end,
-            synced_end,
-            incomplete,
-            unrecorded_segments,
-            is_active_segment_missing,
-        })
+        let was_clean = cause == RecoveryCause::CleanShutdown;
+        let writes = UnsyncedWrites::new(storage, &manifest, was_clean, contents.has_failed_sync);
+        Ok(Self { dir, manifest, writes })
     }
 
-    pub(crate) const fn durable_end(&self) -> Offset {
-        self.durable_end
+    /// Returns what the log must contain. Creates an empty file in place of each missing sealed segment, so that the
+    /// log start offset stays the same and every missing range belongs to a segment.
+    pub(crate) fn expect(
+        &self,
+        contents: &mut DirectoryContents,
+        checkpoints: CheckpointedOffsets,
+        flags: Option<PartitionFlags>,
+    ) -> Result<ExpectedLog> {
+        let expected = ExpectedLog::new(&Evidence {
+            files: &contents.segment_files,
+            manifest: &self.manifest,
+            checkpoints,
+            synced_marker: contents.synced_marker,
+            flags,
+            findings: &self.dir.corruption.findings(),
+            writes: self.writes,
+            is_replica: self.dir.corruption.handling() == CorruptionHandling::Repair,
+        });
+        create_missing_segments(self.dir, &mut contents.segment_files, &expected.incomplete)?;
+        Ok(expected)
     }
 
     /// Adds the missing ranges to the findings, removes earlier findings whose data has been restored, and tells
@@ -136,20 +103,13 @@ impl<'a> IntegrityCheck<'a> {
                 });
             }
         }
-        for offsets in &self.incomplete {
+        for offsets in &state.expected.incomplete {
             let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) else {
                 continue;
             };
             tracker.add(&missing_range(segment, state.log_start, offsets.end)?);
         }
         state.replay_from = tracker.findings().replay_from;
-        state.durable_end = self.durable_end;
-        state.synced_end = self.synced_end;
-        if !self.dir.fails_on_corruption() {
-            // A hole is an invalid batch before valid ones. A crash leaves one only if it drops unsynced writes.
-            state.holes_possible_from = if self.unsynced_writes_survived { Offset::MAX } else { self.durable_end };
-        }
-        state.report.may_have_lost_tail = self.is_active_segment_missing;
         Ok(())
     }
 
@@ -159,13 +119,13 @@ impl<'a> IntegrityCheck<'a> {
         // With compaction enabled, reads accept an offset gap even if the log has never had one, so they would not
         // notice lost records. Check every segment of such a log, unless the manifest guarantees that its last segment
         // and all later ones end without a gap.
-        let reads_would_miss_loss = !state.has_had_gaps && !state.contiguous;
+        let reads_would_miss_loss = !state.expected.has_had_gaps && !state.contiguous;
         let checks_all = reads_would_miss_loss && !self.manifest.has_contiguous_tail();
         let known_ranges = self.dir.corruption.findings().ranges;
         for (segment, next) in state.segments.iter().zip(state.segments.iter().skip(1)) {
             let base = segment.base_offset();
             let end = next.base_offset();
-            let is_unrecorded = self.unrecorded_segments.binary_search(&base).is_ok();
+            let is_unrecorded = state.expected.unrecorded_segments.contains(&base);
             if !checks_all && !is_unrecorded {
                 continue;
             }
@@ -176,10 +136,7 @@ impl<'a> IntegrityCheck<'a> {
             }
             let range = missing_range(segment, state.log_start, end)?;
             if !range.offsets.is_empty() {
-                // In a segment that is checked only because of `checks_all`, an earlier power loss may have caused the
-                // gap by dropping unsynced records.
-                let was_durable = is_unrecorded && range.offsets.start < state.holes_possible_from;
-                self.dir.corruption.add(&CorruptRange { was_durable, ..range });
+                self.dir.corruption.add(&range);
             }
         }
         Ok(())
@@ -229,10 +186,10 @@ impl<'a> IntegrityCheck<'a> {
                 return Err(error);
             }
         }
-        let has_all_writes = report.clean_shutdown || (self.unsynced_writes_survived && report.is_intact());
+        let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
         if !has_all_writes && let Some(writer) = &self.dir.manifest {
             // The manifest may list data that is gone. Durably stop expecting that data before the log grows again.
-            writer.retract(sizes_of(&state.segments), &[], self.manifest.synced_offset.min(state.end))?;
+            writer.retract(state.segment_sizes(), &[], self.manifest.synced_offset.min(state.end))?;
         }
         Ok(())
     }
@@ -256,7 +213,7 @@ impl<'a> IntegrityCheck<'a> {
         if let Some(writer) = &self.dir.manifest {
             let synced_offset = synced_offset.max(self.manifest.synced_offset.min(state.end));
             let clean_manifest = if state.report.clean_shutdown { Some(&self.manifest) } else { None };
-            writer.record_segments(sizes_of(&state.segments), state.log_start, synced_offset, clean_manifest);
+            writer.record_segments(state.segment_sizes(), state.log_start, synced_offset, clean_manifest);
         }
     }
 }
@@ -300,10 +257,8 @@ fn create_missing_segments(
 
 /// Adds the losses in `report` to `findings`. The lost offsets are combined, and the other losses replace earlier ones.
 fn copy_losses_to_findings(report: &RecoveryReport, findings: &mut Findings) {
-    if let Some(tail) = &report.truncated_tail
-        && tail.is_possible_loss
-    {
-        findings.truncated_tail = Some(tail.clone());
+    if report.truncated_tail.is_some() && report.lost_offsets.is_some() {
+        findings.truncated_tail.clone_from(&report.truncated_tail);
     }
     if report.restarted_at.is_some() {
         findings.restarted_at = report.restarted_at;
@@ -328,14 +283,6 @@ fn copy_findings_to_report(findings: Findings, report: &mut RecoveryReport) {
     if findings.restarted_at.is_some() {
         report.restarted_at = findings.restarted_at;
     }
-}
-
-/// Returns the end of the lost offsets, for a partition that has a recovery point but no files.
-///
-/// After an unclean shutdown, the partition may have had records beyond its recovery point. At least one offset then
-/// counts as lost, even if the recovery point suggests an empty log.
-pub(crate) fn end_of_lost_directory(recovery_point: Offset, log_start: Offset, was_clean: bool) -> Offset {
-    if was_clean { recovery_point } else { recovery_point.max(log_start.plus(1)) }
 }
 
 /// Returns whether a previously corrupt range now contains at least one batch and no corruption.
@@ -369,12 +316,4 @@ fn is_restored(state: &RecoveryState, range: &CorruptRange) -> Result<bool> {
         }
     }
     Ok(has_batches)
-}
-
-fn sizes_of(segments: &[Segment]) -> Vec<(Offset, u64)> {
-    let mut sizes = Vec::with_capacity(segments.len());
-    for segment in segments {
-        sizes.push((segment.base_offset(), segment.size()));
-    }
-    sizes
 }

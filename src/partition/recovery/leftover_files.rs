@@ -20,11 +20,13 @@
 use std::ops::Range;
 
 use super::merged_segments::swap_end_offset;
+use super::saved_tails::SavedTails;
 use crate::error::{Error, Result};
 use crate::partition::journal::JournalToken;
 use crate::partition::metadata::partition_dir::{
     FLAGS_FILE, PartitionDir, SYNC_FAILED_FILE, file_base_offset, is_leftover,
 };
+use crate::partition::metadata::synced_marker;
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::partition::write::batch_split;
 use crate::segment::{PENDING_LOG_SUFFIX, Segment, SegmentFileName};
@@ -44,6 +46,9 @@ pub(crate) struct DirectoryContents {
     /// was still being synced. There can be several, because a power loss can undo the rename to `.log`.
     pub(crate) pending_files: Vec<(Offset, u64)>,
     pub(crate) snapshots: SnapshotFiles,
+    pub(crate) saved_tails: SavedTails,
+    /// The offset in the name of `synced-<offset>.taffrail`.
+    pub(crate) synced_marker: Option<Offset>,
     /// Whether the flags file exists. A directory that was copied from a Kafka broker has none.
     pub(crate) has_flags: bool,
     /// Whether `sync-failed.taffrail` exists.
@@ -101,6 +106,8 @@ pub(crate) fn clean_up_directory(
         has_failed_sync,
         journal_tokens: JournalToken::find(&dir.path, &entries),
         snapshots: SnapshotFiles::from_entries(&entries),
+        saved_tails: SavedTails::from_entries(&entries),
+        synced_marker: synced_marker::find(&entries),
     })
 }
 

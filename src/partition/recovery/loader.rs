@@ -4,7 +4,7 @@
 //!    flags, and compare the segments with the manifest (the stored list of expected segments).
 //! 2. Verify every batch from the recovery point onwards. After a clean shutdown, check only the active segment from
 //!    its last index entry.
-//! 3. Truncate any incomplete write at the end of the active segment, and delete segments below the log start offset.
+//! 3. Cut the unsynced tail at its first invalid batch, and delete segments below the log start offset.
 //! 4. Rewrite the data above the recovery point, and sync it if the partition requires syncs.
 //! 5. After an unclean shutdown, start a new leader epoch unless the application manages epochs.
 //!
@@ -22,22 +22,23 @@
 //!
 //! - Recovery can be interrupted and repeated. It changes nothing until the clean-shutdown file is removed, and a
 //!   second run truncates the same bytes.
-//! - The log ends at the first invalid batch in the active segment that could be an interrupted write. If valid
-//!   batches follow, the tail is saved to `<base>.cut-<position>` before it is truncated.
+//! - The log ends at the first invalid batch that the crash explains (see `expected_log.rs`). The rest, including any
+//!   later segments, is saved in `.cut-` files.
 //! - A *pending* segment (`<base>.log.pending`) took appends while the previous segment was still being synced. It has
 //!   no synced records. It is deleted unless the log reaches its base offset.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::integrity_check::{IntegrityCheck, end_of_lost_directory};
+use super::expected_log::{CrashDamage, ExpectedLog};
+use super::integrity_check::{IntegrityCheck, RecoveryCause};
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::merged_segments::{find_merges, replace_sources};
 use super::replay::{LogPosition, RecoveryState, readers_of};
 use super::report::{RecoveryReport, TruncatedTail};
 use super::segment_split;
+use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
 use crate::config::{CorruptionPolicy, Durability, HighWatermarkMode, PartitionConfig};
 use crate::error::{Corruption, DataError, Error, Result};
@@ -49,7 +50,7 @@ use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{CheckpointedOffsets, FlagsFile, PartitionDir, PartitionFlags};
 use crate::partition::metadata::store::LogMetadata;
 use crate::partition::metadata::timestamp_cache;
-use crate::partition::producers::snapshot_files::{self, SnapshotFiles};
+use crate::partition::producers::snapshot_files;
 use crate::partition::producers::state::ProducerState;
 use crate::partition::producers::state_manager::ProducerFiles;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
@@ -119,46 +120,34 @@ impl LogLoader<'_> {
 
     fn recover(mut self) -> Result<LoadedLog> {
         // Read the directory, and work out which data it should have.
-        let DirectoryContents {
-            mut segment_files,
-            pending_files,
-            snapshots,
-            has_flags,
-            has_failed_sync,
-            journal_tokens,
-            has_active_txn_index,
-        } = self.prepare_directory()?;
+        let mut contents = self.prepare_directory()?;
+        let journal_tokens = std::mem::take(&mut contents.journal_tokens);
+        let pending_files = std::mem::take(&mut contents.pending_files);
+        let DirectoryContents { has_failed_sync, has_active_txn_index, .. } = contents;
         let has_lost_journal = self.has_lost_journal(&journal_tokens)?;
-        let mut checkpoints = self.dir.read_checkpoints()?;
-        if segment_files.is_empty() && !has_flags {
-            self.expect_lost_directory(&mut checkpoints);
-        }
-        let is_reopen = !self.open_segments.is_empty();
+        let checkpoints = self.dir.read_checkpoints()?;
         let flags_file = self.read_flags_file()?;
         let stored_flags = flags_file.map(|file| file.flags);
         let requires_findings = flags_file.is_some_and(|file| file.requires_findings);
-        let integrity =
-            IntegrityCheck::start(self.dir, &mut segment_files, &mut checkpoints, is_reopen, requires_findings)?;
-        let (previous_start, obsolete) = Self::split_at_log_start(&mut segment_files, &checkpoints);
-        let expected = previous_start..integrity.durable_end();
-        let mut state =
-            self.load_or_create_segments(&segment_files, snapshots, &checkpoints, stored_flags, expected)?;
+        let integrity = IntegrityCheck::start(self.dir, &contents, self.cause(&contents), requires_findings)?;
+        let expected = integrity.expect(&mut contents, checkpoints, stored_flags)?;
+        let obsolete = split_off_obsolete(&mut contents.segment_files, expected.log_start);
+        let mut state = self.load_or_create_segments(contents, &checkpoints, stored_flags, expected)?;
 
         // Verify the batches, and record any loss.
+        self.cut_after_torn_segment(&mut state)?;
         integrity.prepare(&mut state)?;
         let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
         for (base, len) in pending_files {
             self.recover_pending_segment(&mut state, verified_from, base, len)?;
         }
         integrity.check_segment_ends(&state)?;
-        if self.has_fatal_data_loss(&state) {
-            return Err(self.data_loss_error(&state));
+        if self.dir.fails_on_corruption() {
+            self.check_no_loss(&state)?;
         }
         mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
         if has_lost_journal {
-            // It is unknown how many records only the journal had, so at least one offset counts as lost.
-            let found_end = state.end.max(state.log_start);
-            state.durable_end = state.durable_end.max(found_end.plus(1));
+            self.record_unknown_loss(&mut state);
         }
         self.handle_lost_tail(&mut state, &integrity)?;
         let end = self.resolve_log_end(&mut state, &obsolete)?;
@@ -172,7 +161,8 @@ impl LogLoader<'_> {
         // Records below `synced_end` normally need no rewrite. However, that offset includes records that were durable
         // only in the journal, so it is trusted only if the journal was replayed and no sync has failed.
         let is_journal_replayed = journal_tokens.is_empty();
-        let rewrite_from = if is_journal_replayed && !has_failed_sync { state.synced_end } else { Offset::ZERO };
+        let rewrite_from =
+            if is_journal_replayed && !has_failed_sync { state.expected.synced_end } else { Offset::ZERO };
         let synced = self.sync_recovered(&mut state, verified_from, rewrite_from, end)?;
         // These tokens were the only evidence of a lost journal until the findings were saved.
         for token in &journal_tokens {
@@ -195,25 +185,44 @@ impl LogLoader<'_> {
         self.finish(state, verified_from, RecoveredOffsets { log_end: end, synced_offset: synced, cleaned_offset })
     }
 
-    /// Loads the segments, or creates the first one if there are none. `expected` runs from the log start offset to the
-    /// end of the records that should have survived.
+    fn cause(&self, contents: &DirectoryContents) -> RecoveryCause {
+        // A directory that had to be created again does not count as closed cleanly, even if its log was.
+        let is_empty = contents.segment_files.is_empty() && !contents.has_flags;
+        if !self.open_segments.is_empty() {
+            RecoveryCause::Reopen
+        } else if self.clean_shutdown || (is_empty && self.dir.log_had_clean_shutdown()) {
+            RecoveryCause::CleanShutdown
+        } else {
+            RecoveryCause::Crash
+        }
+    }
+
+    /// Loads the segments, or creates the first one if there are none.
     fn load_or_create_segments(
         &self,
-        segment_files: &[(Offset, u64)],
-        snapshots: SnapshotFiles,
+        contents: DirectoryContents,
         checkpoints: &CheckpointedOffsets,
         stored_flags: Option<PartitionFlags>,
-        expected: Range<Offset>,
+        mut expected: ExpectedLog,
     ) -> Result<RecoveryState> {
-        let has_lost_all_segments = segment_files.is_empty() && !expected.is_empty();
-        let is_new = segment_files.is_empty() && checkpoints.log_start.is_none() && !has_lost_all_segments;
+        // The node detects a lost directory by itself.
+        let may_have_lost_tail = expected.end > expected.known_end && contents.has_flags;
+        if self.replicated {
+            // See `record_unknown_loss`.
+            expected.end = expected.known_end;
+        }
+        let offsets = expected.log_start..expected.end;
+        let has_no_segments = contents.segment_files.is_empty();
+        let has_history = checkpoints.log_start.is_some() || offsets != (FIRST_OFFSET..FIRST_OFFSET);
+        let is_new = has_no_segments && !has_history;
         // A partition that tolerates the loss of all its segments continues after the last synced offset.
         let tolerates_loss = !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
-        let starts_after_loss = has_lost_all_segments && tolerates_loss;
-        let log_start = if starts_after_loss { expected.end } else { expected.start };
-        let mut state = self.load_state(segment_files, snapshots, checkpoints, stored_flags, log_start, is_new)?;
+        let starts_after_loss = has_no_segments && !offsets.is_empty() && tolerates_loss;
+        let log_start = if starts_after_loss { offsets.end } else { offsets.start };
+        let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start, is_new)?;
+        state.report.may_have_lost_tail = may_have_lost_tail;
         if starts_after_loss {
-            state.record_lost(expected);
+            state.record_lost(offsets);
         }
         if state.segments.is_empty() {
             state.segments.push(self.create_segment(log_start)?);
@@ -225,32 +234,58 @@ impl LogLoader<'_> {
     /// Reports any durable records that are missing from the end of the log. If their offsets must not be reused, also
     /// starts a new segment after them.
     fn handle_lost_tail(&self, state: &mut RecoveryState, integrity: &IntegrityCheck<'_>) -> Result<()> {
-        let missing = state.end.max(state.log_start)..state.durable_end;
+        let missing = state.end.max(state.log_start)..state.expected.end;
         if missing.is_empty() {
             return Ok(());
         }
         state.record_lost(missing.clone());
         if self.reserves_lost_offsets() {
             integrity.record_lost_tail(state, missing)?;
-            state.end = state.durable_end;
+            state.end = state.expected.end;
             state.segments.push(self.create_segment(state.end)?);
             self.dir.sync_directory()?;
         }
         Ok(())
     }
 
-    /// Handles an empty directory. If the log has a recovery point for it, its files were lost, so this adjusts the
-    /// recovery point to make recovery report the loss. In a cluster, the node detects a lost replica instead.
-    fn expect_lost_directory(&self, checkpoints: &mut CheckpointedOffsets) {
-        let is_reported = matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_));
-        if let Some(recovery_point) = checkpoints.recovery_point
-            && is_reported
-            && !self.dir.is_unmanaged()
-        {
-            let log_start = checkpoints.log_start.unwrap_or_default();
-            let was_clean = self.dir.log_had_clean_shutdown();
-            checkpoints.recovery_point = Some(end_of_lost_directory(recovery_point, log_start, was_clean));
+    /// Records that an unknown number of records is missing after the last valid batch. At least one offset counts as
+    /// lost. A replica leaves the loss to the controller instead, because no other replica may ever have that offset.
+    fn record_unknown_loss(&self, state: &mut RecoveryState) {
+        state.report.may_have_lost_tail = true;
+        if !self.replicated {
+            let found_end = state.end.max(state.log_start);
+            state.expected.end = state.expected.end.max(found_end.plus(1));
         }
+    }
+
+    /// If a sealed segment has lost unsynced writes, moves the later segments out of the log. That makes it the active
+    /// segment, whose tail is cut when it is verified.
+    fn cut_after_torn_segment(&mut self, state: &mut RecoveryState) -> Result<()> {
+        let files = state.segment_sizes();
+        let torn =
+            find_torn_segment(&*self.dir.storage, &self.dir.path, &files, &state.expected, state.epochs.entries())?;
+        let Some(torn_base) = torn else { return Ok(()) };
+        let torn_index = state.segment_index(torn_base);
+        state.segments.truncate(torn_index + 1);
+        let torn = &state.segments[torn_index];
+        let mut tail = TruncatedTail {
+            path: torn.reader().path(),
+            position: torn.size(),
+            bytes: 0,
+            reason: Corruption::Missing,
+            saved_to: None,
+        };
+        trace::warn(&tail.path, || "cutting the later segments, because this one has lost unsynced writes");
+        for &(base, len) in files[torn_index + 1..].iter().rev() {
+            self.replaced.insert(base);
+            tail.saved_to = Some(state.saved_tails.move_segment(self.dir, base, torn_base)?);
+            tail.bytes += len;
+        }
+        self.dir.sync_directory()?;
+        state.report.truncated_tail = Some(tail);
+        state.report.may_have_lost_tail = true;
+        state.report.clean_shutdown = false;
+        Ok(())
     }
 
     /// Removes leftover files and the sources of merged segments, and replays the journal. If the directory came from a
@@ -350,38 +385,12 @@ impl LogLoader<'_> {
         )
     }
 
-    /// Returns the log start offset and splits off the segments entirely below it, always keeping the last one. The
-    /// split-off segments are returned as `(base offset, file size)`. They are only deleted once the log is known to
-    /// reach its start offset.
-    fn split_at_log_start(
-        segment_files: &mut Vec<(Offset, u64)>,
-        checkpoints: &CheckpointedOffsets,
-    ) -> (Offset, Vec<(Offset, u64)>) {
-        let first_base = match segment_files.first() {
-            Some((base, _)) => *base,
-            None => FIRST_OFFSET,
-        };
-        let log_start = checkpoints.log_start.unwrap_or(first_base).max(first_base);
-        // A segment ends at the base offset of the next one.
-        let mut obsolete_count = 0;
-        while let Some((end, _)) = segment_files.get(obsolete_count + 1)
-            && *end <= log_start
-        {
-            obsolete_count += 1;
-        }
-        let kept = segment_files.split_off(obsolete_count);
-        let obsolete = std::mem::replace(segment_files, kept);
-        (log_start, obsolete)
-    }
-
     fn delete_below_log_start(&self, obsolete: &[(Offset, u64)]) -> Result<()> {
         if obsolete.is_empty() {
             return Ok(());
         }
         for (base, _) in obsolete {
-            for suffix in [".log", ".index", ".timeindex", ".txnindex"] {
-                self.dir.remove(&SegmentFileName::new(*base, suffix).to_string())?;
-            }
+            self.dir.remove_segment_files(*base)?;
         }
         self.dir.sync_directory()
     }
@@ -418,13 +427,14 @@ impl LogLoader<'_> {
     /// Opens the segments and reads the remaining metadata files, without verifying any batch.
     fn load_state(
         &self,
-        segment_files: &[(Offset, u64)],
-        snapshots: SnapshotFiles,
+        contents: DirectoryContents,
         checkpoints: &CheckpointedOffsets,
         stored_flags: Option<PartitionFlags>,
+        mut expected: ExpectedLog,
         log_start: Offset,
         is_new: bool,
     ) -> Result<RecoveryState> {
+        let DirectoryContents { segment_files, snapshots, saved_tails, .. } = contents;
         // A crash during creation can leave an empty first segment without a flags file.
         let has_only_empty_segments = segment_files.iter().all(|(_, len)| *len == 0);
         let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_empty_segments);
@@ -437,23 +447,23 @@ impl LogLoader<'_> {
         let rebuild_epochs = imported || entries.is_none();
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
         let mut segments = Vec::with_capacity(segment_files.len());
-        for &(base, len) in segment_files {
+        for (base, len) in segment_files {
             segments.push(self.open_segment(base, len)?);
         }
-        let has_had_gaps = flags.has_gaps || checkpoints.cleaned_offset.is_some();
+        if is_unwritten && stored_flags.is_none() {
+            expected.has_had_gaps = false;
+        }
         Ok(RecoveryState {
             segments,
             log_start,
             end: log_start,
             high_watermark: self.known_high_watermark(checkpoints).max(log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or(log_start).max(log_start),
-            durable_end: Offset::ZERO,
-            synced_end: Offset::ZERO,
-            holes_possible_from: Offset::ZERO,
             replay_from: None,
             corrupt_tail: None,
-            contiguous: !has_had_gaps && !self.config.cleanup_policy.compacts(),
-            has_had_gaps,
+            contiguous: !expected.has_had_gaps && !self.config.cleanup_policy.compacts(),
+            expected,
+            saved_tails,
             epochs,
             rebuild_epochs,
             flags,
@@ -476,9 +486,14 @@ impl LogLoader<'_> {
     /// Creates the flags file of a partition that has none, and returns the flags.
     fn write_initial_flags(&self, is_unwritten: bool) -> Result<PartitionFlags> {
         let flags = if is_unwritten {
-            // Most partitions in a log get an idempotent producer. Setting the flag later would cost three more fsyncs.
+            // Most partitions in a log get an idempotent producer. Setting a flag later would cost three more fsyncs.
             let expects_producers = !self.dir.is_unmanaged() && !self.dir.fails_on_corruption();
-            PartitionFlags { has_producers: expects_producers, ..PartitionFlags::NONE }
+            let has_unsynced_rolls = match self.config.durability {
+                Durability::Os => true,
+                Durability::Auto => self.replicated,
+                Durability::Sync => false,
+            };
+            PartitionFlags { has_producers: expects_producers, has_unsynced_rolls, ..PartitionFlags::NONE }
         } else {
             PartitionFlags::UNKNOWN
         };
@@ -653,100 +668,72 @@ impl LogLoader<'_> {
         Ok(())
     }
 
-    /// Removes the invalid tail of the active segment, unless the tail held durable records that may still be restored.
+    /// Cuts the invalid tail of a segment, unless the tail held durable records that may still be restored.
     fn truncate_tail(&self, state: &mut RecoveryState, index: usize, tail: &InvalidTail) -> Result<()> {
-        let is_fatal_loss = self.has_fatal_data_loss(state);
-        let Some(segment) = state.segments.get_mut(index) else { return Ok(()) };
-        let path = segment.reader().path();
+        let path = state.segments[index].reader().path();
+        let position = tail.position;
+        let reason = tail.reason.clone();
         if let Some(magic) = tail.legacy_magic {
-            return Err(Error::Data(DataError::LegacyFormat { path, position: tail.position, magic }));
+            return Err(Error::Data(DataError::LegacyFormat { path, position, magic }));
         }
-        let precedes_valid_batch = tail.next_valid_position.is_some();
-        let is_fatal_corruption = self.dir.fails_on_corruption() && !tail.all_zeros && precedes_valid_batch;
-        if is_fatal_corruption || is_fatal_loss {
-            let offsets = state.end..state.end.max(state.recovery_point);
-            return Err(Error::Corrupt { path, position: tail.position, offsets, reason: tail.reason.clone() });
+        if !tail.is_interrupted_write {
+            match state.expected.crash_damage_at(state.end) {
+                CrashDamage::None => {}
+                CrashDamage::InterruptedWrite => self.record_unknown_loss(state),
+                // The records may have been acknowledged without a sync.
+                CrashDamage::Any => state.report.may_have_lost_tail |= self.config.durability != Durability::Sync,
+            }
         }
+        let is_active = index + 1 == state.segments.len();
+        let is_corruption = is_active && state.expected.crash_damage_at(state.end) == CrashDamage::None;
+        if is_corruption && self.dir.fails_on_corruption() {
+            return Err(Error::Corrupt { path, position, offsets: state.end..state.expected.end, reason });
+        }
+        let segment = &mut state.segments[index];
         if tail.all_zeros {
-            return segment.truncate_bytes(tail.position);
+            return segment.truncate_bytes(position);
         }
-        let was_durable = state.end.max(state.log_start) < state.durable_end;
-        if was_durable && self.reserves_lost_offsets() {
-            state.corrupt_tail = Some((tail.position, tail.reason.clone()));
+        if is_corruption && self.reserves_lost_offsets() {
+            state.corrupt_tail = Some((position, reason));
             return Ok(());
         }
-        // A process crash cannot explain an invalid batch of full length, and its records may have been acknowledged
-        // without a sync.
-        if tail.is_complete_batch && self.config.durability != Durability::Sync {
-            state.report.may_have_lost_tail = true;
-        }
-        let bytes = segment.reader().size().saturating_sub(tail.position);
-        let is_possible_loss = was_durable || precedes_valid_batch;
-        let saved_to = if is_possible_loss {
-            match self.save_tail(segment, tail.position) {
-                Ok(copy) => Some(copy),
-                // Opening on a full disk takes priority over keeping a copy of unsynced data.
-                Err(error) if lacked_space(&error) && !was_durable => None,
-                Err(error) => return Err(error),
-            }
-        } else {
-            None
+        let saved_to = match state.saved_tails.copy_tail(self.dir, segment, position) {
+            Ok(copy) => Some(copy),
+            // Opening on a full disk takes priority over keeping a copy of unsynced data.
+            Err(error) if lacked_space(&error) && !is_corruption => None,
+            Err(error) => return Err(error),
         };
-        trace::warn(&path, || format!("truncating {bytes} bytes at position {}: {}", tail.position, tail.reason));
-        state.report.truncated_tail = Some(TruncatedTail {
-            path,
-            position: tail.position,
-            bytes,
-            reason: tail.reason.clone(),
-            saved_to,
-            is_possible_loss,
-        });
+        let bytes_in_later_segments = state.report.truncated_tail.as_ref().map_or(0, |later| later.bytes);
+        let bytes = segment.size().saturating_sub(position) + bytes_in_later_segments;
+        trace::warn(&path, || format!("truncating {bytes} bytes at position {position}: {reason}"));
+        state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
         state.report.clean_shutdown = false;
-        segment.truncate_bytes(tail.position)
+        segment.truncate_bytes(position)
     }
 
-    /// Returns whether synced data is missing and the partition is set to fail on corruption.
-    fn has_fatal_data_loss(&self, state: &RecoveryState) -> bool {
-        self.dir.fails_on_corruption() && state.end < state.recovery_point
-    }
-
-    fn data_loss_error(&self, state: &RecoveryState) -> Error {
-        let reason = Corruption::Malformed {
-            reason: format!("the log ends here but was synced up to offset {}", state.recovery_point),
-        };
+    /// Fails if synced records are corrupt or missing.
+    fn check_no_loss(&self, state: &RecoveryState) -> Result<()> {
+        if let Some(range) = self.dir.corruption.findings().ranges.iter().find(|range| range.was_durable) {
+            return Err(range.to_error());
+        }
+        let offsets = state.end..state.expected.end.max(state.log_start);
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let reason =
+            Corruption::Malformed { reason: format!("the log ends here but was synced up to offset {}", offsets.end) };
         let (path, position) = match state.segments.last() {
             Some(segment) => (segment.reader().path(), segment.size()),
             None => (self.dir.path.clone(), 0),
         };
-        Error::Corrupt { path, position, offsets: state.end..state.recovery_point, reason }
-    }
-
-    /// Copies the bytes from `position` onwards to a file next to the segment.
-    fn save_tail(&self, segment: &Segment, position: u64) -> Result<PathBuf> {
-        let suffix = format!(".cut-{position}");
-        let path = SegmentFileName::new(segment.base_offset(), &suffix).path_in(&self.dir.path);
-        if let Err(error) = self.dir.storage.remove(&path)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(Error::io("remove", path, error));
-        }
-        let end = segment.reader().size();
-        if let Err(error) = segment.reader().copy_range(position..end, &path, &self.dir.storage) {
-            // The error of the copy is the one to report, even if the partial file cannot be removed.
-            let _ = self.dir.storage.remove(&path);
-            return Err(error);
-        }
-        self.dir.sync_directory()?;
-        Ok(path)
+        Err(Error::Corrupt { path, position, offsets, reason })
     }
 
     /// Returns the log end offset and deletes the `obsolete` segments. If the log ends below its start offset,
     /// quarantines all segments instead, and starts an empty log at the log start offset.
     ///
-    /// A log can end below its start offset for two reasons. Under `Durability::Os`, a power loss can drop unsynced
-    /// records below a log start offset that was already durable. Alternatively, the checkpoint may be corrupt. Kafka
-    /// deletes the segments in both cases. The cases are indistinguishable, and in the second one deletion would lose
-    /// the whole log, so the files are kept and reported.
+    /// The log is synced up to its start offset, so either records were lost or the checkpoint is corrupt. Kafka deletes
+    /// the segments in both cases. In the second one that would lose the whole log, so the files are kept and reported.
     fn resolve_log_end(&self, state: &mut RecoveryState, obsolete: &[(Offset, u64)]) -> Result<Offset> {
         let end = state.end;
         if end >= state.log_start {
@@ -904,12 +891,16 @@ impl LogLoader<'_> {
             mut producers,
             mut snapshots,
             mut txn_checksums,
+            mut saved_tails,
             report,
             ..
         } = state;
         let readers = SegmentList::from(readers_of(&segments));
         timestamp_cache::load(self.dir, &readers);
         snapshots.prune(self.dir, &readers);
+        if report.restarted_at.is_none() {
+            saved_tails.expire(self.dir, |base| readers.find(base).is_none());
+        }
         if flags.has_transactions && !report.clean_shutdown {
             txn_checksums.record_active(self.dir, &readers);
         }
@@ -943,13 +934,20 @@ impl LogLoader<'_> {
             view,
             offsets,
             synced_offset,
-            segment_files: LocalLogFiles { active, unsynced, directory_dirty },
+            segment_files: LocalLogFiles { active, unsynced, directory_dirty, saved_tails },
             metadata: LogMetadata { epochs, epoch, flags, cleaned_offset },
             producers,
             producer_files: ProducerFiles { snapshots, txn_checksums },
             report,
         })
     }
+}
+
+/// Removes the segments that lie entirely below `log_start` from `files`, and returns them. The last one always stays.
+/// They are only deleted once the log is known to reach its start offset.
+fn split_off_obsolete(files: &mut Vec<(Offset, u64)>, log_start: Offset) -> Vec<(Offset, u64)> {
+    let obsolete_count = files.partition_point(|(base, _)| *base <= log_start).saturating_sub(1);
+    files.drain(..obsolete_count).collect()
 }
 
 /// Returns the log end offset after a clean shutdown, or `None` if the active segment seems to have changed since. The
@@ -959,8 +957,8 @@ fn confirmed_clean_end(state: &RecoveryState, active: &Segment, has_txn_index: b
     if end < state.recovery_point {
         return Ok(None);
     }
-    let was_recorded_on_close = state.durable_end > Offset::ZERO;
-    if was_recorded_on_close && end != state.durable_end {
+    let was_recorded_on_close = state.expected.end > Offset::ZERO;
+    if was_recorded_on_close && end != state.expected.end {
         return Ok(None);
     }
     if has_txn_index && !txn_index_ends_before(active, end)? {

@@ -1,9 +1,12 @@
 //! Loads a partition from disk, and recovers it after a crash.
 
+pub(super) mod expected_log;
 pub(super) mod integrity_check;
 pub(super) mod leftover_files;
 pub(super) mod loader;
 pub(super) mod merged_segments;
 pub(super) mod replay;
 pub(super) mod report;
+pub(super) mod saved_tails;
 pub(super) mod segment_split;
+pub(super) mod unsynced_tail;

@@ -10,7 +10,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::expected_log::ExpectedLog;
 use super::report::{CorruptRange, RecoveryReport};
+use super::saved_tails::SavedTails;
 use crate::error::{Corruption, Error, Result};
 use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::metadata::leader_epochs::LeaderEpochCache;
@@ -33,14 +35,8 @@ pub(crate) struct RecoveryState {
     /// The offset after the last batch seen so far.
     pub(crate) end: Offset,
     pub(crate) recovery_point: Offset,
-    /// Records below this offset should have survived the crash, so a missing one indicates corruption. It can be
-    /// above `recovery_point`, which is only checkpointed periodically.
-    pub(crate) durable_end: Offset,
-    /// The log end offset at the last sync that is known to have completed.
-    pub(crate) synced_end: Offset,
-    /// From this offset on, unsynced writes may have reached the disk out of order. A crash can then leave a *hole*: an
-    /// invalid batch followed by valid ones.
-    pub(crate) holes_possible_from: Offset,
+    pub(crate) expected: ExpectedLog,
+    pub(crate) saved_tails: SavedTails,
     /// If set, verification starts no later than this offset, because the producer state and transaction indexes from
     /// there on may have been derived from corrupt data.
     pub(crate) replay_from: Option<Offset>,
@@ -48,11 +44,8 @@ pub(crate) struct RecoveryState {
     pub(crate) corrupt_tail: Option<(u64, Corruption)>,
     /// Records below this offset are committed. It can be beyond the end of the log.
     pub(crate) high_watermark: Offset,
-    /// Whether the log is expected to have no offset gaps between batches.
+    /// Whether the log is expected to have no offset gaps between batches. `false` if compaction is merely enabled.
     pub(crate) contiguous: bool,
-    /// Whether the log has ever been compacted, or has had another offset gap. `contiguous` is also `false` if
-    /// compaction is merely enabled.
-    pub(crate) has_had_gaps: bool,
     pub(crate) epochs: LeaderEpochCache,
     /// Whether epochs missing from the checkpoint are taken from the batches rather than treated as corruption.
     pub(crate) rebuild_epochs: bool,
@@ -91,6 +84,11 @@ impl RecoveryState {
         if self.report.lost_offsets.is_none() {
             self.report.lost_offsets = Some(lost);
         }
+    }
+
+    /// Returns the base offset and size of each segment.
+    pub(crate) fn segment_sizes(&self) -> Vec<(Offset, u64)> {
+        self.segments.iter().map(|segment| (segment.base_offset(), segment.size())).collect()
     }
 
     /// Returns the index of the segment that contains `offset`, or 0 if it precedes all segments.
@@ -141,14 +139,15 @@ impl RecoveryState {
         let is_last = index + 1 == self.segments.len();
         let next_base_offset = self.segments.get(index + 1).map(Segment::base_offset);
         let mode = if is_last { RecoveryMode::Active } else { RecoveryMode::Sealed };
+        let ExpectedLog { synced_end, holes_possible_from, has_had_gaps, .. } = self.expected;
         let options = RecoveryOptions {
             mode,
             start_position,
-            holes_possible_from: self.holes_possible_from,
-            synced_offset: if is_last && self.synced_end > self.log_start { self.synced_end } else { Offset::ZERO },
+            holes_possible_from,
+            synced_offset: if is_last && synced_end > self.log_start { synced_end } else { Offset::ZERO },
             // A batch's checksum does not cover its base offset, so a corrupt base offset in the last batch looks like
             // an offset gap. To detect that, accept gaps in the active segment only if the log has had a gap before.
-            contiguous: self.contiguous || (is_last && !self.has_had_gaps),
+            contiguous: self.contiguous || (is_last && !has_had_gaps),
             next_base_offset,
         };
         let mut replayer = BatchReplayer {
@@ -175,9 +174,7 @@ impl RecoveryState {
         let path = segment.reader().path();
         for corruption in &scan.corrupt_ranges {
             let offsets = corruption.offsets.clone();
-            // The range counts as durable if it overlaps `log_start..holes_possible_from`. Those offsets are still in
-            // the log, and a crash cannot explain damage to them.
-            let was_durable = offsets.start.max(self.log_start) < offsets.end.min(self.holes_possible_from);
+            let was_durable = offsets.start.max(self.log_start) < offsets.end;
             dir.corruption.add(&CorruptRange {
                 path: path.clone(),
                 position: corruption.position,

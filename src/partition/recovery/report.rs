@@ -18,7 +18,8 @@ pub struct RecoveryReport {
     pub segments_verified: usize,
     /// Number of log bytes verified.
     pub bytes_verified: u64,
-    /// The invalid tail removed from the active segment. Zero-filled preallocation is not reported.
+    /// The tail that was cut from the log, starting at an invalid batch. Unless `lost_offsets` is set too, the crash
+    /// explains it. Zero-filled preallocation is not reported.
     pub truncated_tail: Option<TruncatedTail>,
     /// The corrupt and missing ranges, in ascending order. Corrupt bytes are left in place.
     pub corrupt_ranges: Vec<CorruptRange>,
@@ -43,15 +44,11 @@ pub struct RecoveryReport {
 }
 
 impl RecoveryReport {
-    /// Returns `true` if recovery found no missing or corrupt data. A torn write at the end of the log counts as
+    /// Returns `true` if recovery found no missing or corrupt data. An unsynced tail that a crash has damaged counts as
     /// neither.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        let truncated_valid_batches = self.truncated_tail.as_ref().is_some_and(|tail| tail.is_possible_loss);
-        !truncated_valid_batches
-            && self.corrupt_ranges.is_empty()
-            && self.lost_offsets.is_none()
-            && self.restarted_at.is_none()
+        self.corrupt_ranges.is_empty() && self.lost_offsets.is_none() && self.restarted_at.is_none()
     }
 
     /// Returns the first corrupt offset in data that may never have been synced. A replica should truncate its log
@@ -69,15 +66,13 @@ pub struct TruncatedTail {
     pub path: PathBuf,
     /// Byte position at which the file was truncated.
     pub position: u64,
-    /// Number of bytes removed.
+    /// Number of bytes removed, including those of any later segments.
     pub bytes: u64,
     /// The corruption found at `position`.
     pub reason: Corruption,
-    /// Path of a copy of the removed bytes, saved if they contain valid batches or had been durable. On a full disk,
-    /// there is no copy of bytes that are not known to have been durable.
+    /// Path of a copy of the removed bytes, or `None` if the disk had no room for one. Each later segment is kept in
+    /// another `.cut-` file beside it. These files are deleted when retention or compaction removes the segment.
     pub saved_to: Option<PathBuf>,
-    /// Whether the removed bytes contain valid batches or had been durable, unlike a torn last write.
-    pub(crate) is_possible_loss: bool,
 }
 
 /// A range of a segment that cannot be read.
@@ -96,8 +91,9 @@ pub struct CorruptRange {
     /// The kind of corruption. If an earlier open found the range, every kind except [`Corruption::Missing`] becomes
     /// [`Corruption::Malformed`] with the same message.
     pub reason: Corruption,
-    /// Whether the data had been durable. `false` if it may never have been synced, so that a power loss can explain
-    /// the corruption. Such a range does not take the partition offline.
+    /// Whether the range holds records that the log must have. `false` if it lies below the log start offset, or if it
+    /// is the lost end of a replica, which may never have been committed. Such a range does not take the partition
+    /// offline.
     pub was_durable: bool,
 }
 

@@ -433,6 +433,11 @@ impl PartitionRetention {
 
     /// Makes a deletion durable, without holding the writer lock.
     fn persist_deletion(&self, deletion: &PendingDeletion, previous_start: Offset) -> Result<()> {
+        // A power loss must not leave a log that ends below its start offset.
+        let starts_inside_segment = self.published.view().segments.find(deletion.start).is_none();
+        if starts_inside_segment && deletion.start > self.flusher.state().synced_offset() {
+            self.flusher.flush()?;
+        }
         // Sync the producer snapshot even if it is not listed as unsynced, because it may come from a previous process
         // that never synced it.
         if let Some(offset) = deletion.snapshot {

@@ -17,20 +17,21 @@ use crate::partition::metadata::leader_epochs::LeaderEpochCache;
 use crate::partition::metadata::manifest::Manifest;
 use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::{
-    EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES, PartitionFlags, local_entry,
-    read_findings,
+    CheckpointedOffsets, EPOCH_CHECKPOINT_FILE, EXPORT_MARKER_FILE, FLAGS_FILE, FLAGS_VERSION, MAX_FLAGS_BYTES,
+    PartitionFlags, SYNC_FAILED_FILE, local_entry, read_findings,
 };
-use crate::partition::metadata::user_metadata;
+use crate::partition::metadata::{synced_marker, user_metadata};
 use crate::partition::producers::snapshot_codec;
 use crate::partition::producers::snapshot_files::MAX_SNAPSHOT_BYTES;
 use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
-use crate::partition::recovery::integrity_check::end_of_lost_directory;
+use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::merged_segments::{Merge, find_merges};
+use crate::partition::recovery::unsynced_tail::find_torn_segment;
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
-use crate::storage::directory::{LOCK_FILE_NAME, file_exists, list_partition, parent_of};
+use crate::storage::directory::{LOCK_FILE_NAME, NODE_STATE_FILE, file_exists, list_partition, parent_of};
 use crate::storage::{DirEntry, Storage};
 use crate::types::{Offset, TopicId, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -42,18 +43,30 @@ pub(crate) struct StoredCheckpoints {
     by_kind: [Option<SortedMap<TopicPartition, Offset>>; 4],
     /// Whether the clean-shutdown file exists.
     pub(crate) is_clean: bool,
+    /// Whether the directory belongs to a node of a cluster.
+    is_cluster_node: bool,
     pub(crate) problems: Vec<Problem>,
 }
 
 impl StoredCheckpoints {
     pub(crate) fn read(storage: &dyn Storage, directory: &Path) -> Result<Self> {
         let is_clean = file_exists(storage, &directory.join(clean_shutdown_file::NAME))?;
-        let mut stored = Self { is_clean, ..Self::default() };
+        let is_cluster_node = file_exists(storage, &directory.join(NODE_STATE_FILE))?;
+        let mut stored = Self { is_clean, is_cluster_node, ..Self::default() };
         for kind in CheckpointKind::ALL {
             let entries = OffsetCheckpoint::read(storage, &directory.join(kind.file_name()));
             stored.by_kind[kind as usize] = Problem::record_if_invalid(&mut stored.problems, entries)?;
         }
         Ok(stored)
+    }
+
+    fn offsets(&self, name: &TopicPartition, parent: &Self) -> CheckpointedOffsets {
+        CheckpointedOffsets {
+            recovery_point: self.offset(CheckpointKind::RecoveryPoint, name, parent),
+            log_start: self.offset(CheckpointKind::LogStart, name, parent),
+            high_watermark: self.offset(CheckpointKind::HighWatermark, name, parent),
+            cleaned_offset: self.offset(CheckpointKind::Cleaner, name, parent),
+        }
     }
 
     /// Returns a partition's offset from its own checkpoint file or, if it has no such file, from the parent
@@ -91,17 +104,11 @@ pub(crate) struct StoredState {
     pub(crate) boot_start: Offset,
     pub(crate) log_start: Offset,
     pub(crate) recovery_point: Offset,
-    /// Records below this offset cannot have been lost in a crash, so a missing one indicates corruption.
-    pub(crate) durable_end: Offset,
+    pub(crate) expected: ExpectedLog,
     /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
     /// Whether the directory lacks taffrail's flags file, as a broker's does.
     pub(crate) is_imported: bool,
-    /// Whether the log is known to have no offset gaps between batches.
-    pub(crate) contiguous: bool,
-    /// The base offsets of the sealed segments whose current size is not in the manifest. Compaction did not produce
-    /// them, so they must not end in an offset gap, even if the log is not contiguous.
-    pub(crate) unrecorded_segments: Vec<Offset>,
     pub(crate) topic_id: Option<TopicId>,
     pub(crate) epochs: LeaderEpochCache,
     /// The corruption and data loss that were recorded earlier and are still unresolved.
@@ -127,7 +134,7 @@ impl StoredState {
         let exists = |name: &str| entries.iter().any(|entry| entry.name == name);
         #[cfg(not(feature = "tiering"))]
         crate::partition::metadata::partition_dir::check_not_tiered(path, &entries)?;
-        let checkpoint = |kind| local.offset(kind, name, parent);
+        let checkpoints = local.offsets(name, parent);
 
         let mut problems = local.problems.clone();
         if exists(EXPORT_MARKER_FILE) {
@@ -135,7 +142,7 @@ impl StoredState {
             problems.push(Problem::new(ProblemKind::Directory, &path.join(EXPORT_MARKER_FILE), description));
         }
         let flags = read_flags(storage, path, &mut problems)?;
-        check_user_metadata(storage, path, flags, &mut problems)?;
+        check_user_metadata(storage, path, flags.unwrap_or(PartitionFlags::UNKNOWN), &mut problems)?;
         let boot_start = manifest.boot_start(storage);
         let may_have_rebooted = boot_start.is_none();
         if may_have_rebooted {
@@ -148,10 +155,11 @@ impl StoredState {
         let is_clean = local.is_clean || (parent.is_clean && !exists(LOCK_FILE_NAME));
         let is_imported = !exists(FLAGS_FILE);
 
-        // Read the other metadata files. The invalid ones are added to `problems` below.
+        // Read the other metadata files. The invalid ones are added to `problems`.
         let topic_id = partition_metadata::read(storage, &path.join(partition_metadata::NAME));
         let epochs = read_epoch_cache(storage, path.join(EPOCH_CHECKPOINT_FILE));
-        let findings = read_findings(storage, path);
+        let findings = read_findings(storage, path).map(Some);
+        let findings = Problem::record_if_invalid(&mut problems, findings)?.unwrap_or_default();
         let checksums = match TxnIndexChecksums::read_file(storage, path) {
             // The file is neither synced nor replaced atomically, and recovery writes it again.
             Err(Error::CorruptFile { .. }) if !is_clean || may_have_rebooted => Ok(TxnIndexChecksums::default()),
@@ -159,46 +167,51 @@ impl StoredState {
         };
 
         // Determine the offsets that the segments must cover.
-        let log_start = checkpoint(CheckpointKind::LogStart).unwrap_or(manifest.log_start);
         let logs = files(&entries, ".log");
-        let has_lost_all_files = is_imported && logs.is_empty();
-        let recovery_point = match checkpoint(CheckpointKind::RecoveryPoint) {
-            Some(offset) if has_lost_all_files => end_of_lost_directory(offset, log_start, is_clean),
-            Some(offset) => offset,
-            None => Offset::ZERO,
-        };
-        let durable_end = durable_end(storage, &manifest, recovery_point);
+        let is_metadata_log = name.topic.starts_with("__taffrail_");
+        let mut expected = ExpectedLog::new(&Evidence {
+            files: &logs,
+            manifest: &manifest,
+            checkpoints,
+            synced_marker: synced_marker::find(&entries),
+            flags,
+            findings: &findings,
+            writes: UnsyncedWrites::new(storage, &manifest, is_clean, exists(SYNC_FAILED_FILE)),
+            is_replica: parent.is_cluster_node && !is_metadata_log,
+        });
 
-        // Determine whether compaction may have left offset gaps.
+        // Recovery would first complete an interrupted compaction.
         let is_swapping = !files(&entries, ".log.swap").is_empty();
         let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
-        let was_compacted = checkpoint(CheckpointKind::Cleaner).is_some() || is_swapping || !merges.is_empty();
-        let contiguous = !flags.has_gaps && !was_compacted;
+        if is_swapping || !merges.is_empty() {
+            expected.has_had_gaps = true;
+        }
+        if !merges.is_empty() {
+            expected.unrecorded_segments.clear();
+        }
 
         let mut state = Self {
             segments: SortedMap::new(),
-            contiguous,
-            unrecorded_segments: Vec::new(),
             merges,
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
-            log_start,
-            recovery_point,
-            durable_end,
+            log_start: checkpoints.log_start.unwrap_or(manifest.log_start),
+            recovery_point: checkpoints.recovery_point.unwrap_or_default(),
+            expected,
             is_clean,
             is_imported,
             topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
             epochs: Problem::record_if_invalid(&mut problems, epochs)?.unwrap_or_default(),
-            findings: Problem::record_if_invalid(&mut problems, findings.map(Some))?.unwrap_or_default(),
+            findings,
             txn_checksums: Problem::record_if_invalid(&mut problems, checksums.map(Some))?.unwrap_or_default(),
             #[cfg(feature = "tiering")]
             tier: StoredTier::default(),
             problems,
         };
-        if state.merges.is_empty() {
-            state.unrecorded_segments = manifest.unrecorded_segments(&logs, &state.findings);
-        }
         state.list_segments(&entries, &manifest);
+        if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
+            state.segments.retain(|base, _| *base <= torn);
+        }
         state.check_snapshots(storage, path, &entries)?;
         #[cfg(feature = "tiering")]
         state.read_tier(storage, path, &entries)?;
@@ -224,7 +237,7 @@ impl StoredState {
         for &(base, _) in &logs {
             self.segments.insert(base, SegmentStatus::Present);
         }
-        for offsets in manifest.incomplete_segments(&logs, self.log_start..self.durable_end) {
+        for offsets in &self.expected.incomplete {
             self.segments.insert(offsets.start, SegmentStatus::Incomplete);
         }
         // A broker's directory has no manifest, but an index without a `.log` file also reveals a missing segment.
@@ -250,7 +263,7 @@ impl StoredState {
 
     /// Lists the segment at `base` as incomplete, if it should hold durable records and is not listed yet.
     fn expect_segment(&mut self, base: Offset) {
-        if (self.log_start..self.durable_end).contains(&base) {
+        if (self.log_start..self.expected.end).contains(&base) {
             self.segments.entry(base).or_insert(SegmentStatus::Incomplete);
         }
     }
@@ -287,21 +300,13 @@ fn files(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
     files
 }
 
-/// Returns the offset below which no crash can have lost records.
-fn durable_end(storage: &dyn Storage, manifest: &Manifest, recovery_point: Offset) -> Offset {
-    let synced_end = recovery_point.max(manifest.synced_offset);
-    match manifest.active_base_offset() {
-        // Without a reboot, the sealed segments are complete even if they were never synced.
-        Some(active_base) if manifest.is_from_current_boot(storage) => synced_end.max(active_base),
-        _ => synced_end,
-    }
-}
-
-/// Reads the partition's flags. An invalid file is added to `problems`, and counts as empty.
-fn read_flags(storage: &dyn Storage, directory: &Path, problems: &mut Vec<Problem>) -> Result<PartitionFlags> {
+/// Reads the partition's flags as recovery does. An invalid file is added to `problems`, even if it can be corrected.
+fn read_flags(storage: &dyn Storage, directory: &Path, problems: &mut Vec<Problem>) -> Result<Option<PartitionFlags>> {
     let result = read_framed(storage, &directory.join(FLAGS_FILE), FLAGS_VERSION, MAX_FLAGS_BYTES);
-    let bytes = Problem::record_if_invalid(problems, result)?.unwrap_or_default();
-    Ok(PartitionFlags::parse(&bytes))
+    match Problem::record_if_invalid(problems, result)? {
+        Some(bytes) => Ok(Some(PartitionFlags::parse(&bytes))),
+        None => PartitionFlags::read_or_unknown(storage, directory),
+    }
 }
 
 /// Adds a problem if the user metadata is corrupt or has been lost.

@@ -23,6 +23,7 @@ use crate::partition::metadata::offset_checkpoints::CheckpointKind;
 use crate::partition::metadata::partition_dir::EPOCH_CHECKPOINT_FILE;
 use crate::partition::producers::state::{ProducerState, parse_control_record};
 use crate::partition::recovery::merged_segments::Merge;
+use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::batches::Batches;
 use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
@@ -83,7 +84,7 @@ impl PartitionVerifier<'_> {
         }
         scan.check_auxiliary_files();
         scan.add_findings(&state.findings);
-        scan.result.summary.offsets.end = scan.next_offset.max(state.durable_end).max(state.log_start);
+        scan.result.summary.offsets.end = scan.next_offset.max(state.expected.end).max(state.log_start);
         #[cfg(feature = "tiering")]
         if let Some(file) = state.tier.file {
             scan.result.summary.offsets.start = file.log_start.min(state.log_start);
@@ -143,16 +144,14 @@ impl<'a> Scan<'a> {
             let is_incomplete = status == SegmentStatus::Incomplete;
             let bounds = ReadBounds {
                 next_base_offset: segments.peek().map(|(base, _)| **base),
-                contiguous: state.contiguous,
+                contiguous: !state.expected.has_had_gaps,
                 leader_epochs: Some(epochs.entries()),
                 ..ReadBounds::default()
             };
             let path = SegmentFileName::log(base).path_in(verifier.path);
             scan.next_offset = base;
             let valid_bytes = scan.scan_segment(&path, is_incomplete, &bounds, on_bytes)?;
-            // An incomplete segment is one whose file is missing or too short. An unrecorded segment does not match any
-            // entry of the manifest, the file that lists the expected segments and their sizes.
-            let must_reach_next = is_incomplete || state.unrecorded_segments.contains(&base);
+            let must_reach_next = is_incomplete || !state.expected.allows_gap_after(base);
             if let Some(end) = scan.missing_end(must_reach_next, &bounds) {
                 scan.report_unreadable(ProblemKind::Records, &path, valid_bytes, end, Corruption::Missing.to_string());
             }
@@ -165,7 +164,7 @@ impl<'a> Scan<'a> {
     /// `must_reach_next` is set.
     fn missing_end(&self, must_reach_next: bool, bounds: &ReadBounds<'_>) -> Option<Offset> {
         let may_have_gap = bounds.next_base_offset.is_some() && !bounds.contiguous && !must_reach_next;
-        let end = bounds.next_base_offset.unwrap_or(self.state.durable_end);
+        let end = bounds.next_base_offset.unwrap_or(self.state.expected.end);
         if self.next_offset < end && !may_have_gap { Some(end) } else { None }
     }
 
@@ -193,16 +192,25 @@ impl<'a> Scan<'a> {
         let is_final = state.is_clean || next_base.is_some_and(|next| next <= state.recovery_point);
         let merge = state.merges.iter().find(|merge| merge.base_offset == base);
         let mut indexes = if is_final { self.read_indexes(path, base, merge)? } else { None };
-        let end = next_base.unwrap_or(state.durable_end);
+        let end = next_base.unwrap_or(state.expected.end);
         let mut valid_bytes = 0;
         let len = match merge {
             Some(merge) => merge.len,
             None => file.len().map_err(read_error)?,
         };
         let mut regions = self.start_file_scan(&*file, len, base, bounds);
-        while let Some((bytes, region)) = regions.next_region().map_err(read_error)? {
-            let size = bytes.end - bytes.start;
+        loop {
             let has_reached_end = self.next_offset >= end;
+            let is_in_unsynced_tail = has_reached_end && next_base.is_none();
+            if is_in_unsynced_tail
+                && regions.peek().map_err(read_error)?.is_err()
+                && !regions.is_legacy().map_err(read_error)?
+                && is_end_of_log(&mut regions, &state.expected).map_err(read_error)?
+            {
+                break;
+            }
+            let Some((bytes, region)) = regions.next_region().map_err(read_error)? else { break };
+            let size = bytes.end - bytes.start;
             on_bytes(size);
             if let Region::Corrupt { reason: reason @ Corruption::Epoch { .. }, .. } = &region {
                 self.epoch_mismatch = Some(reason.clone());
@@ -219,8 +227,6 @@ impl<'a> Scan<'a> {
                 }
                 // The rest of the file is preallocation.
                 Region::Zeros if has_reached_end => break,
-                // The last write is in progress, or a crash has interrupted it.
-                Region::Corrupt { resume_offset: None, .. } if has_reached_end && !is_final => break,
                 Region::Corrupt { reason, resume_offset } => {
                     (ProblemKind::Records, resume_offset, format!("{size} bytes are corrupt: {reason}"))
                 }
@@ -229,7 +235,9 @@ impl<'a> Scan<'a> {
             };
             // The indexes cannot be compared with a segment that has unreadable batches.
             indexes = None;
-            self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(end), description);
+            // It is unknown how many records a corrupt tail had, so at least one offset counts as lost.
+            let lost_end = if is_in_unsynced_tail { self.next_offset.plus(1) } else { end };
+            self.report_unreadable(kind, path, bytes.start, resume_offset.unwrap_or(lost_end), description);
         }
         if let Some(indexes) = indexes
             && self.missing_end(is_incomplete, bounds).is_none()
@@ -275,8 +283,8 @@ impl<'a> Scan<'a> {
             scan.allow_overflow();
         }
         let is_active = bounds.next_base_offset.is_none();
-        if is_active && self.state.durable_end > self.state.log_start {
-            scan.set_synced_offset(self.state.durable_end);
+        if is_active && self.state.expected.synced_end > self.state.log_start {
+            scan.set_synced_offset(self.state.expected.synced_end);
         }
         scan
     }
@@ -417,7 +425,7 @@ impl<'a> Scan<'a> {
                 problems.push(Problem::new(ProblemKind::Records, &path, description));
             }
         }
-        if findings.truncated_tail.is_some() || findings.restarted_at.is_some() {
+        if findings.restarted_at.is_some() {
             problems.push(Problem::new(ProblemKind::Records, &path, "an earlier loss has not been acknowledged"));
         }
     }

@@ -18,6 +18,7 @@ use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::PartitionDir;
 use crate::partition::published::{LogSegments, PublishedState};
+use crate::partition::recovery::saved_tails::SavedTails;
 use crate::partition::retention::pending_deletes::PendingDeletes;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::BatchHeader;
@@ -64,13 +65,14 @@ pub(crate) struct LocalLog {
     pending_deletes: Arc<PendingDeletes>,
 }
 
-/// The files that may have unsynced changes.
+/// The files that the writer has to sync or remove.
 pub(crate) struct LocalLogFiles {
     pub(crate) active: Segment,
     /// Sealed segments whose bytes may not all be synced.
     pub(crate) unsynced: Vec<Arc<SegmentReader>>,
     /// Whether a file has been created, renamed or removed since the last directory sync.
     pub(crate) directory_dirty: bool,
+    pub(crate) saved_tails: SavedTails,
 }
 
 impl LocalLog {
@@ -409,6 +411,7 @@ impl LocalLog {
             self.delete_sequence += 1;
             let base = segment.base_offset();
             trace::debug(&self.dir.path, || format!("deleting segment at offset {base}"));
+            self.files.saved_tails.expire(&self.dir, |other| other == base);
             if let Err(error) = segment.mark_deleted(self.delete_sequence) {
                 self.may_have_stray_segments = true;
                 if result.is_ok() {

@@ -611,7 +611,12 @@ impl Writer {
             // trim needs a sync of its own.
             let was_trimmed = self.log.active_mut().trim_preallocation()?;
             let must_sync_trim = was_trimmed && self.journal.tail_bytes(self.log.active()) == 0;
-            if must_sync_trim || self.roll_requires_sync() {
+            let mut must_sync = must_sync_trim || self.roll_requires_sync();
+            if !must_sync {
+                let is_recorded = skip_if_disk_full(self.record_unsynced_roll())?;
+                must_sync = !is_recorded;
+            }
+            if must_sync {
                 self.roll_state = RollState::NeedsSync;
                 self.roll_requests += 1;
             }
@@ -621,6 +626,11 @@ impl Writer {
         }
         self.roll(base)?;
         Ok(true)
+    }
+
+    /// Durably records that a crash can damage sealed segments too.
+    fn record_unsynced_roll(&mut self) -> Result<()> {
+        self.metadata.update_flags(PartitionFlags { has_unsynced_rolls: true, ..self.metadata.flags() })
     }
 
     /// Repeats [`Self::try_roll`] at the log end offset, unless another thread has rolled since the sync was requested.
@@ -1220,12 +1230,12 @@ impl Writer {
                 self.ensure_durable_snapshot(offset)?;
             }
         }
-        let needs_directory_sync = self.settings.requires_sync()
-            && self.log.unsynced_directory_version().is_some_and(|(active, _)| first_kept == Some(active));
         let start = match first_kept {
             Some(base) => base.max(start),
             None => start,
         };
+        let needs_directory_sync =
+            self.log.unsynced_directory_version().is_some() && start >= self.flush.synced_offset();
         Ok(PendingDeletion { count, start, snapshot, needs_directory_sync })
     }
 
@@ -1547,6 +1557,7 @@ impl Writer {
     pub(crate) fn complete_download(&mut self, manifest: &Manifest) -> Result<()> {
         if self.published.log_end() < manifest.end {
             self.record_gaps()?;
+            self.sync_all()?;
             self.roll(manifest.end)?;
             self.published.advance_log_end(manifest.end);
         }

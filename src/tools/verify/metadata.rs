@@ -79,11 +79,11 @@ impl KnownConfig {
 impl RecoveredMetadata {
     /// Reads the metadata partition, and adds the problems of its content to `verified`.
     pub(super) fn read(storage: &dyn Storage, verified: &mut VerifiedPartition) -> Result<Self> {
+        let offsets = verified.summary.offsets.clone();
         let mut records = Records::default();
         for path in &verified.segments {
-            records.read_segment(storage, path).map_err(|error| Error::io("read", path, error))?;
+            records.read_segment(storage, path, offsets.end).map_err(|error| Error::io("read", path, error))?;
         }
-        let offsets = verified.summary.offsets.clone();
         let mut log = records.load_log();
         let mut recovered = Self { record_count: offsets.end.0, ..Self::default() };
         let expected_snapshot = log.as_ref().ok().and_then(RaftLog::snapshot);
@@ -375,7 +375,8 @@ struct Records {
 }
 
 impl Records {
-    fn read_segment(&mut self, storage: &dyn Storage, path: &Path) -> io::Result<()> {
+    /// Adds the batches of a segment, except for any unsynced tail after `log_end`.
+    fn read_segment(&mut self, storage: &dyn Storage, path: &Path, log_end: Offset) -> io::Result<()> {
         let file = match storage.open_read_only(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             result => result?,
@@ -383,7 +384,9 @@ impl Records {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let base = SegmentFileName::parse_leading_offset(&name, ".log").unwrap_or_default();
         let mut scan = FileScan::new(&*file, base, &ReadBounds { contiguous: true, ..ReadBounds::default() })?;
-        while let Some((bytes, region)) = scan.next_region()? {
+        while scan.next_offset() < log_end
+            && let Some((bytes, region)) = scan.next_region()?
+        {
             match region {
                 Region::Batch(_, batch) => self.read_batches(batch),
                 Region::Corrupt { .. } | Region::Legacy => {

@@ -412,10 +412,13 @@ fn voter_restored_from_a_backup_does_not_make_nodes_delete_their_data() {
 fn voter_whose_metadata_log_lost_its_tail_does_not_start() {
     const SEGMENT: &str = "/log/__taffrail_metadata-0/00000000000000000000.log";
     let cluster = TestCluster::new(1);
-    let prefix = cluster.storage(0).contents(SEGMENT).unwrap().to_vec();
+    let older = cluster.storage(0).snapshot();
     cluster.create_topic("t", TopicConfig::new());
     cluster.kill(0);
-    cluster.storage(0).set_contents(SEGMENT, &prefix).unwrap();
+    cluster.storage(0).set_contents(SEGMENT, &older.contents(SEGMENT).unwrap()).unwrap();
+    assert_eq!(cluster.try_restart(0, config()).unwrap_err().kind(), taffrail::ErrorKind::Corruption);
+
+    crate::support::trees::copy_over(&older, &cluster.storage(0), "/log/__taffrail_metadata-0");
     assert_eq!(expect_log_dir_problem(cluster.try_restart(0, config())), LogDirProblem::MetadataLogRolledBack);
 }
 

@@ -160,8 +160,7 @@ fn acknowledged_records_survive_a_process_crash_at_every_operation() {
     for operation in workload_operations() {
         let storage = MemoryStorage::new(operation);
         let partition = open(&storage);
-        // Failing every later operation simulates a dead process.
-        storage.fail_from(operation, Fault::Io);
+        storage.kill_at(operation);
         let mut progress = Progress::default();
         run_workload(partition, &mut progress).unwrap_err();
 
@@ -184,16 +183,9 @@ fn synced_records_survive_a_power_loss_at_every_operation() {
 
             let recovered = open(&storage.crash(seed));
             let report = recovered.recovery();
-            assert_eq!(report.lost_offsets, None, "seed {seed}");
-            // A power loss can tear the unsynced records of a sealed segment, but nothing else may look corrupt.
-            for range in &report.corrupt_ranges {
-                assert!(!range.was_durable && range.offsets.start.0 >= progress.synced_end, "seed {seed}: {range:?}");
-                assert!(!range.offsets.is_empty(), "seed {seed}: zeros were reported as {range:?}");
-            }
-            if report.corrupt_ranges.is_empty() {
-                progress.oracle.forget_from(progress.synced_end);
-                progress.oracle.check(&recovered);
-            }
+            assert!(report.is_intact(), "seed {seed}: {report:?}");
+            progress.oracle.forget_from(progress.synced_end);
+            progress.oracle.check(&recovered);
         }
     }
 }

@@ -213,7 +213,7 @@ fn torn_tail_is_truncated() {
                 has_nonzero_tail,
                 "only a non-zero tail should be reported: {len} {filler:?}"
             );
-            assert!(partition.recovery().truncated_tail.as_ref().is_none_or(|tail| tail.saved_to.is_none()));
+            assert!(partition.recovery().truncated_tail.as_ref().is_none_or(|tail| tail.saved_to.is_some()));
             oracle.check(&partition);
         }
     }

@@ -321,6 +321,5 @@ fn last_unsynced_batch_keeps_its_offsets_if_the_log_was_never_compacted() {
     storage.flip_bit("data/t-0/00000000000000000000.log", BATCH_BYTES + 4, 0).unwrap();
 
     let log = builder(&storage, "data").open().unwrap();
-    assert_eq!(log.partition(("t", 0)).unwrap().log_end_offset(), Offset(2));
-    assert!(log.partition(("t", 0)).unwrap().recovery().truncated_tail.is_some());
+    assert_eq!(log.partition(("t", 0)).unwrap().recovery().lost_offsets, Some(Offset(2)..Offset(3)));
 }

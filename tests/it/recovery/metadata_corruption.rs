@@ -12,7 +12,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::TopicId;
 use taffrail::{Error, ErrorKind, Log, Result, TopicConfig};
 
-use crate::support::{fault_stride, sample, scaled};
+use crate::support::{sample, scaled};
 
 const METADATA_DIR: &str = "data/__taffrail_metadata-0";
 
@@ -153,11 +153,8 @@ fn snapshot_corruption_loses_no_topic() {
     assert_locates_corruption(&error, &path, 0);
 }
 
-/// After a process crash, corruption in the last metadata record is indistinguishable from a torn, unacknowledged
-/// write. The record is dropped, so the topic that it created is imported. Corruption in an earlier record must be
-/// harmless or reported.
 #[test]
-fn corruption_after_kill_loses_only_last_record() {
+fn corruption_after_kill_loses_no_topic() {
     let (storage, log) = populated_log(0);
     let expected = describe_topics(&log);
     std::mem::forget(log);
@@ -165,21 +162,12 @@ fn corruption_after_kill_loses_only_last_record() {
     let path = metadata_segment_path(&storage);
     let bytes = storage.contents(&path).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64 + 1;
-    let mut torn = 0;
     for position in sample(0..end + 64).chain([bytes.len() as u64 - 1]) {
         match open_corrupted(&storage, &path, position).1 {
-            Ok(topics) if topics == expected => {}
-            Ok(mut topics) => {
-                let (id, _, imported) = topics.remove("drafts").unwrap();
-                assert!(imported && id == expected["drafts"].0, "byte {position}");
-                topics.insert("drafts".to_owned(), expected["drafts"].clone());
-                assert_eq!(topics, expected, "byte {position}");
-                torn += 1;
-            }
+            Ok(topics) => assert_eq!(topics, expected, "byte {position}"),
             Err(error) => assert_locates_corruption(&error, &path, position),
         }
     }
-    assert!(torn > 0 && torn * fault_stride() < 400, "{torn} byte positions were treated as a torn write");
 }
 
 /// If the open succeeded, new metadata entries would reuse Raft log indexes that the snapshot covers. Every later open

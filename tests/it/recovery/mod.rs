@@ -22,4 +22,5 @@ mod sparse_files;
 mod truncate_corruption;
 mod unacknowledged_loss;
 mod unrelated_files;
+mod unsynced_tail;
 mod verify;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::TruncateMode;
-use taffrail::storage::{Fault, MemoryStorage};
+use taffrail::storage::MemoryStorage;
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
@@ -112,21 +112,16 @@ fn run_workload(storage: &MemoryStorage, durability: Durability, oracle: &mut Or
 fn check(survivor: &MemoryStorage, durability: Durability, oracle: &Oracle, context: &str) -> Content {
     let crashed = survivor.snapshot();
     let partition = open(survivor, durability).unwrap_or_else(|error| panic!("{context}: reopen failed: {error}"));
-    // Recovery reports the valid batches that it finds after a torn write, and so does the verifier.
-    let is_intact = partition.recovery().is_intact();
-    if is_intact {
-        assert_verifies(&crashed, DIRECTORY, context);
-        assert_verifies(survivor, DIRECTORY, &format!("{context}, then recovered"));
-    }
+    assert!(partition.recovery().is_intact(), "{context}: {:?}", partition.recovery());
+    assert_verifies(&crashed, DIRECTORY, context);
+    assert_verifies(survivor, DIRECTORY, &format!("{context}, then recovered"));
     let recovered_log = oracle.check(&partition);
     let mut oracle = oracle.clone();
     append(&partition, &mut oracle, 2, 40, /* wait */ true)
         .unwrap_or_else(|error| panic!("{context}: append failed: {error}"));
     oracle.check(&partition);
     partition.close().unwrap();
-    if is_intact {
-        assert_verifies(survivor, DIRECTORY, &format!("{context}, then closed"));
-    }
+    assert_verifies(survivor, DIRECTORY, &format!("{context}, then closed"));
     recovered_log
 }
 
@@ -197,8 +192,7 @@ fn survives_process_crash_at_every_operation() {
     };
     for operation in (0..operation_count).step_by(fault_stride()) {
         let storage = MemoryStorage::new(operation);
-        // Failing every later operation simulates a dead process.
-        storage.fail_from(operation, Fault::Io);
+        storage.kill_at(operation);
         let mut oracle = Oracle::default();
         assert!(run_workload(&storage, Durability::Os, &mut oracle).is_err(), "operation {operation} did not fail");
         let survivor = storage.kill();

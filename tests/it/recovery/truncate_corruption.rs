@@ -13,6 +13,7 @@ use taffrail::storage::MemoryStorage;
 use taffrail::types::LeaderEpoch;
 use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, ReadOptions, Record};
 
+use crate::support::damage::reboot;
 use crate::support::sample;
 
 fn open(storage: &MemoryStorage) -> Partition {
@@ -118,7 +119,7 @@ fn torn_base_offset_does_not_invalidate_previous_batch() {
         append(records);
         partition.sync().unwrap();
         append(2);
-        let storage = storage.kill();
+        let storage = reboot(&storage);
         let segment_path = "data/wal-0/00000000000000000000.log";
         let mut bytes = storage.contents(segment_path).unwrap().to_vec();
         let second = usize::try_from(BatchHeader::parse(&bytes).unwrap().size()).unwrap();

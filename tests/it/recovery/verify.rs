@@ -379,6 +379,7 @@ fn unmanaged_partition_keeps_its_intact_batches() {
     let intact = MemoryStorage::new(1);
     let partition = open(&intact);
     append_keys(&partition, &[0, 1, 2]);
+    partition.sync().unwrap();
     let intact = reboot(&intact);
     for (file, position, survivors) in [("00000000000000000000.log", 111, 2), ("leader-epoch-checkpoint", 4, 3)] {
         let storage = intact.snapshot();

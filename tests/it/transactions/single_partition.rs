@@ -389,7 +389,8 @@ fn corrupt_abort_marker_exposes_no_aborted_records() {
         }
     }
     for round in 0..2 {
-        let partition = open(&storage);
+        let builder = Partition::builder(DIRECTORY).config(config()).storage(storage.shared());
+        let partition = builder.corruption_policy(taffrail::config::CorruptionPolicy::Tolerate).open().unwrap();
         partition.advance_high_watermark(partition.log_end_offset()).unwrap();
         let first = partition.try_read(Offset(100), ReadOptions::new()).unwrap();
         assert_eq!((first.next_offset(), first.records().count()), (Offset(101), 0), "round {round}");

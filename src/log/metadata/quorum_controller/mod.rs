@@ -397,7 +397,7 @@ impl QuorumController {
         loop {
             self.handle_outputs(now);
             let Some((seq, ticket)) = self.unsynced.take() else { return };
-            match self.partition().wait_durable(ticket) {
+            match self.metadata_log.wait_durable(ticket) {
                 Ok(()) => self.quorum.on_synced(seq),
                 Err(error) => self.fail(error),
             }

@@ -1,0 +1,37 @@
+//! The empty file `synced-<offset>.taffrail`, whose name shows how far the metadata log is synced.
+//!
+//! The metadata log acknowledges nothing above this offset. Recovery can therefore cut whatever is invalid above it,
+//! and never takes a corrupt acknowledged entry for a torn write. Unlike an overwrite, a rename cannot be torn and
+//! needs no free space.
+
+use super::partition_dir::PartitionDir;
+use crate::error::{Error, Result};
+use crate::storage::DirEntry;
+use crate::types::Offset;
+
+/// Returns the recorded offset, given the entries of a partition's directory. There are several files if one version
+/// of the directory was copied over another, and only the lowest offset holds for both.
+pub(crate) fn find(entries: &[DirEntry]) -> Option<Offset> {
+    entries.iter().filter_map(|entry| parse(&entry.name)).min()
+}
+
+/// Durably records that the log is synced up to `offset`. The log must never be truncated below that offset.
+pub(crate) fn write(dir: &PartitionDir, offset: Offset) -> Result<()> {
+    let name = format!("synced-{offset}.taffrail");
+    let path = dir.join(&name);
+    let mut markers = dir.list()?;
+    markers.retain(|entry| parse(&entry.name).is_some());
+    if markers.is_empty() {
+        dir.storage.create(&path, 0).map_err(|error| Error::io("create", &path, error))?;
+    }
+    for outdated in markers.iter().filter(|entry| entry.name != name) {
+        let from = dir.join(&outdated.name);
+        dir.storage.rename(&from, &path).map_err(|error| Error::io("rename", from, error))?;
+    }
+    dir.sync_directory()
+}
+
+fn parse(name: &str) -> Option<Offset> {
+    let digits = name.strip_prefix("synced-")?.strip_suffix(".taffrail")?;
+    Offset::from_i64(digits.parse().ok()?)
+}

@@ -1,0 +1,217 @@
+//! Decides what a partition must contain, and which damage a crash explains.
+//!
+//! Recovery, the verifier and the read-only tools each collect the [`Evidence`] in the order that is safe for them,
+//! and pass it to [`ExpectedLog::new`]. This module does no I/O.
+
+use std::ops::Range;
+
+use crate::partition::corruption::findings::Findings;
+use crate::partition::metadata::manifest::Manifest;
+use crate::partition::metadata::partition_dir::{CheckpointedOffsets, PartitionFlags};
+use crate::storage::Storage;
+use crate::types::Offset;
+
+/// The fate of the writes that the last writer of a partition did not sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UnsyncedWrites {
+    /// The writer shut down cleanly, and left none.
+    None,
+    /// There was neither a reboot nor a failed sync, so only the last write can be incomplete.
+    Survived,
+    /// Any of them may be lost or torn.
+    MayBeLost,
+}
+
+impl UnsyncedWrites {
+    pub(crate) fn new(storage: &dyn Storage, manifest: &Manifest, was_clean: bool, has_failed_sync: bool) -> Self {
+        if has_failed_sync {
+            Self::MayBeLost
+        } else if was_clean {
+            Self::None
+        } else if manifest.is_from_current_boot(storage) {
+            Self::Survived
+        } else {
+            Self::MayBeLost
+        }
+    }
+}
+
+/// Everything that is known about a partition without reading its segments.
+pub(crate) struct Evidence<'a> {
+    /// The base offset and size of each segment file, in ascending order.
+    pub(crate) files: &'a [(Offset, u64)],
+    pub(crate) manifest: &'a Manifest,
+    pub(crate) checkpoints: CheckpointedOffsets,
+    /// The offset in the name of the metadata log's `synced-<offset>.taffrail`.
+    pub(crate) synced_marker: Option<Offset>,
+    /// `None` if the file is missing.
+    pub(crate) flags: Option<PartitionFlags>,
+    pub(crate) findings: &'a Findings,
+    pub(crate) writes: UnsyncedWrites,
+    pub(crate) is_replica: bool,
+}
+
+/// The records and segments that a partition must have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ExpectedLog {
+    pub(crate) log_start: Offset,
+    /// The highest offset that a completed sync is known to have reached.
+    pub(crate) synced_end: Offset,
+    /// The offset that the log is known to have reached, and that no crash can have taken back.
+    pub(crate) known_end: Offset,
+    /// The offset below which a missing record is corruption. It exceeds `known_end` by one if a file with an unknown
+    /// number of records is missing.
+    pub(crate) end: Offset,
+    /// The offset from which a crash explains any damage, even if valid batches follow it.
+    pub(crate) holes_possible_from: Offset,
+    /// The offset ranges of the sealed segments that are missing or too short, although no crash explains that.
+    pub(crate) incomplete: Vec<Range<Offset>>,
+    /// The base offsets of the sealed segments that must end where the next file starts, even if the log has gaps.
+    pub(crate) unrecorded_segments: Vec<Offset>,
+    /// Whether the log has ever been compacted, or has had another offset gap.
+    pub(crate) has_had_gaps: bool,
+}
+
+impl ExpectedLog {
+    pub(crate) fn new(evidence: &Evidence<'_>) -> Self {
+        let known_end = evidence.known_end();
+        let end = match evidence.start_of_unknown_loss() {
+            Some(start) => known_end.max(start.plus(1)),
+            None => known_end,
+        };
+        let incomplete = evidence.incomplete_segments(known_end);
+        let first_file = evidence.files.first().map(|(base, _)| *base);
+        let first_segment = incomplete.iter().map(|offsets| offsets.start).chain(first_file).min();
+        let log_start = evidence.stored_log_start().max(first_segment.unwrap_or_default());
+        Self {
+            log_start,
+            synced_end: evidence.synced_end(),
+            known_end,
+            end,
+            holes_possible_from: evidence.holes_possible_from(end.max(log_start)),
+            unrecorded_segments: evidence.unrecorded_segments(&incomplete),
+            incomplete,
+            has_had_gaps: evidence.flags().has_gaps || evidence.checkpoints.cleaned_offset.is_some(),
+        }
+    }
+
+    /// Returns whether the sealed segment at `base` may end before the next one starts.
+    pub(crate) fn allows_gap_after(&self, base: Offset) -> bool {
+        let is_incomplete = self.incomplete.iter().any(|offsets| offsets.start == base);
+        self.has_had_gaps && !is_incomplete && !self.unrecorded_segments.contains(&base)
+    }
+
+    /// Returns what a crash can have left in place of the batch at `offset`.
+    pub(crate) fn crash_damage_at(&self, offset: Offset) -> CrashDamage {
+        let offset = offset.max(self.log_start);
+        if offset < self.end {
+            CrashDamage::None
+        } else if offset < self.holes_possible_from {
+            CrashDamage::InterruptedWrite
+        } else {
+            CrashDamage::Any
+        }
+    }
+}
+
+/// The invalid bytes that a crash explains. The log ends at such bytes. All others are corruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CrashDamage {
+    None,
+    /// The start of one batch, followed by preallocated zeros or the end of the log.
+    InterruptedWrite,
+    Any,
+}
+
+impl Evidence<'_> {
+    fn flags(&self) -> PartitionFlags {
+        self.flags.unwrap_or(PartitionFlags::UNKNOWN)
+    }
+
+    fn last_file(&self) -> Option<Offset> {
+        self.files.last().map(|(base, _)| *base)
+    }
+
+    fn stored_log_start(&self) -> Offset {
+        self.checkpoints.log_start.unwrap_or(self.manifest.log_start)
+    }
+
+    fn synced_end(&self) -> Offset {
+        let mut end = self.checkpoints.recovery_point.max(self.synced_marker);
+        if !self.flags().has_unsynced_rolls {
+            end = end.max(self.last_file());
+        }
+        self.manifest.synced_offset.max(end.unwrap_or_default())
+    }
+
+    fn known_end(&self) -> Offset {
+        if self.writes != UnsyncedWrites::Survived {
+            return self.synced_end();
+        }
+        let mut written_end = self.manifest.active_base_offset();
+        if self.is_replica {
+            written_end = written_end.max(self.checkpoints.high_watermark);
+        }
+        self.synced_end().max(written_end.unwrap_or_default())
+    }
+
+    /// Returns the first offset of a missing directory or active segment, unless a clean shutdown recorded its end.
+    fn start_of_unknown_loss(&self) -> Option<Offset> {
+        let has_existed = self.checkpoints.recovery_point.is_some();
+        let is_directory_lost = has_existed && self.files.is_empty() && self.flags.is_none();
+        let active = self.manifest.active_base_offset();
+        match self.writes {
+            UnsyncedWrites::Survived | UnsyncedWrites::MayBeLost if is_directory_lost => Some(self.stored_log_start()),
+            UnsyncedWrites::Survived if self.last_file() < active => active.max(Some(self.stored_log_start())),
+            _ => None,
+        }
+    }
+
+    fn incomplete_segments(&self, end: Offset) -> Vec<Range<Offset>> {
+        let mut incomplete = self.manifest.incomplete_segments(self.files, self.stored_log_start()..end);
+        if let Some(lost) = self.loss_before_first_file()
+            && !incomplete.iter().any(|offsets| offsets.start < lost.end)
+        {
+            incomplete.insert(0, lost);
+        }
+        incomplete
+    }
+
+    /// Returns the offsets before the first file that were not deleted on purpose.
+    ///
+    /// A deletion on a full disk is recorded only in the manifest, so without one the cause is unknown. A replica then
+    /// assumes a loss. Otherwise the other replicas could adopt its log start offset, and delete their copies too.
+    fn loss_before_first_file(&self) -> Option<Range<Offset>> {
+        let &(first_file, _) = self.files.first()?;
+        let start = match self.manifest.first_base_offset() {
+            Some(first_listed) => self.stored_log_start().max(first_listed),
+            None if self.is_replica => self.stored_log_start(),
+            None => return None,
+        };
+        if start < first_file { Some(start..first_file) } else { None }
+    }
+
+    fn unrecorded_segments(&self, incomplete: &[Range<Offset>]) -> Vec<Offset> {
+        let mut segments = self.manifest.unrecorded_segments(self.files, self.findings);
+        // A missing segment that may have been unsynced must not pass for a gap after the previous one.
+        for offsets in self.manifest.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
+            let previous_file = self.files.iter().rfind(|(base, _)| *base <= offsets.start);
+            if let Some(&(base, _)) = previous_file
+                && !incomplete.contains(&offsets)
+            {
+                segments.push(base);
+            }
+        }
+        segments
+    }
+
+    fn holes_possible_from(&self, expected_end: Offset) -> Offset {
+        if self.writes != UnsyncedWrites::MayBeLost {
+            return Offset::MAX;
+        }
+        // Only synced records are compacted, and corruption that was known before the crash is not its result.
+        let known_corruption = self.findings.ranges.iter().filter(|range| range.was_durable);
+        let corruption_end = known_corruption.map(|range| range.offsets.end).max();
+        expected_end.max(self.checkpoints.cleaned_offset.max(corruption_end).unwrap_or_default())
+    }
+}

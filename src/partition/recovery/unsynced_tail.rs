@@ -1,0 +1,99 @@
+//! Finds where the log ends after a crash.
+//!
+//! The log ends at its first invalid batch that the crash explains. Recovery cuts the rest, and the verifier and the
+//! read-only tools ignore it.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+#[cfg(feature = "tools")]
+use super::expected_log::CrashDamage;
+use super::expected_log::ExpectedLog;
+use crate::error::{Error, Result};
+use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
+use crate::storage::{Storage, StorageFile};
+use crate::types::{LeaderEpoch, Offset};
+
+/// Returns the base offset of the first sealed segment that has lost unsynced writes. That segment is the last one of
+/// the log. Reads only the sealed segments that can have lost some.
+///
+/// `files` holds the base offset and size of each segment, in ascending order.
+pub(crate) fn find_torn_segment(
+    storage: &dyn Storage,
+    directory: &Path,
+    files: &[(Offset, u64)],
+    expected: &ExpectedLog,
+    leader_epochs: &[(LeaderEpoch, Offset)],
+) -> Result<Option<Offset>> {
+    for (&(base, _), &(next_base, _)) in files.iter().zip(files.iter().skip(1)) {
+        if next_base <= expected.holes_possible_from {
+            continue;
+        }
+        let path = SegmentFileName::log(base).path_in(directory);
+        let read_error = |error| Error::io("read", &path, error);
+        let file = match storage.open_read_only(&path) {
+            // Retention or compaction has removed the segment.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            result => result.map_err(read_error)?,
+        };
+        if is_torn(&*file, base..next_base, expected, leader_epochs).map_err(read_error)? {
+            return Ok(Some(base));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether the sealed segment that should hold `offsets` has damage that the crash explains.
+fn is_torn(
+    file: &dyn StorageFile,
+    offsets: Range<Offset>,
+    expected: &ExpectedLog,
+    leader_epochs: &[(LeaderEpoch, Offset)],
+) -> io::Result<bool> {
+    let bounds = ReadBounds {
+        next_base_offset: Some(offsets.end),
+        contiguous: !expected.has_had_gaps,
+        leader_epochs: Some(leader_epochs),
+        ..ReadBounds::default()
+    };
+    let mut scan = FileScan::new(file, offsets.start, &bounds)?;
+    let mut valid_end = offsets.start;
+    while let Some((_, region)) = scan.next_region()? {
+        match region {
+            Region::Batch(header, _) => valid_end = header.next_offset(),
+            // The crash has only undone the removal of the preallocated zeros.
+            Region::Zeros if valid_end == offsets.end => {}
+            _ if valid_end >= expected.holes_possible_from => return Ok(true),
+            _ => {}
+        }
+    }
+    let ends_early = valid_end < offsets.end && !expected.allows_gap_after(offsets.start);
+    Ok(ends_early && valid_end >= expected.holes_possible_from)
+}
+
+/// Returns whether the log ends at the invalid batch at which `scan` has stopped in the last segment. Otherwise that
+/// batch is corrupt. Another process may be appending.
+#[cfg(feature = "tools")]
+pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> io::Result<bool> {
+    match expected.crash_damage_at(scan.next_offset()) {
+        CrashDamage::None => Ok(false),
+        CrashDamage::InterruptedWrite => was_being_written(scan),
+        CrashDamage::Any => Ok(true),
+    }
+}
+
+#[cfg(feature = "tools")]
+fn was_being_written(scan: &mut FileScan<'_>) -> io::Result<bool> {
+    // A writer can mislead one attempt by starting the batch between two reads, and another by completing it.
+    for _ in 0..2 {
+        if scan.is_interrupted_write()? {
+            return Ok(true);
+        }
+        scan.discard_buffer();
+        if scan.peek()?.is_ok() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
