@@ -122,6 +122,12 @@ impl<M> MmapLease<M> {
         self.mapping.map()
     }
 
+    /// Returns how many bytes of the map are within the file.
+    #[cfg(target_os = "linux")]
+    pub(super) fn mapped_file_len(&self) -> u64 {
+        self.mapping.extent.length().min(self.mapping.len)
+    }
+
     /// Returns the leased range, which lies within both the map and the file.
     pub(super) fn range(&self) -> Range<u64> {
         self.range.clone()

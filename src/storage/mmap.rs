@@ -20,9 +20,9 @@
 //!    read-only, except for an [`AppendMap`], which the handle drops before it overwrites or truncates anything.
 //! 5. *No reference covers other bytes.* The map is held as a raw pointer and is never sliced as a whole.
 //!
-//! These rules cannot prevent another process or a second handle from truncating or modifying the file, nor an I/O
-//! error during a page fault (`SIGBUS`). [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids
-//! maps entirely.
+//! These rules cannot prevent another process or a second handle from truncating or modifying the file. On Linux, a
+//! lease is only handed out if its pages are in memory, but reloading one that is evicted later can still fail
+//! (`SIGBUS`). [`ReadMode`](super::ReadMode) documents this, and `ReadMode::Buffered` avoids maps entirely.
 #![allow(unsafe_code)] // required for slicing memory maps and for `madvise`
 
 use std::fs::File;
@@ -35,6 +35,8 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use super::lease::MmapLease;
 use super::platform::{FileId, address_space_limit, file_info};
+#[cfg(target_os = "linux")]
+use super::residency::Residency;
 use crate::util::collections::{Entry, SortedMap};
 use crate::util::sync::{ProcessLocal, StaticMutex};
 
@@ -42,6 +44,8 @@ use crate::util::sync::{ProcessLocal, StaticMutex};
 #[derive(Debug)]
 pub(super) struct FileMap {
     raw: MmapRaw,
+    #[cfg(target_os = "linux")]
+    residency: Residency,
     _accounting: ProcessLocal<(MapCountGuard, MapReservation)>,
 }
 
@@ -54,7 +58,12 @@ impl FileMap {
         let reservation = MapReservation::new(len).ok_or(io::ErrorKind::OutOfMemory)?;
         let guard = MapCountGuard::new(file_info(file)?.id);
         let raw = MmapOptions::new().len(len).map_raw_read_only(file)?;
-        Ok(Self { raw, _accounting: ProcessLocal::new((guard, reservation)) })
+        Ok(Self {
+            raw,
+            #[cfg(target_os = "linux")]
+            residency: Residency::new(len.div_ceil(page_bytes())),
+            _accounting: ProcessLocal::new((guard, reservation)),
+        })
     }
 
     /// Removes the pages of `range` from the process's resident set. They stay in the page cache.
@@ -228,9 +237,42 @@ pub(super) fn start_writeback(file: &File) {
     let _ = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
-/// Wraps a lease in `Bytes` without copying.
-pub(super) fn lease_into_bytes(lease: MmapLease<FileMap>) -> Bytes {
-    if lease.range().is_empty() { Bytes::new() } else { Bytes::from_owner(lease) }
+/// Wraps a lease in `Bytes` without copying. On Linux, returns `None` if any of its pages is not in memory, because
+/// only a read call can report a failure to load it.
+pub(super) fn lease_into_bytes(lease: MmapLease<FileMap>) -> Option<Bytes> {
+    if lease.range().is_empty() {
+        return Some(Bytes::new());
+    }
+    is_resident(&lease).then(|| Bytes::from_owner(lease))
+}
+
+#[cfg(target_os = "linux")]
+fn is_resident(lease: &MmapLease<FileMap>) -> bool {
+    let map = lease.map();
+    let page_bytes = page_bytes();
+    let Range { start, end } = lease.range();
+    let pages = map.clamp_to_map(start) / page_bytes..map.clamp_to_map(end).div_ceil(page_bytes);
+    let file_pages = map.clamp_to_map(lease.mapped_file_len()).div_ceil(page_bytes);
+    map.residency.contains(pages, file_pages, |first_page, states| {
+        let address = map.raw.as_mut_ptr().wrapping_add(first_page * page_bytes);
+        // SAFETY: the call does not access the pages, and `states` has one byte for each of them.
+        let status = unsafe { libc::mincore(address.cast(), states.len() * page_bytes, states.as_mut_ptr()) };
+        if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn is_resident(_lease: &MmapLease<FileMap>) -> bool {
+    true
+}
+
+#[cfg(target_os = "linux")]
+#[inline]
+fn page_bytes() -> usize {
+    // SAFETY: the call takes no pointers.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    // The size is a power of two. In this form, the compiler turns divisions by it into shifts.
+    1 << bytes.trailing_zeros()
 }
 
 /// Detects whether the current process is a fork of the one that created this value.
@@ -297,7 +339,7 @@ mod tests {
         let LeaseResult::Granted(lease) = Mapping::lease(map, 2..1000) else {
             panic!("a stable range should be leasable")
         };
-        let bytes = lease_into_bytes(lease);
+        let bytes = lease_into_bytes(lease).unwrap();
         drop((file, directory, slot, extent));
         assert_eq!(&bytes[..], b"cdef", "leased bytes should outlive the path, the descriptor and the slot");
     }

@@ -32,6 +32,8 @@ mod mmap;
 #[cfg(any(windows, test, feature = "testkit"))]
 mod pending_removals;
 mod platform;
+#[cfg(target_os = "linux")]
+mod residency;
 
 use std::fmt;
 use std::io::{self, IoSlice};

@@ -203,7 +203,8 @@ impl FileHandle {
     ) -> Arc<Self> {
         let OpenedFile { file, metadata, is_writable } = opened;
         let length = metadata.len;
-        let maps_reads = methods.maps_reads && capacity.max(length) >= MIN_MAPPED_BYTES;
+        // Linux claims that all pages are in memory if the process may not write the file.
+        let maps_reads = methods.maps_reads && is_writable && capacity.max(length) >= MIN_MAPPED_BYTES;
         let extent = sync::Arc::new(Extent::new(length, length));
         let file = Arc::new(file);
         let handle = Arc::new_cyclic(|weak_self| Self {
@@ -369,7 +370,7 @@ impl FileHandle {
         }
         let Some(map) = map else { return Ok(None) };
         match Mapping::lease(map, range.clone()) {
-            LeaseResult::Granted(lease) => Ok(Some(lease_into_bytes(lease))),
+            LeaseResult::Granted(lease) => Ok(lease_into_bytes(lease)),
             LeaseResult::Unstable => Ok(None),
             LeaseResult::NeedsRemap => self.remap_and_read(range),
         }
@@ -379,7 +380,7 @@ impl FileHandle {
     fn remap_and_read(&self, range: &Range<u64>) -> io::Result<Option<Bytes>> {
         let Some(map) = self.get_or_map(/* remap */ true)? else { return Ok(None) };
         match Mapping::lease(map, range.clone()) {
-            LeaseResult::Granted(lease) => Ok(Some(lease_into_bytes(lease))),
+            LeaseResult::Granted(lease) => Ok(lease_into_bytes(lease)),
             LeaseResult::Unstable | LeaseResult::NeedsRemap => Ok(None),
         }
     }
@@ -404,11 +405,29 @@ impl FileHandle {
                 Ok(0) => break, // truncated concurrently
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                #[cfg(target_os = "linux")]
+                Err(error) if error.raw_os_error() == Some(platform::IO_ERROR_CODE) => {
+                    return self.retry_directly(range.start, len).ok_or(error);
+                }
                 Err(error) => return Err(error),
             }
         }
         bytes.truncate(filled);
         Ok(Bytes::from(bytes))
+    }
+
+    /// Repeats a failed read without the page cache, in which one bad block makes its whole folio unreadable.
+    #[cfg(target_os = "linux")]
+    #[cold]
+    fn retry_directly(&self, position: u64, len: usize) -> Option<Bytes> {
+        // A direct read changes the mode of its descriptor, so it needs its own.
+        let location = self.location.lock();
+        let file = self.resolver.resolve(&location.path).ok()?.open_read_only().ok()?;
+        if identity(&file_info(&file).ok()?) != location.identity {
+            return None;
+        }
+        drop(location);
+        super::direct::read(&file, position, len).ok()?
     }
 
     fn ensure_writer_open(&self, writer: &mut Writer) -> io::Result<()> {

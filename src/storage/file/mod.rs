@@ -34,14 +34,15 @@ use system::FileSystem;
 
 /// Selects memory-mapped or buffered reads for a [`FileStorage`].
 ///
-/// Mapped reads avoid a copy but have two drawbacks:
+/// Mapped reads avoid a copy. On Linux, they only return pages that were in the page cache at most 10 ms earlier. Other
+/// data is copied with a read call, so an unreadable block causes an ordinary error. Two risks remain, from that check
+/// until the application drops the records:
 ///
-/// - An I/O error during a page fault, or truncation by another process or handle, terminates the process with `SIGBUS`
-///   instead of returning an error.
-/// - If the operating system evicts a page and reloads it from disk, the reloaded bytes are used without verifying
-///   their checksum again.
+/// - If the operating system evicts a page, the next access reloads it without verifying its checksum again. If the
+///   block has become unreadable, the process is terminated with `SIGBUS`.
+/// - Truncation by another process or handle raises `SIGBUS` too.
 ///
-/// Use [`Buffered`](Self::Buffered) if the application must survive a bad sector.
+/// Other systems do not make the check. [`Buffered`](Self::Buffered) has none of these risks.
 ///
 /// A map takes at most twice the size of its file or 64 KiB, whichever is larger. All storages together keep at most
 /// 32,768 maps, which take at most a quarter of the process's address space (`ulimit -v`). Beyond that, reads are
@@ -57,8 +58,8 @@ pub enum ReadMode {
     /// the default.
     #[default]
     Auto,
-    /// Returns slices of a memory map. Small files, and files that cannot be mapped, are still copied. So are all
-    /// files on Windows, which can neither truncate nor delete a mapped file.
+    /// Returns slices of a memory map. Files that are small, read-only or cannot be mapped are still copied. So are
+    /// all files on Windows, which can neither truncate nor delete a mapped file.
     Mapped,
     /// Copies every read into a new buffer.
     Buffered,

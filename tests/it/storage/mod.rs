@@ -8,4 +8,6 @@ mod locks;
 mod memory_crash;
 mod memory_faults;
 mod removed_files;
+#[cfg(target_os = "linux")]
+mod unreadable_pages;
 mod windows_rules;
