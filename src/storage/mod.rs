@@ -178,8 +178,9 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Creates `to` as a hard link to `from`, on the same file system.
     ///
-    /// Later writes are visible through both paths. Truncating through one path breaks the link, and the other path
-    /// keeps the full contents.
+    /// Truncating through one path breaks the link, and the other path keeps the full contents. The first write or
+    /// extension through a handle should break it too, because operators copy logs with links. A handle that has
+    /// already written may go on changing both paths.
     ///
     /// # Errors
     ///
@@ -338,7 +339,7 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
 
     /// Detaches the file from its other hard links ([`Storage::link`]), if any, by durably replacing it with a copy.
     ///
-    /// The other links keep their contents. Call this before modifying a file that this handle did not create.
+    /// The other links keep their contents. Call this before modifying a file that may have been linked while open.
     ///
     /// # Errors
     ///

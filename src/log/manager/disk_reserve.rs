@@ -141,6 +141,8 @@ impl DiskReserve {
             }
             Err(error) => return Err(error),
         };
+        // Shrinking a file that has other links would free no space.
+        file.unshare()?;
         *bytes = file.len()?;
         if *bytes == self.full_bytes {
             return Ok(());

@@ -17,6 +17,9 @@
 //!
 //! A closed file is reopened at its current path and must have the same identity.
 //!
+//! A file may be a hard or symbolic link to a file of another log, for example after `cp -al`. Before its first
+//! modification, a handle therefore replaces such a link with a copy.
+//!
 //! Writes to a file that was removed or replaced would succeed, and be lost. A write therefore first checks that the
 //! path still refers to the file, if there has been a sync or [`PATH_CHECK_INTERVAL`] has passed since the last check.
 //! The same check finds a file that another process has truncated, unless a write since then has restored its length.
@@ -118,6 +121,8 @@ struct Writer {
     extent: sync::Arc<Extent>,
     /// A map of the preallocated space. It must be dropped before the file is truncated.
     append_map: Option<AppendMap>,
+    /// Whether this handle has made sure that the file is not a link to another one.
+    is_unshared: bool,
 }
 
 impl Writer {
@@ -223,7 +228,7 @@ impl FileHandle {
             location: Mutex::new(FileLocation { path: resolver.absolute(path), identity: identity(&metadata) }),
             file: RwLock::new(Some(Arc::clone(&file))),
             mmap_slot: MmapSlot::new(sync::Arc::clone(&extent)),
-            writer: Mutex::new(Writer { file: Some(file), extent, append_map: None }),
+            writer: Mutex::new(Writer { file: Some(file), extent, append_map: None, is_unshared: false }),
         });
         pool.register(handle.as_pooled_file());
         handle
@@ -438,6 +443,36 @@ impl FileHandle {
         Ok(())
     }
 
+    /// Opens the file for a modification that must not reach any other path.
+    #[inline]
+    fn prepare_modification(&self, writer: &mut Writer) -> io::Result<()> {
+        self.ensure_writer_open(writer)?;
+        if writer.is_unshared {
+            return Ok(());
+        }
+        self.check_writable()?;
+        self.copy_if_shared(writer)
+    }
+
+    #[cold]
+    fn copy_if_shared(&self, writer: &mut Writer) -> io::Result<()> {
+        let mut location = self.location.lock();
+        if !self.is_shared(&location, &file_info(writer.file())?)? {
+            writer.is_unshared = true;
+            return Ok(());
+        }
+        let length = writer.extent.length();
+        let stable_end = writer.extent.stable_end();
+        let result = self.switch_to_copy(writer, &mut location, length, stable_end);
+        self.mark_dirty();
+        result
+    }
+
+    /// Returns whether modifying the file in place would change it at another path too.
+    fn is_shared(&self, location: &FileLocation, metadata: &FileInfo) -> io::Result<bool> {
+        Ok(metadata.links > 1 || self.resolver.resolve(&location.path)?.is_symlink())
+    }
+
     /// Returns `PermissionDenied` for a read-only file, for which the OS would report only a bad descriptor.
     fn check_writable(&self) -> io::Result<()> {
         if self.is_writable.load(Ordering::Acquire) {
@@ -513,7 +548,7 @@ impl FileHandle {
             self.pool.register(self.as_pooled_file());
         }
         self.mmap_slot.replace(sync::Arc::clone(&extent));
-        *writer = Writer { file: Some(copy), extent, append_map: None };
+        *writer = Writer { file: Some(copy), extent, append_map: None, is_unshared: true };
         drop(previous);
         resolved.parent().sync_directory()
     }
@@ -557,7 +592,7 @@ fn contents_match(file: &fs::File, position: u64, end: u64, slices: &[IoSlice<'_
 impl StorageFile for FileHandle {
     fn write(&self, position: u64, slices: &[IoSlice<'_>]) -> io::Result<()> {
         let mut writer = self.writer.lock();
-        self.ensure_writer_open(&mut writer)?;
+        self.prepare_modification(&mut writer)?;
         if position > writer.extent.length() {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "write position is past the end of the file"));
         }
@@ -588,7 +623,7 @@ impl StorageFile for FileHandle {
             return self.write(position, &slices);
         }
         let mut writer = self.writer.lock();
-        self.ensure_writer_open(&mut writer)?;
+        self.prepare_modification(&mut writer)?;
         write_slices(writer.file(), position, &slices)?;
         Ok(())
     }
@@ -599,6 +634,7 @@ impl StorageFile for FileHandle {
         let mut cursor = writer.extent.length();
         if cursor < len {
             self.check_writable()?;
+            self.prepare_modification(&mut writer)?;
             // Extending a truncated file would hide the truncation from the next write.
             self.check_path_if_due(&writer)?;
         }
@@ -634,7 +670,7 @@ impl StorageFile for FileHandle {
         if range.start > writer.extent.length() {
             return None;
         }
-        self.ensure_writer_open(&mut writer).ok()?;
+        self.prepare_modification(&mut writer).ok()?;
         // Extending a truncated file would hide the truncation from the write.
         self.check_path_if_due(&writer).ok()?;
         #[cfg(target_os = "linux")]
@@ -671,11 +707,11 @@ impl StorageFile for FileHandle {
         }
         self.check_writable()?;
         let mut location = self.location.lock();
+        let is_shared = self.is_shared(&location, &metadata)?;
         let extent = sync::Arc::clone(&writer.extent);
         let stable_end = extent.stable_end();
         let is_reclaimed = self.try_reclaim_from(&writer, &metadata, len);
-        // Truncating in place would also truncate any hard link.
-        let in_place = is_reclaimed && metadata.links <= 1;
+        let in_place = is_reclaimed && !is_shared;
         extent.set_length(len);
         let result = if in_place {
             writer.file().set_len(len)
@@ -712,15 +748,7 @@ impl StorageFile for FileHandle {
     fn unshare(&self) -> io::Result<()> {
         let mut writer = self.writer.lock();
         self.ensure_writer_open(&mut writer)?;
-        if file_info(writer.file())?.links <= 1 {
-            return Ok(());
-        }
-        let mut location = self.location.lock();
-        let length = writer.extent.length();
-        let stable_end = writer.extent.stable_end();
-        let result = self.switch_to_copy(&mut writer, &mut location, length, stable_end);
-        self.mark_dirty();
-        result
+        self.copy_if_shared(&mut writer)
     }
 
     fn rename(&self, to: &Path) -> io::Result<()> {

@@ -95,11 +95,22 @@ fn share_directory(location: &Location) -> io::Result<Option<Lock>> {
 
 /// Locks the lock file exclusively, and writes the process id to it.
 fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
+    if location.is_symlink() {
+        // Such a copy changes whenever its original does.
+        let message = "it is a symbolic link, so the directory's files may belong to another log; copy them with \
+                       `cp -aL` instead of linking to them";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+    }
     loop {
         let file = Arc::new(open_lock_file(location, mode)?);
         let lock = Lock::on_file(Arc::clone(&file), LockMode::Exclusive)?;
         if !is_same_file(location, &file)? {
             continue; // the previous holder removed the file after we opened it
+        }
+        if file_info(&file)?.links > 1 {
+            // The file also belongs to a copy of the directory, which needs a lock of its own.
+            location.remove()?;
+            continue;
         }
         write_process_id(&file)?;
         return Ok(lock);
@@ -109,7 +120,6 @@ fn lock_file(location: &Location, mode: CreationMode) -> io::Result<Lock> {
 /// Opens the lock file, and creates it if necessary.
 fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::File> {
     match mode.create_file(location) {
-        // The file may be a symlink to one that does not exist yet.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => location.open_or_create(0o666),
         result => result,
     }

@@ -451,8 +451,11 @@ fn write_coalesced(file: &fs::File, mut position: u64, slices: &[IoSlice<'_>]) -
 /// Writes a synced copy of the first `len` bytes of `file` to `target`.
 fn copy_prefix(file: &fs::File, target: &Location, len: u64) -> io::Result<(fs::File, FileInfo)> {
     const BLOCK_BYTES: u64 = 256 << 10;
+    // A leftover of an interrupted copy may itself be a link by now.
+    if target.has_entry() {
+        target.remove()?;
+    }
     let copy = target.open_or_create(0o600)?;
-    copy.set_len(0)?;
     copy.set_permissions(file.metadata()?.permissions())?;
     let mut block = Vec::new();
     let mut position = 0;

@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -17,11 +18,22 @@ use crate::util::sync::Mutex;
 pub(super) struct MemoryFile {
     machine: Arc<Mutex<SimulatedMachine>>,
     handle: u64,
+    /// Whether this handle has made sure that the file has no other links.
+    is_unshared: AtomicBool,
 }
 
 impl MemoryFile {
     pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, handle: u64) -> Self {
-        Self { machine: Arc::clone(machine), handle }
+        Self { machine: Arc::clone(machine), handle, is_unshared: AtomicBool::new(false) }
+    }
+
+    /// Detaches the file from its other links before this handle first modifies it.
+    fn prepare_modification(&self) -> io::Result<()> {
+        if !self.is_unshared.load(Ordering::Relaxed) {
+            self.unshare()?;
+            self.is_unshared.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }
 
@@ -44,10 +56,12 @@ impl StorageFile for MemoryFile {
         for slice in slices {
             bytes.extend_from_slice(slice);
         }
+        self.prepare_modification()?;
         self.machine.lock().write(self.handle, position, Bytes::from(bytes))
     }
 
     fn extend(&self, len: u64) -> io::Result<()> {
+        self.prepare_modification()?;
         self.machine.lock().extend(self.handle, len)
     }
 

@@ -4,6 +4,8 @@ mod dangling_links;
 #[cfg(unix)]
 mod file_modes;
 mod foreign_files;
+#[cfg(target_os = "linux")]
+mod linked_copies;
 mod locks;
 mod memory_crash;
 mod memory_faults;

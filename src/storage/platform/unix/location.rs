@@ -172,6 +172,12 @@ impl Location {
         rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
+    /// Returns whether the directory entry exists and is a symlink.
+    pub(crate) fn is_symlink(&self) -> bool {
+        let stat = rustix::fs::statat(self.start(), &self.path, AtFlags::SYMLINK_NOFOLLOW);
+        stat.is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Symlink)
+    }
+
     /// Returns the id without reading the timestamps, which would force Linux to update them on the next write.
     pub(crate) fn id(&self) -> io::Result<FileId> {
         let (id, _) = self.id_and_len()?;

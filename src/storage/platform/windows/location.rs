@@ -223,6 +223,11 @@ impl Location {
         self.entry_type().is_ok()
     }
 
+    /// Returns whether the directory entry exists and is a symlink.
+    pub(crate) fn is_symlink(&self) -> bool {
+        self.entry_type().is_ok_and(|entry| entry.is_symlink())
+    }
+
     pub(crate) fn id(&self) -> io::Result<FileId> {
         let (id, _) = self.id_and_len()?;
         Ok(id)
