@@ -82,6 +82,8 @@ pub(crate) struct SegmentFiles {
     synced_txn_index_version: AtomicU64,
     /// Whether the transaction index was created, and its directory has not been synced since.
     is_txn_index_new: AtomicBool,
+    /// The error of a failed sync, until recovery takes over. The lock is held during each sync, and before `state`.
+    sync_failure: Mutex<Option<Box<Error>>>,
     state: Mutex<FileState>,
 }
 
@@ -197,6 +199,7 @@ impl SegmentFiles {
             txn_index_version: AtomicU64::new(0),
             synced_txn_index_version: AtomicU64::new(0),
             is_txn_index_new: AtomicBool::new(false),
+            sync_failure: Mutex::new(None),
             state: Mutex::new(state),
         }
     }
@@ -295,19 +298,43 @@ impl SegmentFiles {
         self.synced_txn_index_version.load(Ordering::Acquire) < self.txn_index_version.load(Ordering::Acquire)
     }
 
+    /// Syncs `file`, which is the segment's file of the given kind.
+    ///
+    /// The operating system reports a failed writeback to only one sync, and the others succeed although the data is
+    /// lost. The syncs of a segment therefore run one at a time, and all that follow a failure return its error.
+    fn sync_file(&self, kind: FileKind, file: &dyn StorageFile) -> Result<()> {
+        let mut failure = self.sync_failure.lock();
+        if let Some(error) = &*failure {
+            return Err(Error::clone(error));
+        }
+        let result = file.sync().map_err(|error| self.io_error("sync", kind, error));
+        *failure = result.clone().err().map(Box::new);
+        result
+    }
+
+    /// Waits for a sync in progress, and lets later ones succeed again. The caller must rewrite the unsynced data.
+    pub(super) fn clear_sync_failure(&self) {
+        *self.sync_failure.lock() = None;
+    }
+
+    pub(super) fn sync_log(&self) -> Result<()> {
+        self.sync_file(FileKind::Log, &*self.log)
+    }
+
     /// Syncs the transaction index if it is dirty. It stays dirty until a sync completes, so a concurrent caller
     /// cannot return before the entries are durable.
-    pub(super) fn sync_txn_index(&self) -> io::Result<()> {
+    pub(super) fn sync_txn_index(&self) -> Result<()> {
         let version = self.txn_index_version.load(Ordering::Acquire);
         if self.synced_txn_index_version.load(Ordering::Acquire) >= version {
             return Ok(());
         }
-        if let Some(file) = self.open_index(FileKind::TxnIndex)? {
-            file.sync()?;
+        let sync_error = |error| self.io_error("sync", FileKind::TxnIndex, error);
+        if let Some(file) = self.open_index(FileKind::TxnIndex).map_err(sync_error)? {
+            self.sync_file(FileKind::TxnIndex, &**file)?;
             // Make a new file's directory entry durable too. Recovery does not rescan batches that are below both the
             // recovery point and a producer snapshot, so it would not notice that a crash lost the file.
             if self.is_txn_index_new.load(Ordering::Acquire) {
-                self.sync_directory()?;
+                self.sync_directory().map_err(sync_error)?;
                 self.is_txn_index_new.store(false, Ordering::Release);
             }
         }

@@ -251,8 +251,8 @@ impl SegmentReader {
     ///
     /// Returns [`Error::Io`] if either sync fails.
     pub(crate) fn sync(&self) -> Result<()> {
-        self.log.files.sync_txn_index().map_err(|e| self.log.files.io_error("sync", FileKind::TxnIndex, e))?;
-        self.log.file().sync().map_err(|e| self.log.files.io_error("sync", FileKind::Log, e))
+        self.log.files.sync_txn_index()?;
+        self.log.files.sync_log()
     }
 
     /// Returns whether the transaction index has changes that [`Self::sync`] has yet to cover.

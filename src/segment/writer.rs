@@ -304,7 +304,7 @@ impl Segment {
     /// # Errors
     ///
     /// Returns [`Error::FlushIncomplete`] if either sync fails, or [`Error::Io`] for a path or permission error. The
-    /// records may or may not be durable.
+    /// records may or may not be durable, and later syncs fail too.
     pub fn sync(&self) -> Result<()> {
         self.reader.sync().map_err(Error::during_flush)
     }
@@ -363,6 +363,12 @@ impl Segment {
         let len = reader.log.file().len().map_err(|e| reader.log.read_error(e))?;
         let new_reader = SegmentReader::new(reader.log.with_size(len), LoadedIndexes::default());
         Ok(Self::from_reader(Arc::new(new_reader), len))
+    }
+
+    /// Like [`Self::reopen_for_append`], but forgets a failed sync, because recovery rewrites the unsynced data.
+    pub(crate) fn reopen_for_recovery(reader: &Arc<SegmentReader>) -> Result<Self> {
+        reader.log.files.clear_sync_failure();
+        Self::reopen_for_append(reader)
     }
 
     fn new(
@@ -447,7 +453,7 @@ impl Segment {
             self.reader.log.write_zeros(position..zeros_end)?;
             self.truncate_file(self.file_len)?;
         }
-        self.reader.log.file().sync()
+        self.files().sync_log().map_err(io::Error::other)
     }
 
     fn truncate_file(&self, len: u64) -> io::Result<()> {

@@ -360,7 +360,7 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// # Errors
     ///
     /// Fails if this sync or an earlier background writeback failed. The unsynced bytes must then be rewritten before
-    /// another sync can make them durable.
+    /// another sync can make them durable. A failure may be reported only once, even if several syncs overlap.
     fn sync(&self) -> io::Result<()>;
 
     /// Indicates that the file will be synced soon.

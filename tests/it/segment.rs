@@ -3,7 +3,9 @@
 use std::fs;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
 
 use taffrail::segment::{AbortedTransaction, SegmentFileName, TimeIndex, TxnIndex};
 use taffrail::storage::{Fault, MemoryStorage};
@@ -27,12 +29,30 @@ fn overlapping_sync_makes_txn_index_durable() {
     let segment = Arc::new(Segment::builder("/", Offset(0)).storage(storage).open().unwrap());
 
     let same_segment = Arc::clone(&segment);
-    hooks.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| {
+    let mut second_sync = Some(move || {
         same_segment.sync().unwrap();
-        assert_eq!(memory.durable_contents(TXN_INDEX).unwrap().len(), TXN_INDEX_ENTRY_BYTES);
+        memory.durable_contents(TXN_INDEX).unwrap().len()
+    });
+    let (sender, second_thread) = mpsc::channel();
+    hooks.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| {
+        if let Some(sync) = second_sync.take() {
+            sender.send(thread::spawn(sync)).unwrap();
+            // This only gives a sync that does not wait the time to finish.
+            thread::sleep(Duration::from_millis(50));
+        }
     });
     segment.sync().unwrap();
+    assert_eq!(second_thread.recv().unwrap().join().unwrap(), TXN_INDEX_ENTRY_BYTES);
+}
+
+#[test]
+fn sync_keeps_failing_after_a_failure_that_is_reported_once() {
+    let hooks = HookedStorage::new(MemoryStorage::new(1).shared());
+    let segment = Segment::builder("/", Offset(0)).storage(hooks.shared()).create().unwrap();
+    hooks.set_hook(HookPoint::BeforeSync, |_| Err(std::io::Error::other("the writeback failed")));
+    segment.sync().unwrap_err();
     hooks.clear_hooks();
+    segment.sync().unwrap_err();
 }
 
 #[test]

@@ -556,7 +556,7 @@ impl LogLoader<'_> {
             // If another program has truncated the file, the handle's memory map extends past its end.
             let is_truncated = len < reader.size() && reader.log_file().len().is_ok_and(|known| len < known);
             if !is_truncated && !self.replaced.contains(&base) && !reader.is_deleted() && !reader.is_pending() {
-                return Segment::reopen_for_append(reader);
+                return Segment::reopen_for_recovery(reader);
             }
         }
         Segment::load(&self.dir.storage, &self.dir.path, base, len, self.segment_config)

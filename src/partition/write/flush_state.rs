@@ -133,8 +133,7 @@ impl FlushState {
         self.segment_syncs.try_write().is_none()
     }
 
-    /// Waits for the syncs of segments that are in progress. The operating system may report a failure to
-    /// only one of several concurrent syncs, so a successful sync proves nothing until the others have finished.
+    /// Waits for the syncs of segments that are in progress.
     pub(crate) fn wait_for_segment_syncs(&self) {
         let exclusive = self.segment_syncs.write();
         drop(exclusive);

@@ -268,10 +268,6 @@ impl Flusher {
 
         self.sync_pending(pending)?;
         drop(in_progress);
-        // Another thread may be syncing the same segment, for a roll, a journal checkpoint or a group commit. The
-        // operating system may report a failure to only one of the threads, so wait for the others and then check
-        // whether they have poisoned the partition.
-        self.state.wait_for_segment_syncs();
         self.health.check_open()
     }
 

@@ -586,9 +586,6 @@ impl Writer {
         }
         self.sync_segments()?;
         self.dir.sync_directory().map_err(|error| self.health.poison(error))?;
-        // The thread that started the roll may be syncing the same file. The operating system may report a failure to
-        // only one of the two syncs, so wait for the other one and check whether it has poisoned the partition.
-        self.flush.wait_for_segment_syncs();
         self.health.check_open()?;
         self.install_pending_segment()
     }
@@ -756,7 +753,6 @@ impl Writer {
     fn sync_segments(&mut self) -> Result<()> {
         self.log.sync_segments().map_err(|error| self.health.poison(error))?;
         if self.journal.has_token() {
-            self.flush.wait_for_segment_syncs();
             self.health.check_open()?;
             self.journal.mark_synced(self.published.log_end());
         }
@@ -1145,7 +1141,7 @@ impl Writer {
         if self.settings.requires_sync() {
             self.log.sync_sealed()?;
         }
-        // A concurrent sync may have received the error that this truncation's sync would have reported.
+        // A concurrent sync of another file may have poisoned the partition.
         self.health.check_open()?;
         if self.log.unsynced_sealed().is_empty() {
             self.log.mark_directory_synced();
@@ -1384,7 +1380,7 @@ impl Writer {
             self.dir.sync_directory()?;
             skip_if_disk_full(self.dir.write_epochs(self.metadata().epochs.entries()))?;
         }
-        // A concurrent sync may have received the error that the sync above would have reported.
+        // A concurrent sync of another file may have poisoned the partition.
         self.health.check_open()?;
         self.flush.mark_synced(end);
         if self.settings.requires_sync() {

@@ -69,8 +69,7 @@ impl TxnIndexWriter {
                 bytes.extend_from_slice(&entry.to_bytes());
             }
         }
-        let files = &log.files;
-        replace_entries(files, length, &bytes).map_err(|error| files.io_error("write", FileKind::TxnIndex, error))?;
+        replace_entries(&log.files, length, &bytes)?;
         cache.replace(Some(Arc::new(index)));
         self.is_torn = false;
         Ok(())
@@ -113,18 +112,19 @@ fn truncate_if_longer(files: &SegmentFiles, length: u64) -> io::Result<()> {
 
 /// Truncates the transaction index to `length` bytes, appends `bytes` and syncs it. The bytes are written even if the
 /// file already contains them, because an earlier sync may have failed.
-fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> io::Result<()> {
-    let file = match files.open_index(FileKind::TxnIndex)? {
+fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()> {
+    let write_error = |error| files.io_error("write", FileKind::TxnIndex, error);
+    let file = match files.open_index(FileKind::TxnIndex).map_err(write_error)? {
         None if bytes.is_empty() => return Ok(()),
-        None => files.open_or_create_index(FileKind::TxnIndex)?,
-        Some(file) if bytes.is_empty() && file.len()? == length => return Ok(()),
+        None => files.open_or_create_index(FileKind::TxnIndex).map_err(write_error)?,
+        Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == length => return Ok(()),
         Some(file) => file,
     };
-    file.truncate(length)?;
+    file.truncate(length).map_err(write_error)?;
     if !bytes.is_empty() {
-        file.write(length, &[IoSlice::new(bytes)])?;
+        file.write(length, &[IoSlice::new(bytes)]).map_err(write_error)?;
     }
     files.mark_txn_index_dirty();
     files.sync_txn_index()?;
-    files.sync_directory()
+    files.sync_directory().map_err(write_error)
 }

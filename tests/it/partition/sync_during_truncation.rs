@@ -3,8 +3,10 @@
 //! A sync is complete once the records appended before it started are either synced or truncated. If each truncation
 //! restarted the sync with a new target, syncs, exports and durability waits could block forever.
 
-use std::cell::Cell;
-use std::sync::{Arc, Mutex};
+use std::cell::{Cell, RefCell};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use taffrail::config::Durability;
 use taffrail::partition::TruncateMode;
@@ -16,7 +18,11 @@ use crate::support::hooked_storage::{HookPoint, HookedStorage};
 thread_local! {
     /// The number of truncations still to inject into this thread's syncs.
     static REMAINING_TRUNCATIONS: Cell<u32> = const { Cell::new(0) };
+    static THREADS: RefCell<Vec<JoinHandle<()>>> = const { RefCell::new(Vec::new()) };
 }
+
+/// Lets one thread at a time append and truncate.
+static TRUNCATION: Mutex<()> = Mutex::new(());
 
 fn append(partition: &Partition) {
     let mut batch = BatchBuilder::new();
@@ -38,13 +44,18 @@ fn open_with_racing_truncations(durability: Durability) -> (Partition, MemorySto
         if remaining > 0
             && let Some(partition) = partition
         {
+            let (done, wait) = mpsc::channel::<()>();
             let truncate = move || {
+                let _done = done;
+                let _alone = TRUNCATION.lock().unwrap();
                 append(&partition);
                 append(&partition);
                 let end = partition.log_end_offset();
                 partition.truncate_to(Offset(end.0 - 1), TruncateMode::Force).unwrap();
             };
-            std::thread::spawn(truncate).join().unwrap();
+            THREADS.with_borrow_mut(|threads| threads.push(thread::spawn(truncate)));
+            // If this is a sync of the segment, the truncation invalidates it and then waits for it.
+            wait.recv_timeout(Duration::from_millis(50)).unwrap_err();
             REMAINING_TRUNCATIONS.set(remaining - 1);
         }
         Ok(())
@@ -73,6 +84,9 @@ fn sync_completes_despite_repeated_truncations() {
             (0..3).for_each(|_| append(&partition));
             REMAINING_TRUNCATIONS.set(MAX_TRUNCATIONS);
             call(&partition);
+            for thread in THREADS.take() {
+                thread.join().unwrap();
+            }
             let truncations = MAX_TRUNCATIONS - REMAINING_TRUNCATIONS.take();
             assert!((1..10).contains(&truncations), "{durability:?}: {name} completed after {truncations} truncations");
             assert!(partition.synced_offset() >= Offset(2), "{durability:?}: {name}: {}", partition.synced_offset());

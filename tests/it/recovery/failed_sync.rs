@@ -7,23 +7,23 @@
 //! `storage.kill()` simulates a process crash, and `storage.crash(seed)` a power loss. Both return the storage as the
 //! next process finds it.
 
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use taffrail::clock::ManualClock;
 use taffrail::config::{Durability, HighWatermarkMode};
-use taffrail::partition::AppendInfo;
+use taffrail::partition::{AppendInfo, TruncateMode};
 use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind, Storage};
+use taffrail::testkit::PartitionTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
-use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record};
+use taffrail::{BatchBuilder, Error, Offset, Partition, PartitionConfig, Record, Result};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
+use crate::support::wal;
 use crate::support::wal::{DIRECTORY, append, config, offsets, open};
-use crate::support::{wait_until, wal};
 
 const SYNC_FAILED_FILE: &str = "data/wal-0/sync-failed.taffrail";
 
@@ -173,33 +173,49 @@ fn offline_repair_rewrites_the_records_that_it_declares_synced() {
     }
 }
 
-/// The operating system reports a failure to only one of the syncs that overlap.
+/// Runs `first`, and starts `second` while the failure of its sync has been consumed but not yet returned. The
+/// operating system reports a failure only once, so the sync of `second` succeeds on the disk.
+fn assert_overlapping_call_fails(first: fn(&Partition) -> Result<()>, second: fn(&Partition) -> Result<()>) {
+    let storage = HookedStorage::new(MemoryStorage::new(1).shared());
+    let partition = Partition::builder(DIRECTORY).config(os_config()).storage(storage.shared()).open().unwrap();
+    (0..3).for_each(|_| wal::append_unsynced(&partition, 1, "v"));
+
+    let (sender, outcome) = mpsc::channel();
+    let (hooks, other_handle) = (storage.clone(), partition.clone());
+    storage.set_hook(HookPoint::BeforeSync, move |path| {
+        if path.extension() != Some("log".as_ref()) {
+            return Ok(());
+        }
+        hooks.clear_hooks();
+        let (handle, sender) = (other_handle.clone(), sender.clone());
+        thread::spawn(move || sender.send(second(&handle)));
+        // This only gives a call that does not wait the time to finish. The correct outcome does not depend on it.
+        thread::sleep(Duration::from_millis(100));
+        Err(io::Error::other("the writeback failed"))
+    });
+    first(&partition).unwrap_err();
+    outcome.recv().unwrap().unwrap_err();
+    assert_eq!(partition.synced_offset(), Offset(0));
+}
+
+#[test]
+fn truncation_fails_if_an_overlapping_sync_fails() {
+    let truncate = |partition: &Partition| partition.truncate_to(Offset(2), TruncateMode::Force).map(drop);
+    assert_overlapping_call_fails(Partition::sync, truncate);
+}
+
+#[test]
+fn close_fails_if_an_overlapping_sync_fails() {
+    assert_overlapping_call_fails(Partition::sync, |partition| partition.clone().close());
+}
+
 #[test]
 fn sync_fails_if_an_overlapping_sync_of_sealed_segments_fails() {
-    let memory = MemoryStorage::new(1);
-    let storage = HookedStorage::new(memory.shared());
-    let clock = Arc::new(ManualClock::default());
-    let builder = Partition::builder(DIRECTORY).config(os_config()).clock(clock.clone());
-    let partition = builder.storage(storage.shared()).open().unwrap();
-    append(&partition, 3, "v");
-    partition.roll().unwrap();
-
-    let other_handle = partition.clone();
-    let (sender, other_sync) = mpsc::channel();
-    storage.set_non_reentrant_hook(HookPoint::BeforeSync, move |_| {
-        memory.record_history();
-        let handle = other_handle.clone();
-        sender.send(thread::spawn(move || handle.sync())).unwrap();
-        wait_until("the other sync has succeeded on the disk", || {
-            memory.history().iter().any(|operation| operation.kind == OperationKind::SyncDirectory)
-        });
-        fail_syncs(&memory);
-    });
-    clock.advance(Duration::from_secs(3600));
-    partition.maintain().unwrap_err();
-    storage.clear_hooks();
-    other_sync.try_recv().unwrap().join().unwrap().unwrap_err();
-    assert_eq!(partition.synced_offset(), Offset(0));
+    let sync_sealed = |partition: &Partition| {
+        partition.roll().unwrap();
+        partition.maintain_at(wal::far_future()).map(drop)
+    };
+    assert_overlapping_call_fails(sync_sealed, Partition::sync);
 }
 
 /// `sync-failed.taffrail` must remain until a recovery has rewritten the data successfully.
