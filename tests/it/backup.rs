@@ -14,7 +14,7 @@ use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::BackupOptions;
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::{Error, Log, LogBuilder, Offset, Timestamp, TopicConfig};
+use taffrail::{BatchBuilder, Error, Log, LogBuilder, Offset, Record, Timestamp, TopicConfig};
 
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
@@ -141,6 +141,72 @@ fn repeated_backup_copies_only_the_changes() {
     log.delete_topic("t").unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
     backup();
+}
+
+/// Appends one batch for each value. Its bytes depend only on the value, the offset and the leader epoch.
+fn append_values(log: &Log, values: &[&str]) {
+    let partition = log.raw_partition("t", 0).unwrap();
+    for value in values {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new(*value).timestamp(Timestamp(1_000_000))).unwrap();
+        partition.append(&mut batch).unwrap().wait().unwrap();
+    }
+}
+
+#[test]
+fn repeated_backup_replaces_another_history_with_the_same_last_batch() {
+    let storage = MemoryStorage::new(1);
+    source(builder(&storage, "data")).backup("origin").unwrap();
+    for value in ["wrong", "right"] {
+        builder(&storage, "origin").open_read_only().unwrap().restore(value).unwrap();
+        let log = builder(&storage, value).open().unwrap();
+        append_values(&log, &[value, "last"]);
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+        append_values(&log, &[value, "last"]);
+        log.backup("backup").unwrap();
+        assert_eq!(contents(&restore(&storage).unwrap())[0].2[20..], [value, "last", value, "last"]);
+    }
+}
+
+#[test]
+fn repeated_backup_replaces_damaged_files() {
+    let original = MemoryStorage::new(1);
+    source(builder(&original, "data")).backup("backup").unwrap();
+    let files = original.paths().into_iter().filter(|path| path.starts_with("backup"));
+    for path in files.filter(|path| !path.ends_with("backup.taffrail") && !path.ends_with(".lock")) {
+        let Some(intact) = original.contents(&path) else { continue };
+        let mut flipped = intact.to_vec();
+        flipped[intact.len() / 2] ^= 1;
+        for damaged in [flipped, intact[..intact.len() / 2].to_vec(), intact.repeat(2)] {
+            let storage = original.snapshot();
+            storage.set_contents(&path, &damaged).unwrap();
+            builder(&storage, "data").open_read_only().unwrap().backup("backup").unwrap();
+            assert!(storage.contents(&path).unwrap() == intact, "{} is still damaged", path.display());
+        }
+    }
+}
+
+#[test]
+fn repeated_backup_removes_segments_that_it_did_not_write() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    log.backup("backup").unwrap();
+    let stray = "backup/t-0/00000000000000000020.log";
+    storage.set_contents(stray, b"stray").unwrap();
+    log.backup("backup").unwrap();
+    assert_eq!(storage.contents(stray), None);
+}
+
+/// A hard link has the same corruption as its source, so a comparison alone does not find it.
+#[test]
+fn repeated_backup_reports_corruption_that_both_copies_share() {
+    let storage = MemoryStorage::new(1);
+    let log = source(builder(&storage, "data"));
+    log.backup("backup").unwrap();
+    for directory in ["data", "backup"] {
+        storage.flip_bit(format!("{directory}/t-0/00000000000000000000.log"), 65, 0).unwrap();
+    }
+    assert!(matches!(log.backup("backup"), Err(Error::Corrupt { .. })));
 }
 
 #[test]

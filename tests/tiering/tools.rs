@@ -250,8 +250,8 @@ fn incremental_backup_downloads_only_what_it_lacks() {
     evict(&fixture, &log);
     let (reader, requests) = counting_reader(&fixture);
     reader.backup("/backup").unwrap();
-    // One index, the batch that confirms the earlier backup, and the four new ones.
-    assert_eq!(requests.load(Ordering::Relaxed), 6);
+    // The indexes of the ten objects, and the four new batches.
+    assert_eq!(requests.load(Ordering::Relaxed), 14);
     assert_eq!(reader.backup("/backup").unwrap().copied_bytes, 0);
     assert_eq!(restored_numbers(&fixture), (0..104).collect::<Vec<_>>());
 
@@ -260,6 +260,15 @@ fn incremental_backup_downloads_only_what_it_lacks() {
     log.backup("/backup").unwrap();
     assert_eq!(restored_numbers(&fixture), (30..104).collect::<Vec<_>>());
     assert!(files_with(&fixture, "/backup/events-0/00000000000000000011").is_empty());
+}
+
+#[test]
+fn incremental_backup_replaces_damaged_copies_of_evicted_segments() {
+    let (fixture, log) = evicted_log();
+    log.backup("/backup").unwrap();
+    fixture.storage.flip_bit("/backup/events-0/00000000000000000044.log", 100, 0).unwrap();
+    assert_eq!(log.backup("/backup").unwrap().copied_bytes, 11 * BATCH_BYTES);
+    assert_eq!(restored_numbers(&fixture), (0..100).collect::<Vec<_>>());
 }
 
 #[test]

@@ -326,7 +326,7 @@ impl BackupDir {
     /// has changed. `changed_directories` holds those that have received a file.
     fn clean_up_directories<'a>(
         &self,
-        new: &FileList,
+        new: &'a FileList,
         old: Option<&'a FileList>,
         mut changed_directories: SortedSet<&'a str>,
     ) -> Result<()> {
@@ -337,6 +337,13 @@ impl BackupDir {
                 if !wanted.contains(&self.path(&file.directory, &file.name)) {
                     changed_directories.insert(file.directory.as_str());
                 }
+            }
+        }
+        // A file that neither backup lists would become part of the restored log.
+        for &name in &directories {
+            let entries = list(&*self.storage, &self.root.join(name))?;
+            if entries.iter().any(|entry| is_own_file(entry) && !wanted.contains(&self.path(name, &entry.name))) {
+                changed_directories.insert(name);
             }
         }
         let mut names = DirectoryNames::read(&*self.storage, &self.root)?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::error::{Error, Result, TierProblem};
 use crate::partition::read::raw_fetch::AbortedRange;
 use crate::partition::tier::file::TierFile;
-use crate::record::header::BatchHeader;
+use crate::record::header::{BatchHeader, crc32c};
 use crate::tiering::bucket::Bucket;
 use crate::tiering::format::{AbortedTransaction, Manifest, ObjectEntry, PartitionPrefix};
 use crate::tiering::manifest_reader::{ManifestReader, VerifiedChunk};
@@ -79,6 +79,13 @@ pub(super) struct RemoteLocation {
     pub(super) bytes_after_object: u64,
 }
 
+/// The size and the CRC-32C of consecutive batches.
+pub(crate) struct BatchesChecksum {
+    pub(crate) end_offset: Offset,
+    pub(crate) len: u64,
+    pub(crate) checksum: u32,
+}
+
 impl RemoteRecords {
     pub(super) fn new(
         source: &Arc<RemoteSource>,
@@ -133,6 +140,23 @@ impl RemoteRecords {
 
     pub(crate) fn chunk_at(&self, offset: Offset) -> Result<Arc<VerifiedChunk>> {
         self.with_reader(offset, |reader| reader.chunk_at(offset))
+    }
+
+    /// Returns the checksum of the batches in `offsets`, up to the end of their first chunk. Downloads that chunk only
+    /// if it also has other offsets.
+    pub(crate) fn first_checksum(&self, offsets: Range<Offset>) -> Result<BatchesChecksum> {
+        let (_, chunk) = self.with_reader(offsets.start, |reader| reader.locate(offsets.start))?;
+        let end_offset = chunk.offsets.end.min(offsets.end);
+        if chunk.offsets == (offsets.start..end_offset) {
+            let len = chunk.bytes.end - chunk.bytes.start;
+            return Ok(BatchesChecksum { end_offset, len, checksum: chunk.checksum });
+        }
+        let mut bytes = Vec::new();
+        self.scan(offsets.start..end_offset, &mut |_, batch| {
+            bytes.extend_from_slice(batch);
+            Ok(/* continue the scan */ true)
+        })?;
+        Ok(BatchesChecksum { end_offset, len: bytes.len() as u64, checksum: crc32c(&bytes) })
     }
 
     /// Returns the chunk that covers `offset`, and the aborted transactions of its object.

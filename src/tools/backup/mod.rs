@@ -66,7 +66,8 @@ impl Log {
     ///
     /// The backup has the topic configs, and all records, offset commits and transactions that were acknowledged before
     /// the call. Each transaction is restored entirely or not at all, and committed offsets are never ahead of the
-    /// records. If `directory` has an earlier backup, only the changes are copied, and they take effect atomically.
+    /// records. If `directory` has an earlier backup, all of it is compared with the log. Only the differences are
+    /// copied, and they take effect atomically.
     ///
     /// Records that are only in the object store are downloaded. The backup is independent of that store, and has
     /// remote storage disabled for all topics.
@@ -83,7 +84,7 @@ impl Log {
     /// - [`Error::InvalidLogDir`] if `directory` is neither empty nor a backup, or [`DataError::InconsistentClusterId`]
     ///   if it is a backup of another log.
     /// - [`Error::InvalidLogDir`] if it is inside a log, or [`Error::Locked`] if another backup is writing it.
-    /// - [`Error::Corrupt`] if a batch that has to be copied is corrupt or missing.
+    /// - [`Error::Corrupt`] if a batch of the log is corrupt or missing.
     /// - [`DataError::UnacknowledgedLoss`] if a partition has lost data, until that is restored or
     ///   [acknowledged](crate::Partition::acknowledge_corruption).
     /// - [`Error::LogChanged`] if compaction, truncation or changes of topics interfered with each of many attempts.

@@ -20,7 +20,7 @@ use std::path::Path;
 use super::cut::{Boundary, Dependencies, Window};
 #[cfg(feature = "tiering")]
 use super::remote_copy::RemoteCopy;
-use super::segment_copy::{empty_segment, ending_with, locate_copy, parse_segment_name, segment_name};
+use super::segment_copy::{CopyReader, empty_segment, ending_with, parse_segment_name, segment_name};
 use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::{BackupDir, BackupFile, COPY_BYTES, FileCopy};
@@ -47,8 +47,8 @@ pub(super) struct PartitionCopy {
     segment_bytes: u32,
     /// Keyed by base offset.
     segments: SortedMap<Offset, FileCopy>,
-    /// Whether to compare whole segments with the previous backup, instead of only their last batches. A compacted
-    /// topic needs this, because compaction can change a segment without moving its last batch.
+    /// Whether the next `synchronize` compares whole segments. The previous backup may be damaged, or hold another
+    /// history of the log. Once it has been compared, the last batches suffice until the source is truncated.
     needs_full_comparison: bool,
     /// The offsets and open transactions of the source, as of the last scan.
     tail: Tail,
@@ -82,7 +82,7 @@ impl PartitionCopy {
             #[cfg(feature = "tiering")]
             segment_bytes: topic.config.partition.effective_segment_bytes(),
             segments,
-            needs_full_comparison: topic.config.partition.cleanup_policy.compacts(),
+            needs_full_comparison: true,
             tail: Tail::default(),
             epoch: None,
             metadata_files: Vec::new(),
@@ -98,11 +98,13 @@ impl PartitionCopy {
             let count = files.segments.partition_point(|segment| segment.base_offset <= tail.high_watermark);
             let wanted = &files.segments[..count];
             self.omitted = files.log_start()..files.local_log_start;
-            let keeps_evicted = !staging.options.local_only && !self.needs_full_comparison;
+            if files.latest_epoch() != self.epoch {
+                self.needs_full_comparison = true;
+            }
             self.segments.retain(|base, copy| {
                 let is_local = wanted.binary_search_by_key(base, |segment| segment.base_offset).is_ok();
                 let is_evicted = self.omitted.start < copy.end_offset && copy.end_offset <= self.omitted.end;
-                is_local || (is_evicted && keeps_evicted)
+                is_local || (is_evicted && !staging.options.local_only)
             });
             #[cfg(feature = "tiering")]
             if !staging.options.local_only {
@@ -269,10 +271,11 @@ impl PartitionCopy {
             // If the link cannot be created, the segment is copied instead.
             is_linked = dir.storage.link(path, &dir.staged_path(copy.staged)).is_ok();
         }
-        // Start the scan at the last batch that the copy already has.
         let last_batch =
             IndexEntry { offset: Offset(copy.end_offset.0.saturating_sub(1)), position: copy.last_batch_position };
-        files.scan_segment(index, copy.end_offset, Some(last_batch), &mut |batch, bytes| {
+        // Equal bytes can still be corrupt, for example in a hard link, so the compared batches are verified too.
+        let (from, hint) = if self.needs_full_comparison { (base, None) } else { (copy.end_offset, Some(last_batch)) };
+        files.scan_segment(index, from, hint, &mut |batch, bytes| {
             if batch.header.next_offset() > limit {
                 return Ok(/* continue the scan */ false);
             }
@@ -293,17 +296,16 @@ impl PartitionCopy {
 
     /// Returns whether the segment at `source` starts with the bytes of `copy`.
     fn is_prefix(&self, base: Offset, copy: &FileCopy, source: &Path, dir: &BackupDir) -> io::Result<bool> {
-        let (path, file_start) = locate_copy(dir, &self.source.name, base, copy);
         let source = dir.storage.open_read_only(source)?;
-        let target = dir.storage.open_read_only(&path)?;
-        let mut position = if self.needs_full_comparison { file_start } else { copy.last_batch_position };
+        let target = CopyReader::open(dir, &self.source.name, base, copy)?;
+        let mut position = if self.needs_full_comparison { 0 } else { copy.last_batch_position };
         while position < copy.len {
             let end = copy.len.min(position + COPY_BYTES);
             let bytes = source.read(position..end)?;
             if bytes.len() as u64 != end - position {
                 return Ok(false);
             }
-            let copied = target.read(position - file_start..end - file_start)?;
+            let copied = target.read(position..end)?;
             if bytes != copied {
                 return Ok(false);
             }

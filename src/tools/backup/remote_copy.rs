@@ -1,16 +1,17 @@
 //! Adds the records that a partition has only in the object store to a backup, as ordinary segments.
 //!
 //! The download comes after the cut is chosen, because it can take days and those records no longer change. Copies of
-//! segments that have since left the log's disk are kept, so only the offsets between them are downloaded.
+//! segments that have since left the log's disk are kept if they match the checksums in the store, so only the offsets
+//! between them are downloaded.
 
 use std::ops::Range;
 
-use super::segment_copy::{empty_segment, ending_with, locate_copy};
+use super::segment_copy::{CopyReader, empty_segment, ending_with};
 use super::staging::Staging;
 use crate::error::{Error, Result};
 use crate::log::manager::backup_dir::FileCopy;
 use crate::partition::RemoteRecords;
-use crate::record::header::{BatchHeader, verify_checksum};
+use crate::record::header::crc32c;
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
 
@@ -51,40 +52,33 @@ impl RemoteCopy<'_, '_> {
         self.staging.flush()?;
         let evicted: Vec<_> =
             self.segments.range(..self.first_local_base()).map(|(base, copy)| (*base, *copy)).collect();
-        // The previous backup is a copy of one log. If one of its batches is current, so are all earlier ones.
-        let mut is_previous_current = false;
-        for (base, copy) in evicted.into_iter().rev() {
-            let is_current = match self.last_batch(base, &copy) {
-                None => false,
-                Some(_) if is_previous_current && !copy.is_staged() => true,
-                Some(header) => self.is_uploaded(&header)?,
-            };
-            if !is_current {
-                self.segments.remove(&base);
-            } else if !copy.is_staged() {
-                is_previous_current = true;
+        for (base, copy) in evicted {
+            match self.matches_store(base, &copy) {
+                Ok(true) => {}
+                Ok(false) | Err(Error::LogChanged { .. }) => {
+                    self.segments.remove(&base);
+                }
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// Returns the header of the last batch in `copy`, or `None` if that batch is unreadable.
-    fn last_batch(&self, base: Offset, copy: &FileCopy) -> Option<BatchHeader> {
-        let (path, file_start) = locate_copy(self.staging.dir, self.name, base, copy);
-        let file = self.staging.dir.storage.open_read_only(&path).ok()?;
-        let start = copy.last_batch_position.checked_sub(file_start)?;
-        let bytes = file.read(start..copy.len - file_start).ok()?;
-        let header = BatchHeader::parse(&bytes).ok()?;
-        verify_checksum(&bytes, &header).ok()?;
-        Some(header)
-    }
-
-    fn is_uploaded(&self, header: &BatchHeader) -> Result<bool> {
-        match self.remote.chunk_at(header.last_offset()) {
-            Ok(chunk) => Ok(chunk.batches.iter().any(|(uploaded, _)| uploaded == header)),
-            Err(Error::LogChanged { .. }) => Ok(false),
-            Err(error) => Err(error),
+    /// Returns whether `copy` is readable, and has exactly the batches that the store has for its offsets.
+    fn matches_store(&self, base: Offset, copy: &FileCopy) -> Result<bool> {
+        let Ok(reader) = CopyReader::open(self.staging.dir, self.name, base, copy) else { return Ok(false) };
+        let mut offset = base;
+        let mut position = 0;
+        while offset < copy.end_offset {
+            let uploaded = self.remote.first_checksum(offset..copy.end_offset)?;
+            let Ok(bytes) = reader.read(position..position + uploaded.len) else { return Ok(false) };
+            if crc32c(&bytes) != uploaded.checksum {
+                return Ok(false);
+            }
+            position += uploaded.len;
+            offset = uploaded.end_offset;
         }
+        Ok(position == copy.len)
     }
 
     fn fill_gaps(&mut self, offsets: Range<Offset>) -> Result<()> {

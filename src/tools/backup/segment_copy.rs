@@ -1,11 +1,14 @@
-//! Names and describes the copy of one segment in a backup.
+//! Names, describes and reads the copy of one segment in a backup.
 
-use std::path::PathBuf;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
 
 use super::staging::Staging;
 use crate::log::manager::backup_dir::{BackupDir, FileCopy};
 use crate::partition::BatchLocation;
 use crate::segment::SegmentFileName;
+use crate::storage::StorageFile;
 use crate::types::{Offset, TopicPartition};
 
 pub(super) fn empty_segment(base: Offset, staging: &mut Staging<'_>) -> FileCopy {
@@ -29,11 +32,40 @@ pub(super) fn parse_segment_name(name: &str) -> Option<Offset> {
     digits.parse().ok().map(Offset)
 }
 
-/// Returns the file that has the end of `copy`, and the position in the segment of that file's first byte.
-pub(super) fn locate_copy(dir: &BackupDir, name: &TopicPartition, base: Offset, copy: &FileCopy) -> (PathBuf, u64) {
-    if copy.is_staged() {
-        (dir.staged_path(copy.staged), copy.reused)
-    } else {
-        (dir.path(&name.to_string(), &segment_name(base)), 0)
+/// Reads the copy of a segment as it will be once the backup commits.
+pub(super) struct CopyReader {
+    /// The reused and the staged file, each with the byte positions that it has in the segment.
+    parts: Vec<(Arc<dyn StorageFile>, Range<u64>)>,
+}
+
+impl CopyReader {
+    /// Fails if the size of the reused file has changed since the previous backup.
+    pub(super) fn open(dir: &BackupDir, name: &TopicPartition, base: Offset, copy: &FileCopy) -> io::Result<Self> {
+        let mut parts = Vec::new();
+        if copy.reused > 0 {
+            let file = dir.storage.open_read_only(&dir.path(&name.to_string(), &segment_name(base)))?;
+            if file.len()? != copy.reused {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            parts.push((file, 0..copy.reused));
+        }
+        if copy.is_staged() {
+            let file = dir.storage.open_read_only(&dir.staged_path(copy.staged))?;
+            parts.push((file, copy.reused..copy.len));
+        }
+        Ok(Self { parts })
+    }
+
+    /// Returns fewer bytes if the copy ends within `range`.
+    pub(super) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for (file, part) in &self.parts {
+            let start = range.start.max(part.start);
+            let end = range.end.min(part.end);
+            if start < end {
+                bytes.extend_from_slice(&file.read(start - part.start..end - part.start)?);
+            }
+        }
+        Ok(bytes)
     }
 }
