@@ -135,19 +135,8 @@ impl Retention {
 
 /// Joins group names with commas, escaping commas and backslashes with a backslash.
 pub(super) fn format_group_list(groups: &[String]) -> String {
-    let mut text = String::new();
-    let mut separator = "";
-    for name in groups {
-        text.push_str(separator);
-        separator = ",";
-        for character in name.chars() {
-            if matches!(character, '\\' | ',') {
-                text.push('\\');
-            }
-            text.push(character);
-        }
-    }
-    text
+    let escaped: Vec<_> = groups.iter().map(|name| name.replace('\\', r"\\").replace(',', r"\,")).collect();
+    escaped.join(",")
 }
 
 /// Parses the output of [`format_group_list`].

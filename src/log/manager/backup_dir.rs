@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::partition::is_own_file;
-use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::storage::directory::{
     LOCK_FILE_NAME, acquire_lock, list, list_or_create, remove_if_unused, restrict_access, sync_ancestors,
     sync_directory,
@@ -218,6 +218,9 @@ impl BackupDir {
 
     /// Replaces the previous backup with the files in `new`.
     pub(crate) fn commit(&self, new: &FileList) -> Result<()> {
+        let pending = self.root.join(PENDING_FILE);
+        let content = new.encode();
+        check_readable_size(&pending, &content, MAX_LIST_BYTES)?;
         let mut names = DirectoryNames::read(&*self.storage, &self.root)?;
         for name in &new.partition_directories() {
             names.insert(name)?;
@@ -238,7 +241,7 @@ impl BackupDir {
         }
         self.sync()?;
         // This write is the commit point. `recover` then moves the files into place, as it would after a crash.
-        write_framed(&*self.storage, &self.root.join(PENDING_FILE), VERSION, &new.encode())?;
+        write_framed(&*self.storage, &pending, VERSION, &content)?;
         self.recover()?;
         self.remove_durably(UNFINISHED_FILE)
     }

@@ -30,21 +30,21 @@ use crate::error::{DataError, Error, Result};
 use crate::log::manager::log_dir::{LogDir, METADATA_DIR};
 use crate::log::metadata::quorum::record::RaftRecord;
 use crate::log::metadata::quorum::{EntryId, Persist, RaftLog, RaftLogLoader};
+pub(crate) use crate::log::metadata::state_machine::MAX_SNAPSHOT_BYTES;
 use crate::log::metadata::state_machine::missing_feature_error;
 use crate::partition::{AppendTicket, LogContext, OffsetCheckpoints, Partition, ReadLimit, ReadOptions};
 use crate::record::builder::{BatchBuilder, Record};
-use crate::storage::checkpoint::{read_framed, write_framed};
+use crate::storage::checkpoint::{check_readable_size, read_framed, write_framed};
 use crate::types::{LeaderEpoch, Offset, TopicId};
 use crate::util::field_reader::FieldReader;
 
 pub(crate) const SNAPSHOT_FILE: &str = "catalogue.taffrail";
 pub(crate) const RECEIVED_SNAPSHOT_FILE: &str = "received.taffrail";
 pub(crate) const SNAPSHOT_VERSION: u16 = 0;
-/// The size limit of a snapshot file. It is enough for 100,000 topics with long names and every setting.
-pub(crate) const MAX_SNAPSHOT_BYTES: u64 = 256 << 20;
 /// The topic id of the metadata log. It ends in 1, like the id of Kafka's metadata topic.
 pub(crate) const METADATA_TOPIC_ID: TopicId = TopicId(*b"taffrail\0\0\0\0\0\0\0\x01");
-pub(crate) const SEGMENT_BYTES: u32 = 16 << 20;
+/// Also limits a batch. One entry can change every topic and partition, so it can be almost as large as a snapshot.
+pub(crate) const SEGMENT_BYTES: u32 = 256 << 20;
 /// The approximate batch size for rewriting the Raft log after a snapshot.
 const REWRITE_BATCH_BYTES: usize = 512 << 10;
 
@@ -254,7 +254,9 @@ impl MetadataLog {
 
     fn write_snapshot_file(&self, name: &str, last_included: EntryId, snapshot: &[u8]) -> Result<()> {
         let content = encode_snapshot(last_included, snapshot);
-        write_framed(&*self.storage, &self.path.join(name), SNAPSHOT_VERSION, &content)
+        let path = self.path.join(name);
+        check_readable_size(&path, &content, MAX_SNAPSHOT_BYTES)?;
+        write_framed(&*self.storage, &path, SNAPSHOT_VERSION, &content)
     }
 
     pub(crate) fn corruption_error(&self, offset: Offset, reason: impl Into<String>) -> Error {

@@ -17,7 +17,7 @@ use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedMap;
 
 /// Enough for a time index entry for every batch of the largest segment.
-const MAX_INDEX_BYTES: u64 = 512 << 20;
+const MAX_INDEX_BYTES: u64 = 1 << 30;
 
 /// One of the three index files of a segment.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -48,7 +48,7 @@ pub(crate) use framed::write_framed;
 pub(crate) use metadata::{clean_shutdown_file, partition_metadata};
 
 /// Large enough for about 250,000 partitions with maximum-length topic names.
-const MAX_CHECKPOINT_BYTES: u64 = 64 << 20;
+pub(crate) const MAX_CHECKPOINT_BYTES: u64 = 64 << 20;
 
 /// Atomically and durably replaces the contents of the file at `path`.
 pub(crate) fn write_atomically(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
@@ -134,6 +134,16 @@ pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Re
     }
     let bytes = file.read(0..len).map_err(read_error)?;
     Ok(Some(bytes))
+}
+
+/// Fails if `content` must not be written to `path`, because the reader of that file accepts only `max_bytes`.
+#[cfg(feature = "log")]
+pub(crate) fn check_readable_size(path: &Path, content: &[u8], max_bytes: u64) -> Result<()> {
+    if content.len() as u64 <= max_bytes {
+        return Ok(());
+    }
+    let reason = format!("{} bytes are above the limit of {max_bytes}", content.len());
+    Err(Error::io("write", path, io::Error::new(io::ErrorKind::InvalidInput, reason)))
 }
 
 /// The reason that a metadata file could not be parsed.

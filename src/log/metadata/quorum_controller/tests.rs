@@ -266,3 +266,13 @@ fn invalid_snapshot_is_not_installed() {
     fixture.emit([Output::Restore { last_included, voter_set: None, snapshot: bytes }]);
     assert_eq!(fixture.topics(), "ab");
 }
+
+/// The end of a reassignment can rewrite the configuration of every topic in one entry.
+#[test]
+fn entry_with_many_large_configurations_is_stored() {
+    let mut fixture = Fixture::new();
+    let payload = Bytes::from(vec![1; 20 << 20]);
+    fixture.emit([persist(1, vec![Entry { index: Offset::ZERO, epoch: LeaderEpoch(1), payload, voter_set: None }])]);
+    assert!(!fixture.controller.has_failed(), "{:?}", fixture.controller.failure);
+    assert_eq!(Fixture::open(fixture.storage.crash(1)).controller.raft_log().end_index(), Offset(1));
+}

@@ -134,6 +134,13 @@ pub(super) fn partition_bytes(partition: &PartitionImage) -> u64 {
     bytes as u64
 }
 
+/// Returns the size of `config` in an event or a snapshot.
+pub(super) fn config_bytes(config: &TopicConfig) -> u64 {
+    let mut bytes = Vec::new();
+    put_config(config, &mut bytes);
+    bytes.len() as u64
+}
+
 pub(super) fn encode(event: &Event, into: &mut Vec<u8>) {
     into.push(VERSION);
     match event {

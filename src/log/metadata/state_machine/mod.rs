@@ -28,6 +28,7 @@
 mod arrays;
 #[cfg(feature = "tiering")]
 mod bucket;
+mod capacity;
 mod codec;
 mod command;
 mod decide;
@@ -61,6 +62,7 @@ use crate::types::{NodeId, ProducerId, TopicId};
 
 #[cfg(feature = "tiering")]
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
+pub(crate) use capacity::MAX_SNAPSHOT_BYTES;
 pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
     Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
@@ -180,13 +182,15 @@ impl StateMachine for MetadataImage {
     type Action = Action;
 
     fn decide(&mut self, now: ClockReading, command: Command) -> Decision<Event, Result<Reply>> {
-        match decide::decide(self, now.monotonic, command) {
-            Ok((mut events, reply)) => {
-                reassignment::update_resized_topics(self, &mut events);
-                Decision::events(events, Ok(reply))
-            }
-            Err(error) => Decision::reply(Err(error)),
+        let (mut events, reply) = match decide::decide(self, now.monotonic, command) {
+            Ok(accepted) => accepted,
+            Err(error) => return Decision::reply(Err(error)),
+        };
+        if let Err(error) = capacity::check(self, &events) {
+            return Decision::reply(Err(error));
         }
+        reassignment::update_resized_topics(self, &mut events);
+        Decision::events(events, Ok(reply))
     }
 
     fn apply(&mut self, _context: EventContext, event: &Event) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use self::settings::Settings;
 use super::history::{History, MetadataPosition};
 use super::node::Sessions;
-use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration};
+use super::{Event, LossReport, NodeImage, NodeStatus, PartitionImage, Registration, codec};
 use crate::clock::MonotonicTime;
 use crate::config::{Durability, TopicConfig};
 use crate::error::{Error, ProtocolError};
@@ -58,6 +58,8 @@ pub(crate) struct TopicImage {
     /// The configuration, including the partition count. In a cluster, the replication factor and the minimum ISR size
     /// are always set.
     pub(crate) config: TopicConfig,
+    /// The encoded size of `config`.
+    pub(super) config_bytes: u64,
     /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
     /// not been set since.
     pub(crate) imported: bool,
@@ -77,10 +79,11 @@ pub(crate) struct TopicImage {
 }
 
 impl TopicImage {
-    pub(super) const fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
+    pub(super) fn new(name: String, id: TopicId, config: TopicConfig, imported: bool) -> Self {
         Self {
             name,
             id,
+            config_bytes: codec::config_bytes(&config),
             config,
             imported,
             partitions: Vec::new(),
@@ -91,6 +94,11 @@ impl TopicImage {
             #[cfg(feature = "tiering")]
             partition_tiering: None,
         }
+    }
+
+    fn set_config(&mut self, config: TopicConfig) {
+        self.config_bytes = codec::config_bytes(&config);
+        self.config = config;
     }
 
     pub(crate) fn replication_factor(&self) -> u32 {
@@ -414,7 +422,7 @@ impl MetadataImage {
             }
             Event::PartitionsAdded { id, total } => self.update(*id, |topic| topic.config.partitions = *total),
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
-                topic.config = config.clone();
+                topic.set_config(config.clone());
                 topic.imported = false;
                 if !topic.syncs_before_commit() {
                     topic.always_synced = false;
@@ -465,8 +473,7 @@ impl MetadataImage {
         self.log_id = Some(log_id);
         self.pending_deletions.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
-            topic.config.replication_factor = Some(1);
-            topic.config.min_insync_replicas = Some(1);
+            topic.set_config(topic.config.clone().replication_factor(1).min_insync_replicas(1));
             topic.always_synced = topic.syncs_before_commit();
         }
     }

@@ -1,5 +1,6 @@
 //! Tests for controller commands, event encoding and snapshots.
 
+mod capacity;
 mod cluster;
 mod elections;
 mod invariants;
