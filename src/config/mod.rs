@@ -634,6 +634,9 @@ impl PartitionConfig {
 const DEFAULT_SEGMENT_BYTES: u32 = 1 << 30;
 /// The lowest valid `segment_bytes` and `max_message_bytes`, which is enough for a batch with one small record.
 pub(crate) const MIN_SEGMENT_BYTES: u32 = 70;
+/// The decompression limit of the tools if a topic's configuration is not in the directory. Any topic may allow this.
+#[cfg(feature = "tools")]
+pub(crate) const UNKNOWN_TOPIC_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
 /// The lowest valid `segment_index_bytes`.
 pub(crate) const MIN_INDEX_BYTES: u32 = 24;
 

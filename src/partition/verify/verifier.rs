@@ -35,8 +35,6 @@ use crate::types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 /// Once a segment has this many problems, further ones are merged into the last.
 const MAX_PROBLEMS_PER_SEGMENT: usize = 64;
-/// The decompression limit for one batch, if records are decoded.
-const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 /// Limits the memory of a scan. On reaching this number, the scan forgets the open transactions.
 const MAX_OPEN_TRANSACTIONS: usize = 100_000;
 
@@ -47,8 +45,8 @@ pub(crate) struct PartitionVerifier<'a> {
     pub(crate) name: &'a TopicPartition,
     /// The topic id in the log's metadata, if it is known.
     pub(crate) topic_id: Option<TopicId>,
-    /// Whether to decompress and decode the records, in addition to verifying the checksums.
-    pub(crate) decode_records: bool,
+    /// If set, the records are also decoded, with this limit on the decompressed size of a batch.
+    pub(crate) decode_limit: Option<usize>,
 }
 
 /// The result of checking a partition.
@@ -329,8 +327,8 @@ impl<'a> Scan<'a> {
             self.report_unreadable(ProblemKind::Records, path, position, header.next_offset(), description);
             return;
         }
-        if self.verifier.decode_records
-            && let Err(error) = Batches::parse(Bytes::copy_from_slice(bytes), MAX_DECOMPRESSED_BYTES)
+        if let Some(limit) = self.verifier.decode_limit
+            && let Err(error) = Batches::parse(Bytes::copy_from_slice(bytes), limit)
         {
             let description = format!("cannot decode the records: {error}");
             self.report_unreadable(ProblemKind::Unsupported, path, position, header.next_offset(), description);

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::clock::ClockReading;
-use crate::config::{Durability, PartitionConfig, TopicConfig};
+use crate::config::{Durability, PartitionConfig, TopicConfig, UNKNOWN_TOPIC_DECOMPRESSED_BYTES};
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::coordinator::shard_loader::LoadedShard;
 use crate::log::group::state_machine::{Command, GroupCoordinatorShard, Reply};
@@ -175,7 +175,12 @@ impl StoredLog {
         };
         let topic_id = self.source.topic_id(&name)?;
         let source = PartitionSource { log: Arc::clone(&self.source), name, topic_id, visibility };
-        Ok(ReadOnlyPartition::new(source, topic.config.partition.max_decompressed_bytes))
+        let max_decompressed_bytes = if topic.imported {
+            UNKNOWN_TOPIC_DECOMPRESSED_BYTES
+        } else {
+            topic.config.partition.max_decompressed_bytes
+        };
+        Ok(ReadOnlyPartition::new(source, max_decompressed_bytes))
     }
 
     /// Replays the new records in one partition of the offsets topic, and then returns the group coordinator's reply to

@@ -81,8 +81,10 @@ impl<'a> Verifier<'a> {
         self
     }
 
-    /// Sets whether [`Self::verify`] also decompresses and parses the records, up to 64 MiB per batch. Defaults to
-    /// `false`, because the checksums reveal any change to the records after they were written.
+    /// Sets whether [`Self::verify`] also decompresses and parses the records. Defaults to `false`, because the
+    /// checksums reveal any change to the records after they were written.
+    ///
+    /// Each topic's `max_decompressed_bytes` applies, or 2 GiB if its configuration is not in the directory.
     pub fn decode_records(mut self, decode: bool) -> Self {
         self.decode_records = decode;
         self

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::report::VerifyReport;
-use super::scan::VerifiedDirectory;
-use crate::config::{BucketAccess, PartitionConfig};
+use super::scan::{VerifiedDirectory, decompression_limit};
+use crate::config::BucketAccess;
 use crate::error::{Error, Result, TierProblem};
 use crate::log::metadata::state_machine::MetadataImage;
 use crate::partition::{
@@ -72,13 +72,14 @@ impl RemoteVerifier<'_> {
                         self.add_problem(error, None)?;
                     }
                     self.progress.total = self.progress.total.saturating_add(manifest.bytes());
-                    manifests.push((prefix, manifest));
+                    let decode_limit = decompression_limit(image, &partition.summary.partition.topic);
+                    manifests.push((prefix, manifest, decode_limit));
                 }
                 Err(error) => self.add_problem(error, Some(remote_only))?,
             }
         }
-        for (prefix, manifest) in manifests {
-            self.check_objects(prefix, manifest)?;
+        for (prefix, manifest, decode_limit) in manifests {
+            self.check_objects(prefix, manifest, decode_limit)?;
         }
         self.progress.done = self.progress.total;
         (self.on_progress)(self.progress);
@@ -174,14 +175,14 @@ impl RemoteVerifier<'_> {
         }
     }
 
-    fn check_objects(&mut self, prefix: PartitionPrefix, manifest: Manifest) -> Result<()> {
+    fn check_objects(&mut self, prefix: PartitionPrefix, manifest: Manifest, decode_limit: usize) -> Result<()> {
         let end = manifest.end;
         let mut position = manifest.log_start;
         let mut reader = ManifestReader::new(self.bucket.clone(), prefix, Arc::new(manifest));
         let mut failed_at = None;
         while position < end.min(reader.manifest.end) {
             let (next, result) = match reader.object_at(position) {
-                Ok(object) => (object.end, self.check_object(&mut reader, &object)),
+                Ok(object) => (object.end, self.check_object(&mut reader, &object, decode_limit)),
                 Err(error) => {
                     let page = reader.manifest.pages.iter().find(|page| position < page.end);
                     (page.map_or(end, |page| page.end), Err(error))
@@ -207,13 +208,13 @@ impl RemoteVerifier<'_> {
         Ok(())
     }
 
-    fn check_object(&mut self, reader: &mut ManifestReader, object: &ObjectEntry) -> Result<()> {
+    fn check_object(&mut self, reader: &mut ManifestReader, object: &ObjectEntry, decode_limit: usize) -> Result<()> {
         let key = reader.prefix.data_key(object.id);
         for entry in &reader.index(object)?.chunks {
             let chunk = reader.chunk_at(entry.offsets.start)?;
             for (header, bytes) in &chunk.batches {
                 if self.decode_records
-                    && let Err(error) = Batches::parse(bytes.clone(), PartitionConfig::new().max_decompressed_bytes)
+                    && let Err(error) = Batches::parse(bytes.clone(), decode_limit)
                 {
                     let location = self.bucket.location(&key);
                     let description = format!("cannot decode the records: {error}");

@@ -232,13 +232,8 @@ impl Plan {
     fn verify_result(&mut self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let checkpoints = StoredCheckpoints::read(storage, root)?;
         for VerifiedPartition { path, summary, topic_id, .. } in &self.partitions {
-            let verifier = PartitionVerifier {
-                storage,
-                path,
-                name: &summary.partition,
-                topic_id: *topic_id,
-                decode_records: false,
-            };
+            let verifier =
+                PartitionVerifier { storage, path, name: &summary.partition, topic_id: *topic_id, decode_limit: None };
             let rechecked = verifier.run(&checkpoints, &mut |_| {})?;
             self.report.remaining.extend(rechecked.problems);
         }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use super::metadata::RecoveredMetadata;
 use super::originals::Originals;
 use super::report::VerifyReport;
+use crate::config::UNKNOWN_TOPIC_DECOMPRESSED_BYTES;
 use crate::error::{Error, LogDirProblem, Result};
 use crate::log::manager::backup_dir;
 use crate::log::manager::log_dir::{
@@ -18,6 +19,7 @@ use crate::log::manager::log_dir::{
     is_partition_listing, parse_partition_dir,
 };
 use crate::log::metadata::metadata_log::METADATA_TOPIC_ID;
+use crate::log::metadata::state_machine::MetadataImage;
 use crate::partition::journal::PendingReplays;
 use crate::partition::{PartitionVerifier, Problem, ProblemKind, StoredCheckpoints, VerifiedPartition, enclosing_log};
 use crate::storage::checkpoint::{partition_metadata, properties};
@@ -73,6 +75,8 @@ pub(crate) struct Scanner<'a> {
     pub(super) layout: Layout,
     decode_records: bool,
     checkpoints: StoredCheckpoints,
+    /// The metadata that was last read from the directory, if it has any.
+    image: MetadataImage,
 }
 
 impl<'a> Scanner<'a> {
@@ -109,7 +113,7 @@ impl<'a> Scanner<'a> {
         let is_unnamed = layout == Layout::SinglePartition && path.file_name().is_none();
         let path =
             if is_unnamed { std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) } else { path.to_owned() };
-        Ok(Self { storage, path, layout, decode_records, checkpoints })
+        Ok(Self { storage, path, layout, decode_records, checkpoints, image: MetadataImage::default() })
     }
 
     pub(super) fn scan(&mut self, on_progress: &mut dyn FnMut(Progress)) -> Result<VerifiedDirectory> {
@@ -278,8 +282,7 @@ impl<'a> Scanner<'a> {
         self.checkpoints = StoredCheckpoints::read(storage, root)?;
         let path = &root.join(METADATA_DIR);
         let name = &TopicPartition::from_directory_name(METADATA_DIR)?;
-        let verifier =
-            PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_records: false };
+        let verifier = PartitionVerifier { storage, path, name, topic_id: Some(METADATA_TOPIC_ID), decode_limit: None };
         let mut metadata = RecoveredMetadata::default();
         let mut partition = self.check_repeatedly(&mut |checkpoints| {
             let mut partition = verifier.run(checkpoints, &mut |_| {})?;
@@ -293,6 +296,7 @@ impl<'a> Scanner<'a> {
         if metadata.image.is_cluster() {
             self.layout = Layout::ClusterNode;
         }
+        self.image.clone_from(&metadata.image);
         Ok(Some((partition, metadata)))
     }
 
@@ -303,8 +307,8 @@ impl<'a> Scanner<'a> {
         topic_id: Option<TopicId>,
         on_bytes: &mut dyn FnMut(u64),
     ) -> Result<VerifiedPartition> {
-        let verifier =
-            PartitionVerifier { storage: self.storage, path, name, topic_id, decode_records: self.decode_records };
+        let decode_limit = self.decode_records.then(|| decompression_limit(&self.image, &name.topic));
+        let verifier = PartitionVerifier { storage: self.storage, path, name, topic_id, decode_limit };
         self.check_repeatedly(&mut |checkpoints| verifier.run(checkpoints, on_bytes))
     }
 
@@ -338,6 +342,10 @@ impl<'a> Scanner<'a> {
         }
         Ok(result)
     }
+}
+
+pub(super) fn decompression_limit(image: &MetadataImage, topic: &str) -> usize {
+    image.topic(topic).map_or(UNKNOWN_TOPIC_DECOMPRESSED_BYTES, |topic| topic.config.partition.max_decompressed_bytes)
 }
 
 fn has_directory_problem(partition: &VerifiedPartition) -> bool {

@@ -24,8 +24,8 @@ use crate::selection::Selector;
 use crate::{Result, verify};
 use directory::{PartitionFiles, SegmentFile};
 
-/// Matches the library's default limit on the decompressed size of a batch.
-const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+/// The largest decompressed size of a batch. A partition's directory does not have its topic's limit.
+const MAX_DECOMPRESSED_BYTES: usize = i32::MAX as usize;
 
 /// Print the segments, batches and index entries of a partition
 ///
