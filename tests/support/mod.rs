@@ -5,6 +5,7 @@
 //! `TAFFRAIL_WINDOWS_RULES=1` gives every `MemoryStorage` the rules of Windows.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these helpers")]
 
+pub(crate) mod bad_blocks;
 pub(crate) mod broken_disk;
 pub(crate) mod child;
 pub(crate) mod clients;
