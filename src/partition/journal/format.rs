@@ -15,8 +15,9 @@
 //! ```
 //!
 //! The *token* is a file whose name ties a random id to a partition (see `JournalToken`). Each entry can be decoded by
-//! itself, so a reader skips invalid bytes by searching for the next magic. Record data that resembles an entry is
-//! never accepted, because its producer does not know the token's id.
+//! itself, so a reader skips invalid bytes by searching for the next magic. That search cannot end inside a record's
+//! value, whether its entry is torn or partly overwritten, because data that contains the magic is never journaled. Its
+//! partition syncs its own segment instead.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,17 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Returns whether an entry may have `data`, because no part of that data can pass for another entry.
+    pub(crate) fn can_hold(data: &[u8]) -> bool {
+        let from = |start| data.get(start..).unwrap_or_default();
+        let mut has_magic = false;
+        // Without branches, the compiler compares many positions at once.
+        for (((first, second), third), fourth) in data.iter().zip(from(1)).zip(from(2)).zip(from(3)) {
+            has_magic |= (first ^ MAGIC[0]) | (second ^ MAGIC[1]) | (third ^ MAGIC[2]) | (fourth ^ MAGIC[3]) == 0;
+        }
+        !has_magic
+    }
+
     pub(crate) fn encode(&self, buffer: &mut Vec<u8>) {
         let start = buffer.len();
         buffer.put_slice(&MAGIC);

@@ -48,8 +48,8 @@ impl JournalState {
     /// Returns an entry for the tail of `active`, and creates the token if there is none. `unsynced` is the range from
     /// the synced offset to the log end offset.
     ///
-    /// Returns `None` if the tail is empty, unreadable or corrupt, or if the token cannot be created. Fails only if
-    /// the directory cannot be synced.
+    /// Returns `None` if the tail is empty, unreadable or corrupt, if no entry can hold it, or if the token cannot be
+    /// created. Fails only if the directory cannot be synced.
     pub(crate) fn take_tail(
         &mut self,
         journal: &Journal,
@@ -59,6 +59,9 @@ impl JournalState {
     ) -> Result<Option<Entry>> {
         let len = self.tail_bytes(active);
         let Some(data) = self.read_tail(active, len) else { return Ok(None) };
+        if !Entry::can_hold(&data) {
+            return Ok(None);
+        }
         let Ok(position) = u32::try_from(self.tail_start) else { return Ok(None) };
         let token_id = if let Some(token) = &self.token {
             token.id

@@ -882,3 +882,32 @@ fn concurrent_commits_and_checkpoints_keep_acknowledged_records() {
         }
     }
 }
+
+#[test]
+fn value_that_is_a_valid_entry_is_never_replayed() {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).journal(JournalConfig::new()).open().unwrap();
+    log.create_topic("t", config()).unwrap();
+    Model::default().rounds(&log, 3).unwrap();
+    // Forge an entry that overwrites the same bytes as the first real one.
+    let journal = storage.contents(FIRST_FILE).unwrap();
+    let first = journal.windows(4).position(|bytes| bytes == b"TAFJ").unwrap();
+    let fields = [&journal[first + 8..first + 28], &6_u32.to_be_bytes(), b"forged"].concat();
+    let forged = [b"TAFJ", &crc32fast::hash(&fields).to_be_bytes(), &fields[..], b"end of the value"].concat();
+    let partitions: Vec<_> = (0..PARTITIONS).map(|index| log.raw_partition("t", index).unwrap()).collect();
+    for partition in &partitions {
+        let mut batch = BatchBuilder::new();
+        batch.push(&Record::new(&forged).key("key")).unwrap();
+        drop(partition.append(&mut batch).unwrap());
+    }
+    for partition in &partitions {
+        partition.sync().unwrap();
+    }
+
+    let storage = storage.kill();
+    let journal = storage.contents(FIRST_FILE).unwrap();
+    let last_byte = journal.iter().rposition(|byte| *byte != 0).unwrap();
+    storage.set_contents(FIRST_FILE, &journal[..last_byte]).unwrap();
+    let problems = builder(&storage).open().unwrap().recovery_problems();
+    assert!(problems.is_empty(), "{problems:?}");
+}
