@@ -166,6 +166,9 @@ pub enum Corruption {
         /// A description of the problem.
         reason: String,
     },
+    /// Reading the bytes fails repeatedly with an I/O error, as it does on a bad sector.
+    #[error("the disk cannot read the data")]
+    Unreadable,
 }
 
 /// The reason for an [`Error::InvalidLogDir`].

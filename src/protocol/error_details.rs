@@ -163,6 +163,7 @@ variants! {
         UnexpectedBaseOffset { found, expected } = 108,
         Epoch { found, expected } = 109,
         Malformed { reason } = 110,
+        Unreadable = 111,
     }
 }
 

@@ -277,7 +277,8 @@ fn variant_codes_are_stable() {
     assert_variant_codes(ErrorKind::VARIANT_CODES, "NonRetriable Retriable Poisoned Corruption OutcomeUnknown");
     assert_variant_codes(
         Corruption::VARIANT_CODES,
-        "Missing Truncated Length Magic Checksum Header Record Compression UnexpectedBaseOffset Epoch Malformed",
+        "Missing Truncated Length Magic Checksum Header Record Compression UnexpectedBaseOffset Epoch Malformed \
+         Unreadable",
     );
     assert_variant_codes(
         LogDirProblem::VARIANT_CODES,

@@ -5,29 +5,26 @@
 use std::io;
 use std::ops::Range;
 
-use crc_fast::{CrcAlgorithm, Digest};
-
 use super::bounds::ReadBounds;
-use super::index::offset_index::IndexEntry;
-use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES, find_next_valid_batch};
+use super::damaged_batch::DamagedBatch;
+use super::index::offset_index::{IndexEntry, OffsetIndex};
+use super::resume::{IndexSource, find_resume_position};
+use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
-use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
+use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::storage::StorageFile;
+use crate::storage::unreadable::if_readable;
 use crate::types::Offset;
 
 /// The size of one read. It is small enough for the data to stay in the processor's cache until it is checksummed.
 const CHUNK_BYTES: u64 = 512 << 10;
-/// The size of the largest batch that is loaded before its checksum is verified. A larger batch is first checksummed in
-/// chunks, so that a corrupt length field cannot cause a huge allocation.
-const MAX_UNCONFIRMED_BYTES: u64 = 4 << 20;
-/// The most bytes to read when checking for a v0 or v1 message, whose length field may be corrupt.
-const MAX_LEGACY_BYTES: u64 = 64 << 20;
 
 /// Splits a `.log` file into valid batches and the [`Region`]s between them. It writes nothing and takes no lock.
 ///
 /// A batch is valid if its checksum matches, and its offsets and leader epoch fit the segment and the batches around
-/// it.
+/// it. A record's value can hold valid batches, so the scan never searches for one. After an invalid batch, it resumes
+/// at that batch's end if the end is certain, and otherwise at an entry of the [offset index](Self::set_index).
 ///
 /// ```
 /// use taffrail::segment::{FileScan, ReadBounds, Region};
@@ -51,6 +48,7 @@ pub struct FileScan<'a> {
     cursor: BatchCursor<'a>,
     validator: BatchValidator<'a>,
     expected: ExpectedOffset,
+    index: IndexSource<'a>,
     /// The byte positions that have not been scanned yet.
     remaining: Range<u64>,
     /// Whether to accept offsets more than 2^31 − 1 above the segment's base offset.
@@ -66,7 +64,7 @@ pub struct FileScan<'a> {
 pub enum Region<'a> {
     /// A valid batch: its header and all of its bytes.
     Batch(BatchHeader, &'a [u8]),
-    /// Invalid bytes up to the next valid batch, or to the end of the file.
+    /// Invalid or unreadable bytes up to the batch at which the scan resumes, or to the end of the file.
     #[non_exhaustive]
     Corrupt {
         /// The reason that no valid batch starts at the first of these bytes.
@@ -108,6 +106,7 @@ impl<'a> FileScan<'a> {
             cursor: BatchCursor::new(file, len, chunk_bytes),
             validator: *validator,
             expected: validator.expected_at_start(),
+            index: IndexSource::None,
             remaining: 0..len,
             allows_overflow: false,
             synced_offset: Offset::ZERO,
@@ -119,6 +118,16 @@ impl<'a> FileScan<'a> {
     /// Kafka brokers could write them.
     pub const fn allow_overflow(&mut self) {
         self.allows_overflow = true;
+    }
+
+    /// Sets the segment's offset index. Without it, a destroyed batch header makes the rest of the file corrupt.
+    pub const fn set_index(&mut self, index: &'a OffsetIndex) {
+        self.index = IndexSource::Loaded(index);
+    }
+
+    /// Like [`Self::set_index`], for an index that is read only if it is needed.
+    pub(crate) const fn set_index_source(&mut self, index: IndexSource<'a>) {
+        self.index = index;
     }
 
     /// Sets an offset at which the log once ended, and which must therefore be the end of a batch. This applies only to
@@ -140,7 +149,7 @@ impl<'a> FileScan<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read.
+    /// Fails if the file cannot be accessed. A bad block is a [`Region::Corrupt`] instead.
     pub fn next_region(&mut self) -> io::Result<Option<(Range<u64>, Region<'_>)>> {
         if self.is_at_end() {
             return Ok(None);
@@ -169,7 +178,7 @@ impl<'a> FileScan<'a> {
     }
 
     /// Returns a scan at the same position that reads the file again.
-    fn without_buffer(&self) -> Self {
+    pub(super) fn without_buffer(&self) -> Self {
         let cursor = BatchCursor::new(self.cursor.file(), self.remaining.end, self.cursor.chunk_bytes);
         Self { cursor, remaining: self.remaining.clone(), ..*self }
     }
@@ -202,45 +211,9 @@ impl<'a> FileScan<'a> {
         self.remaining.start >= self.remaining.end
     }
 
-    /// Returns whether the invalid bytes at the current position are what a killed process leaves.
-    pub(crate) fn is_interrupted_write(&mut self) -> io::Result<bool> {
-        let position = self.position();
-        if self.cursor.is_zero_filled(position)? {
-            return Ok(true);
-        }
-        Ok(!self.is_complete_batch(position)? && self.find_next_valid_batch()?.is_none())
-    }
-
-    /// Returns whether the invalid batch at `position` appears to have been written in full and corrupted later. An
-    /// interrupted write instead leaves the start of a valid batch, followed by preallocated zeros or the end of the
-    /// file.
-    fn is_complete_batch(&mut self, position: u64) -> io::Result<bool> {
-        /// The most zero bytes that a complete batch is assumed to end with. A transaction marker, for example, can end
-        /// in zeros, which must not be mistaken for unwritten space.
-        const MAX_TRAILING_ZEROS: usize = 16;
-        if self.cursor.is_zero_filled(position + HEADER_BYTES as u64)? {
-            return Ok(false);
-        }
-        let bytes = self.cursor.read_bytes(position, RECOVERY_CHUNK_BYTES)?;
-        // Data follows the header, so the header was written in full. If it is invalid, it was corrupted later.
-        let Ok(header) = BatchHeader::parse(bytes) else { return Ok(true) };
-        let end = position + header.size();
-        if end == self.remaining.end {
-            return Ok(true);
-        }
-        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0);
-        let written = last_nonzero.map_or(0, |position| position + 1);
-        // The length field may be corrupt, because the checksum does not cover it. The batch then ends up to
-        // `MAX_TRAILING_ZEROS` bytes after the last nonzero byte, and its checksum matches at that end.
-        for candidate_end in written..=written + MAX_TRAILING_ZEROS {
-            if let Some(data) = bytes.get(CRC_DATA_START..candidate_end)
-                && crc32c(data) == header.checksum()
-            {
-                return Ok(true);
-            }
-        }
-        // Otherwise, the batch is complete only if there is nonzero data near or after its declared end.
-        Ok(end < self.remaining.end && !self.cursor.is_zero_filled(end - MAX_TRAILING_ZEROS as u64)?)
+    /// Returns whether a valid message in Kafka's v0 or v1 format is next.
+    pub(crate) fn is_legacy(&self) -> io::Result<bool> {
+        Ok(self.new_cursor().legacy_magic(self.position())?.is_some())
     }
 
     /// Moves forward to the batch that ends at `entry.offset`, if valid headers lead there from `entry.position`.
@@ -328,47 +301,69 @@ impl<'a> FileScan<'a> {
         self.follows_corruption = false;
     }
 
-    /// Returns the position of the first valid batch after the corrupt batch at the current position.
-    pub(crate) fn find_next_valid_batch(&self) -> io::Result<Option<u64>> {
-        self.search_valid_batch(&|_| None)
+    /// Returns the next header if its batch is intact, and valid headers lead from it to a batch that ends at `offset`.
+    /// This confirms an index entry. It moves the scan.
+    pub(super) fn confirm_entry(&mut self, offset: Offset) -> io::Result<Option<BatchHeader>> {
+        let verified = self.cursor.verify_batch(self.remaining.start, &self.validator, self.expected)?;
+        let Ok(first) = verified else { return Ok(None) };
+        let last = self.skip_to_batch_ending_at(offset)?;
+        Ok(last.and(Some(first)))
     }
 
-    fn search_valid_batch(&self, next_anchor: &dyn Fn(u64) -> Option<u64>) -> io::Result<Option<u64>> {
+    /// Returns whether the invalid bytes at the current position are what a killed writer leaves: at most the start of
+    /// the next batch, and then only zeros. Unreadable bytes never are.
+    ///
+    /// This reads the file again. If a writer is running, it may have completed the batch, and the result is `false`.
+    pub(crate) fn is_interrupted_write(&self) -> io::Result<bool> {
+        let mut cursor = self.new_cursor();
+        let position = self.position();
+        let Some(written_end) = if_readable(cursor.end_of_data(position))? else { return Ok(false) };
+        if written_end < position + HEADER_BYTES as u64 {
+            // An empty batch can be this short, but it has no records to lose.
+            return Ok(if_readable(cursor.read_bytes(position, HEADER_BYTES as u64))?.is_some());
+        }
+        let Some(batch) = DamagedBatch::read(&mut cursor, position)? else { return Ok(false) };
+        let is_incomplete = if_readable(batch.is_incomplete(&mut cursor, written_end))?;
+        Ok(is_incomplete == Some(true))
+    }
+
+    /// Returns the position at which the scan would resume after the corrupt batch at the current position.
+    pub(super) fn find_resume_position(&self) -> io::Result<Option<u64>> {
         if self.is_at_end() {
             return Ok(None);
         }
-        let Range { start, end } = self.remaining;
-        find_next_valid_batch(self.cursor.file(), end, start, &self.validator, self.expected, next_anchor)
+        let index = self.index_entries()?;
+        find_resume_position(&mut self.new_cursor(), self.position(), &self.validator, self.expected, &index)
     }
 
-    /// Moves from a corrupt batch to the next valid one, and returns its base offset. Moves to the end of the file if
-    /// there is none.
+    /// Returns the unchecked entries of the offset index.
+    pub(super) fn index_entries(&self) -> io::Result<Vec<IndexEntry>> {
+        self.index.entries(self.validator.base_offset)
+    }
+
+    /// Moves from a corrupt batch to the valid one at which the scan can resume, and returns its base offset. Moves to
+    /// the end of the file if there is none.
     pub(crate) fn skip_corruption(&mut self) -> io::Result<Option<Offset>> {
-        self.skip_to_valid_batch(&|_| None)?;
+        self.remaining.start = self.find_resume_position()?.unwrap_or(self.remaining.end);
+        self.expected.exact = false;
+        self.follows_corruption = true;
         let header = self.peek_unvalidated_header()?;
         Ok(header.map(|header| header.base_offset()))
     }
 
-    /// Moves from a corrupt batch to the next valid one, or to the end of the file. `next_anchor` returns the first
-    /// indexed position after a given position.
-    pub(super) fn skip_to_valid_batch(&mut self, next_anchor: &dyn Fn(u64) -> Option<u64>) -> io::Result<()> {
-        self.remaining.start = self.search_valid_batch(next_anchor)?.unwrap_or(self.remaining.end);
-        self.expected.exact = false;
-        self.follows_corruption = true;
-        Ok(())
+    /// Returns whether the scan has skipped corruption to reach the next batch.
+    pub(super) const fn follows_corruption(&self) -> bool {
+        self.follows_corruption
+    }
+
+    fn new_cursor(&self) -> BatchCursor<'a> {
+        BatchCursor::new(self.cursor.file(), self.remaining.end, HEADER_CHUNK_BYTES)
     }
 
     /// Makes the next call read the file again, in case another process has changed it.
     #[cfg(feature = "tools")]
     pub(crate) fn discard_buffer(&mut self) {
         *self = self.without_buffer();
-    }
-
-    pub(crate) fn is_legacy(&self) -> io::Result<bool> {
-        let end = self.remaining.end.min(self.position() + MAX_LEGACY_BYTES);
-        let mut cursor = BatchCursor::new(self.cursor.file(), end, 0);
-        let magic = cursor.legacy_magic(self.position())?;
-        Ok(magic.is_some())
     }
 
     /// Verifies the next batch. The outer error is a failed read. The inner error means that the batch is corrupt.
@@ -381,12 +376,6 @@ impl<'a> FileScan<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
-        if header.size() > MAX_UNCONFIRMED_BYTES {
-            let computed = self.checksum_in_chunks(&header)?;
-            if computed != header.checksum() {
-                return Ok(Err(Corruption::Checksum { computed, stored: header.checksum() }));
-            }
-        }
         let mut validator = self.validator;
         // Accept an overflowing offset by validating the batch against its own base offset. Do not do so if the next
         // batch goes back to a lower offset, which indicates that this base offset is corrupt.
@@ -410,17 +399,6 @@ impl<'a> FileScan<'a> {
             }
         }
         Ok(Ok(header))
-    }
-
-    fn checksum_in_chunks(&mut self, header: &BatchHeader) -> io::Result<u32> {
-        let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
-        let mut from = self.position() + CRC_DATA_START as u64;
-        let end = self.position() + header.size();
-        while from < end {
-            digest.update(self.cursor.read_bytes(from, CHUNK_BYTES.min(end - from))?);
-            from += CHUNK_BYTES;
-        }
-        Ok(u32::try_from(digest.finalize()).unwrap_or_default())
     }
 
     /// Given the `header` of the batch at the current position, returns the base offset of the batch after it.

@@ -7,17 +7,21 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::config::SegmentConfig;
 use super::file_scan::FileScan;
 use super::files::{FileKind, SegmentFiles};
+use super::resume::IndexSource;
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::BatchValidator;
 use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
+use crate::storage::unreadable::readable_parts;
 use crate::storage::{Storage, StorageFile};
 use crate::types::{Offset, Timestamp};
-use crate::util::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::util::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// Chunk size for copying, zeroing or rewriting a range.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -32,6 +36,8 @@ pub(super) struct LogFile {
     /// change while the segment is open.
     max_decompressed_bytes: AtomicUsize,
     size: AtomicU64,
+    /// See [`Self::mark_corrupt`].
+    is_corrupt: AtomicBool,
 }
 
 /// The result of [`LogFile::find_header`].
@@ -44,13 +50,31 @@ pub(super) enum HeaderSearch {
 impl LogFile {
     pub(super) fn new(files: Arc<SegmentFiles>, base_offset: Offset, config: SegmentConfig, size: u64) -> Self {
         let max_decompressed_bytes = AtomicUsize::new(config.max_decompressed_bytes);
-        Self { files, base_offset, config, max_decompressed_bytes, size: AtomicU64::new(size) }
+        Self {
+            files,
+            base_offset,
+            config,
+            max_decompressed_bytes,
+            size: AtomicU64::new(size),
+            is_corrupt: AtomicBool::new(false),
+        }
     }
 
     /// Returns another `LogFile` for the same file, with the current settings and the given size.
     pub(super) fn with_size(&self, size: u64) -> Self {
         let config = SegmentConfig { max_decompressed_bytes: self.max_decompressed_bytes(), ..self.config };
-        Self::new(Arc::clone(&self.files), self.base_offset, config, size)
+        let is_corrupt = AtomicBool::new(self.is_corrupt());
+        Self { is_corrupt, ..Self::new(Arc::clone(&self.files), self.base_offset, config, size) }
+    }
+
+    /// Makes reads verify the batches that they skip, because a corrupt length field can lead into a record's value.
+    pub(super) fn mark_corrupt(&self) {
+        self.is_corrupt.store(true, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Relaxed)
     }
 
     pub(super) fn file(&self) -> &dyn StorageFile {
@@ -88,6 +112,7 @@ impl LogFile {
     /// base offset in the segment.
     pub(super) fn scan<'a>(&'a self, range: Range<u64>, validator: &BatchValidator<'a>) -> FileScan<'a> {
         let mut scan = FileScan::with_validator(self.file(), range.end, validator, HEADER_CHUNK_BYTES);
+        scan.set_index_source(IndexSource::Files(&self.files));
         scan.move_to(range.start, validator.expected_anywhere());
         scan
     }
@@ -172,14 +197,20 @@ impl LogFile {
         Ok(first.ok().and_then(|header| header.max_timestamp()))
     }
 
-    /// Copies a byte range of the `.log` to a new file and syncs it.
-    pub(super) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
+    /// Copies what `read` returns for a byte range of the `.log` to a new file, and syncs it.
+    pub(super) fn copy_range(
+        &self,
+        range: Range<u64>,
+        destination: &Path,
+        storage: &Arc<dyn Storage>,
+        read: fn(&dyn StorageFile, Range<u64>) -> io::Result<Bytes>,
+    ) -> Result<()> {
         let copy = storage.create(destination, 0).map_err(|e| Error::io("create", destination, e))?;
         self.files.with_log_path(|path| restrict_access(&**storage, destination, path))?;
         let mut position = range.start;
         while position < range.end {
             let chunk = position..range.end.min(position + CHUNK_BYTES);
-            let bytes = self.file().read(chunk).map_err(|e| self.read_error(e))?;
+            let bytes = read(self.file(), chunk).map_err(|e| self.read_error(e))?;
             if bytes.is_empty() {
                 let error = io::Error::new(io::ErrorKind::UnexpectedEof, "file was truncated during the copy");
                 return Err(self.files.io_error("copy", FileKind::Log, error));
@@ -203,20 +234,18 @@ impl LogFile {
     }
 
     /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it. After a
-    /// failed fsync, the operating system may otherwise treat the data as already written.
+    /// failed fsync, the operating system may otherwise treat the data as already written. Skips unreadable blocks.
     pub(super) fn rewrite(&self, from: u64) -> Result<()> {
         let log = self.file();
         let end = self.size();
         let mut position = from;
         while position < end {
             let chunk_end = end.min(position + CHUNK_BYTES);
-            let bytes = log.read(position..chunk_end).map_err(|e| self.read_error(e))?;
-            log.write(position, &[IoSlice::new(&bytes)])
-                .map_err(|e| self.files.io_error("rewrite", FileKind::Log, e))?;
-            if bytes.is_empty() {
-                break;
+            for (start, bytes) in readable_parts(log, position..chunk_end).map_err(|e| self.read_error(e))? {
+                log.write(start, &[IoSlice::new(&bytes)])
+                    .map_err(|e| self.files.io_error("rewrite", FileKind::Log, e))?;
             }
-            position += bytes.len() as u64;
+            position = chunk_end;
         }
         Ok(())
     }

@@ -17,7 +17,7 @@
 //! # Guarantees
 //!
 //! - Reads return only batches with a valid checksum. Corruption is reported with the range of unreadable offsets, and
-//!   the batches after it stay readable.
+//!   the batches after it stay readable. If a batch's end is lost, that range extends to the next index entry.
 //! - The offset index and the time index are only hints. If one is missing or does not match the `.log`, both are
 //!   rebuilt on first use. Reading a segment can therefore write its index files.
 //! - Reads can run concurrently with appends, and never see part of an append.
@@ -30,6 +30,7 @@
 mod bounds;
 mod builder;
 mod config;
+mod damaged_batch;
 mod file_name;
 mod file_scan;
 mod files;
@@ -41,6 +42,7 @@ mod read_batches;
 mod reader;
 mod records;
 mod recovery;
+mod resume;
 mod roll;
 mod scan;
 #[cfg(all(test, not(loom)))]
@@ -62,6 +64,9 @@ pub use index::txn_index::{AbortedTransaction, TxnIndex};
 pub(crate) use plain_records::{RecordRun, is_plain, read_plain_records};
 pub use reader::SegmentReader;
 pub use records::SegmentRecords;
-pub(crate) use recovery::{InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentRecovery};
+pub(crate) use recovery::{
+    InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery,
+};
+pub(crate) use resume::IndexSource;
 pub(crate) use roll::RollParams;
 pub use writer::Segment;

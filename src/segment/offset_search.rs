@@ -7,7 +7,7 @@
 //! If the fast path returns no batches because of corruption, the slow path (`locate`) scans from the last valid index
 //! entry, verifying every CRC and skipping corruption. The scan determines which offsets are unreadable and where
 //! reading can resume. The slow path returns [`Error::Corrupt`](crate::Error::Corrupt) only if the requested offset is
-//! one of the unreadable offsets.
+//! one of the unreadable offsets. Once a segment is known to be corrupt, all of its reads take the slow path.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::file_scan::FileScan;
 use super::index::cache::IndexCache;
-use super::index::offset_index::{IndexEntry, OffsetIndex};
+use super::index::offset_index::OffsetIndex;
 use super::log_file::LogFile;
 use super::read_batches::{ReadOutput, ReadRequest, RejectedBatch, read_batches};
 use super::scan::VERIFY_CHUNK_BYTES;
@@ -25,7 +25,7 @@ use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
-use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::types::Offset;
 
 /// Finds batches by offset, using the offset index.
@@ -78,6 +78,9 @@ impl OffsetSearch<'_> {
             log_end_offset: bounds.log_end_offset,
             segment_size: self.log.size(),
         };
+        if self.log.is_corrupt() {
+            return self.read_slow(&request, bounds);
+        }
         let ReadOutput { fetched, rejected } =
             read_batches(self.log, &request, entry.position, expected, indexed_offset)?;
         if fetched.batches.is_empty() && (rejected.is_some() || bounds.is_tail_missing(&fetched)) {
@@ -89,12 +92,16 @@ impl OffsetSearch<'_> {
     /// Repeats a read that the fast path could not serve, starting at the batch that `locate` finds.
     #[cold]
     fn read_slow(&self, request: &ReadRequest<'_>, bounds: &ReadBounds<'_>) -> Result<SegmentBatches> {
-        let Some(location) = self.locate(request.from, bounds)? else {
+        let Some(location) = self.locate(request.from, bounds, request.decoding)? else {
             let next_offset = bounds.next_base_offset.unwrap_or(request.from).min(bounds.up_to).max(request.from);
             return Ok(SegmentBatches { next_offset, end_of_segment: true, ..SegmentBatches::default() });
         };
         let expected = ExpectedOffset { offset: location.header.base_offset(), exact: true };
-        let ReadOutput { fetched, rejected } = read_batches(self.log, request, location.position, expected, None)?;
+        let mut scan = self.log.scan(0..request.segment_size, &request.validator);
+        scan.move_to(location.position, expected);
+        let max_bytes = count_valid_bytes(&mut scan, request.max_bytes).map_err(|e| self.log.read_error(e))?;
+        let request = ReadRequest { max_bytes, ..*request };
+        let ReadOutput { fetched, rejected } = read_batches(self.log, &request, location.position, expected, None)?;
         if fetched.batches.is_empty()
             && let Some(RejectedBatch { position, error }) = rejected
         {
@@ -106,18 +113,24 @@ impl OffsetSearch<'_> {
     }
 
     /// Finds the first valid batch whose last offset is at or after `from`. Fails if `from` is in a corrupt range.
-    pub(super) fn locate(&self, from: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchLocation>> {
+    pub(super) fn locate(
+        &self,
+        from: Offset,
+        bounds: &ReadBounds<'_>,
+        decoding: Decoding,
+    ) -> Result<Option<BatchLocation>> {
         let validator = BatchValidator::with_bounds(self.log.base_offset, bounds);
         let read_error = |e: io::Error| self.log.read_error(e);
         let end = self.log.size();
         let ScanStart { offset_index, position, expected } = self.find_scan_start(from, &validator, end)?;
         let mut scan = FileScan::with_validator(self.log.file(), end, &validator, VERIFY_CHUNK_BYTES);
+        scan.set_index(&offset_index);
         scan.move_to(position, expected);
         // The position and reason of the first corruption since the last valid batch.
         let mut corruption: Option<(u64, Corruption)> = None;
         while !scan.is_at_end() {
             let position = scan.position();
-            let validated = self.validate_batch(&mut scan, from, bounds.log_end_offset);
+            let validated = self.validate_batch(&mut scan, from, bounds.log_end_offset, decoding);
             match validated.map_err(read_error)? {
                 Ok(header) if header.last_offset() < from => {
                     corruption = None;
@@ -134,8 +147,8 @@ impl OffsetSearch<'_> {
                     return Ok(Some(BatchLocation { position, header }));
                 }
                 Err(reason) => {
-                    let next_indexed = |after| offset_index.first_after_position(after).map(|entry| entry.position);
-                    scan.skip_to_valid_batch(&next_indexed).map_err(read_error)?;
+                    self.log.mark_corrupt();
+                    scan.skip_corruption().map_err(read_error)?;
                     if corruption.is_none() {
                         corruption = Some((position, reason));
                     }
@@ -170,11 +183,15 @@ impl OffsetSearch<'_> {
                 break;
             }
             scan.move_to(entry.position, validator.expected_anywhere());
-            if let Some(header) = confirm_entry(&mut scan, entry).map_err(|e| self.log.read_error(e))? {
+            if let Some(header) = scan.confirm_entry(entry.offset).map_err(|e| self.log.read_error(e))? {
                 let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
                 return Ok(ScanStart { offset_index, position: entry.position, expected });
             }
-            let was_rebuilt = self.indexes.try_rebuild(self.log, validator)?;
+            // Unreadable bytes are no evidence against the index.
+            let was_rebuilt = match scan.verify().map_err(|e| self.log.read_error(e))? {
+                Err(Corruption::Unreadable) => false,
+                _ => self.indexes.try_rebuild(self.log, validator)?,
+            };
             if was_rebuilt {
                 offset_index = self.indexes.offset_index(self.log, validator)?;
                 target = from;
@@ -187,7 +204,7 @@ impl OffsetSearch<'_> {
         Ok(ScanStart { offset_index, position: 0, expected: validator.expected_at_start() })
     }
 
-    /// Validates the next batch of `scan`. Its records are validated too if a read at `from` would return it.
+    /// Validates the next batch of `scan`. Its records are validated too if a read at `from` would decode them.
     ///
     /// The outer error is a failed read. The inner error means that the batch is corrupt.
     fn validate_batch(
@@ -195,6 +212,7 @@ impl OffsetSearch<'_> {
         scan: &mut FileScan<'_>,
         from: Offset,
         log_end_offset: Offset,
+        decoding: Decoding,
     ) -> io::Result<std::result::Result<BatchHeader, Corruption>> {
         let header = match scan.verify()? {
             Ok(header) => header,
@@ -204,6 +222,9 @@ impl OffsetSearch<'_> {
             if header.next_offset() > log_end_offset {
                 let found = header.base_offset().to_i64();
                 return Ok(Err(Corruption::UnexpectedBaseOffset { found, expected: scan.next_offset() }));
+            }
+            if decoding == Decoding::ChecksumOnly {
+                return Ok(Ok(header));
             }
             let bytes = Bytes::copy_from_slice(scan.peek_bytes(header.size())?);
             let result = Batches::new(bytes).push(0, header, self.log.max_decompressed_bytes());
@@ -215,13 +236,13 @@ impl OffsetSearch<'_> {
     }
 }
 
-/// Returns the next header of `scan` if its batch is intact, and valid headers lead from it to the offset of `entry`.
-fn confirm_entry(scan: &mut FileScan<'_>, entry: IndexEntry) -> io::Result<Option<BatchHeader>> {
-    let Some(first) = scan.peek_header()? else { return Ok(None) };
-    let bytes = scan.peek_bytes(first.size())?;
-    if verify_checksum(bytes, &first).is_err() {
-        return Ok(None);
+/// Returns the size of the next valid batches of `scan`, up to `max_bytes`.
+fn count_valid_bytes(scan: &mut FileScan<'_>, max_bytes: usize) -> io::Result<usize> {
+    let mut bytes = 0_usize;
+    while bytes < max_bytes {
+        let Ok(header) = scan.verify()? else { return Ok(bytes) };
+        bytes = bytes.saturating_add(usize::try_from(header.size()).unwrap_or(usize::MAX));
+        scan.advance(&header);
     }
-    let last = scan.skip_to_batch_ending_at(entry.offset)?;
-    if last.is_some() { Ok(Some(first)) } else { Ok(None) }
+    Ok(max_bytes)
 }

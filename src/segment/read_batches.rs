@@ -22,6 +22,7 @@ use crate::error::{Corruption, Error, Result};
 use crate::record::BatchError;
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, skip_consecutive_batches, verify_checksum};
+use crate::storage::unreadable::{if_readable, read_ahead};
 use crate::types::Offset;
 
 /// [`read_batches_strict`] stops adding batches once it holds this many decompressed bytes.
@@ -288,8 +289,9 @@ impl BatchCollector<'_> {
         let max_skipped = u64::from(self.log.config.index_interval_bytes).min(VERIFY_CHUNK_BYTES);
         let read_size = (self.request.max_bytes as u64).saturating_add(max_skipped + READ_AHEAD_BYTES).max(len);
         let read_end = self.position.saturating_add(read_size).min(self.request.segment_size);
-        let result = self.log.file().read(self.position..read_end);
-        self.chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;
+        let result = if_readable(read_ahead(self.log.file(), self.position..read_end, len));
+        let chunk = result.map_err(|e| StopReason::Io(self.log.read_error(e)))?;
+        self.chunk = chunk.ok_or(Corruption::Unreadable)?;
         self.chunk_start = self.position;
         if let Some(indexed_offset) = self.indexed_offset {
             self.prefetch(indexed_offset);
@@ -427,7 +429,9 @@ pub(super) fn read_batches_strict(
     bounds: ReadBounds<'_>,
 ) -> Result<Batches> {
     let validator = BatchValidator::with_bounds(log.base_offset, &bounds);
-    let bytes = read_bytes_at(log, position, max_bytes)?;
+    let Some(bytes) = read_bytes_at(log, position, max_bytes)? else {
+        return Err(corruption_error_at(log, position, min_offset, Corruption::Unreadable));
+    };
     if bytes.is_empty() && position < log.size() {
         return Err(corruption_error_at(log, position, min_offset, Corruption::Missing));
     }
@@ -467,9 +471,15 @@ pub(super) fn read_batches_strict(
     }
 }
 
-fn read_bytes_at(log: &LogFile, position: u64, max_bytes: u64) -> Result<Bytes> {
-    let end = log.size().min(position.saturating_add(max_bytes.max(HEADER_BYTES as u64)));
-    log.file().read(position..end.max(position)).map_err(|e| log.read_error(e))
+/// Reads up to `max_bytes`, but stops before an unreadable block. Returns `None` if the first batch is unreadable.
+fn read_bytes_at(log: &LogFile, position: u64, max_bytes: u64) -> Result<Option<Bytes>> {
+    let end = log.size().min(position.saturating_add(max_bytes.max(HEADER_BYTES as u64))).max(position);
+    let read = |needed| if_readable(read_ahead(log.file(), position..end, needed)).map_err(|e| log.read_error(e));
+    let Some(bytes) = read(HEADER_BYTES as u64)? else { return Ok(None) };
+    match BatchHeader::parse(&bytes) {
+        Ok(first) if (bytes.len() as u64) < first.size().min(end - position) => read(first.size()),
+        _ => Ok(Some(bytes)),
+    }
 }
 
 fn corruption_error_at(log: &LogFile, position: u64, from: Offset, reason: Corruption) -> Error {

@@ -17,12 +17,15 @@ use super::index::txn_index_cache::TxnIndexCache;
 use super::log_file::LogFile;
 use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
+use super::recovery::SegmentCorruption;
+use super::resume::IndexSource;
 use super::scan::VERIFY_CHUNK_BYTES;
 use super::timestamp_search::TimestampSearch;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::storage::unreadable::{if_readable, read_or_zeros};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, Timestamp};
 
@@ -118,6 +121,11 @@ impl SegmentReader {
     /// could otherwise mistake the gap for one left by compaction.
     pub(crate) fn mark_incomplete(&self) {
         self.is_incomplete.store(true, Ordering::Relaxed);
+    }
+
+    /// Makes reads verify the batches that they skip.
+    pub(crate) fn mark_corrupt(&self) {
+        self.log.mark_corrupt();
     }
 
     pub(crate) fn is_incomplete(&self) -> bool {
@@ -303,7 +311,7 @@ impl SegmentReader {
 
     /// Finds the first valid batch whose last offset is at or after `offset`. Fails if `offset` is in a corrupt range.
     pub(crate) fn locate(&self, offset: Offset, bounds: &ReadBounds<'_>) -> Result<Option<BatchLocation>> {
-        self.search().locate(offset.max(self.log.base_offset), bounds)
+        self.search().locate(offset.max(self.log.base_offset), bounds, Decoding::Records)
     }
 
     /// Returns the header of the first batch whose last offset is at or after `offset`.
@@ -405,40 +413,47 @@ impl SegmentReader {
 
     /// Calls `visit` for each batch with a valid header that overlaps `from..to`. Checksums are not verified.
     ///
-    /// Returns `true` if it skipped an invalid header.
+    /// Returns the ranges that it skipped because of an invalid header or unreadable bytes.
     pub(crate) fn for_each_batch(
         &self,
         from: Offset,
         to: Offset,
         visit: &mut dyn FnMut(&BatchHeader, &[u8]),
-    ) -> Result<bool> {
+    ) -> Result<Vec<SegmentCorruption>> {
+        let mut skipped = Vec::new();
         if self.log.base_offset >= to {
-            return Ok(false);
+            return Ok(skipped);
         }
-        let mut has_skipped = false;
         let validator = BatchValidator::new(self.log.base_offset);
         let read_error = |e| self.log.read_error(e);
         let end = self.size();
         let start = self.indexed_position(from)?;
         let mut scan = self.log.scan(start..end, &validator);
         scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
-        while !scan.is_at_end() {
-            let Some(header) = scan.peek_header_with_lookahead().map_err(read_error)? else {
-                if scan.next_offset() < to {
-                    has_skipped = true;
+        scan.set_index_source(IndexSource::Reader(self));
+        while !scan.is_at_end() && scan.next_offset() < to {
+            if let Some(header) = scan.peek_header_with_lookahead().map_err(read_error)? {
+                if header.base_offset() >= to {
+                    break;
                 }
-                scan.skip_corruption().map_err(read_error)?;
-                continue;
-            };
-            if header.base_offset() >= to {
-                break;
+                if header.last_offset() < from {
+                    scan.advance(&header);
+                    continue;
+                }
+                if let Some(bytes) = if_readable(scan.peek_bytes(header.size())).map_err(read_error)? {
+                    visit(&header, bytes);
+                    scan.advance(&header);
+                    continue;
+                }
             }
-            if header.last_offset() >= from {
-                visit(&header, scan.peek_bytes(header.size()).map_err(read_error)?);
-            }
-            scan.advance(&header);
+            let position = scan.position();
+            let first_offset = scan.next_offset();
+            // If the batch is valid now, then only reading it has failed.
+            let reason = scan.verify().map_err(read_error)?.err().unwrap_or(Corruption::Unreadable);
+            let resume_offset = scan.skip_corruption().map_err(read_error)?;
+            skipped.push(SegmentCorruption { position, offsets: first_offset..resume_offset.unwrap_or(to), reason });
         }
-        Ok(has_skipped)
+        Ok(skipped)
     }
 
     /// Reads up to `max_bytes` of validated batches from byte `position`. The first batch must start at or after
@@ -512,7 +527,17 @@ impl SegmentReader {
 
     /// Copies a byte range of the `.log` to a new file and syncs it.
     pub(crate) fn copy_range(&self, range: Range<u64>, destination: &Path, storage: &Arc<dyn Storage>) -> Result<()> {
-        self.log.copy_range(range, destination, storage)
+        self.log.copy_range(range, destination, storage, |file, chunk| file.read(chunk))
+    }
+
+    /// Like [`Self::copy_range`], but writes zeros in place of unreadable blocks.
+    pub(crate) fn salvage_range(
+        &self,
+        range: Range<u64>,
+        destination: &Path,
+        storage: &Arc<dyn Storage>,
+    ) -> Result<()> {
+        self.log.copy_range(range, destination, storage, read_or_zeros)
     }
 
     /// Copies the transaction index entries whose marker is before `end` to a new file and syncs it. Creates no file if

@@ -8,8 +8,8 @@
 //! transaction index entries are returned for `Segment::recover` to write.
 //!
 //! ```text
-//!  Active   | valid ............ | first invalid batch ... |         stops; the tail is only scanned for zeros
-//!           0               valid_bytes                              and for valid batches
+//!  Active   | valid ............ | first invalid batch ... |         stops, and describes the tail
+//!           0               valid_bytes
 //!  Sealed   | valid | corrupt | valid | corrupt | valid    |         continues; all valid batches are indexed
 //! ```
 
@@ -26,6 +26,7 @@ use super::index::sparse_index::SparseIndex;
 use super::index::time_index::TimeIndex;
 use super::index::txn_index::AbortedTransaction;
 use super::log_file::LogFile;
+use super::resume::IndexSource;
 use super::scan::{BatchCursor, RECOVERY_CHUNK_BYTES};
 use crate::error::{Corruption, Result};
 use crate::record::header::BatchHeader;
@@ -65,8 +66,8 @@ impl RecoveryChecks for () {
 /// Determines how recovery handles a corrupt batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecoveryMode {
-    /// Stops at the first corrupt batch, unless it lies below `RecoveryOptions::holes_possible_from` and a valid batch
-    /// follows it. Used for the active segment, whose tail may be torn.
+    /// Stops at the first corrupt batch, unless it is unreadable or lies below `RecoveryOptions::holes_possible_from`,
+    /// and the scan can resume after it. Used for the active segment, whose tail may be torn.
     Active,
     /// Reports each corrupt range and continues after it. Used for segments that must not be truncated.
     Sealed,
@@ -130,10 +131,8 @@ pub(crate) struct InvalidTail {
     pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
     pub(crate) all_zeros: bool,
-    /// Whether the tail is what a killed process leaves.
+    /// See [`FileScan::is_interrupted_write`].
     pub(crate) is_interrupted_write: bool,
-    /// The byte position of the next valid batch within the tail, if any.
-    pub(crate) next_valid_position: Option<u64>,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
     pub(crate) legacy_magic: Option<i8>,
 }
@@ -188,11 +187,13 @@ pub(super) fn recover_log(
         ..ReadBounds::default()
     };
     let mut batches = FileScan::with_len(log.file(), log.size(), base_offset, &bounds);
+    batches.set_index_source(IndexSource::Files(&log.files));
     batches.set_chunk_bytes(RECOVERY_CHUNK_BYTES);
     batches.set_synced_offset(options.synced_offset);
     let mut scan = RecoveryScan {
         batches,
         cursor: BatchCursor::new(log.file(), log.size(), RECOVERY_CHUNK_BYTES),
+        log,
         options: *options,
         offset_index: OffsetIndex(SparseIndex::file_backed(base_offset, &log.files)),
         time_index: TimeIndex(SparseIndex::file_backed(base_offset, &log.files)),
@@ -202,6 +203,9 @@ pub(super) fn recover_log(
     };
     scan.run(checks).map_err(|e| log.read_error(e))?;
     let RecoveryScan { offset_index, time_index, aborted, mut report, indexer, .. } = scan;
+    if !report.corrupt_ranges.is_empty() {
+        log.mark_corrupt();
+    }
     indexer.append_time_entry(&time_index);
     report.max_timestamp = indexer.max_time_entry.map(|entry| entry.timestamp);
     let indexes = spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true);
@@ -212,6 +216,7 @@ struct RecoveryScan<'a> {
     batches: FileScan<'a>,
     /// Reads the invalid tail.
     cursor: BatchCursor<'a>,
+    log: &'a LogFile,
     options: RecoveryOptions,
     offset_index: OffsetIndex,
     time_index: TimeIndex,
@@ -238,13 +243,16 @@ impl RecoveryScan<'_> {
             ends_in_corruption = true;
             if self.options.mode == RecoveryMode::Active || self.is_at_leftover_preallocation()? {
                 let tail = self.inspect_tail(reason.clone())?;
-                let can_skip = tail.next_valid_position.is_some() && tail.legacy_magic.is_none();
+                let is_last = tail.is_interrupted_write || tail.legacy_magic.is_some();
+                let resume_position = if is_last { None } else { self.batches.find_resume_position()? };
                 // Of several consecutive invalid batches, keep the first as the start of the tail. If the scan
                 // accepts a later batch, `invalid_tail` is cleared again.
                 if self.report.invalid_tail.is_none() {
                     self.report.invalid_tail = Some(tail);
                 }
-                if !can_skip || self.batches.next_offset() >= self.options.holes_possible_from {
+                let Some(resume_position) = resume_position else { break };
+                if self.batches.next_offset() >= self.options.holes_possible_from && reason != Corruption::Unreadable {
+                    self.keep_index_entries_from(resume_position)?;
                     break;
                 }
             }
@@ -268,18 +276,27 @@ impl RecoveryScan<'_> {
         Ok(is_complete && self.cursor.is_zero_filled(self.batches.position())?)
     }
 
-    /// Indexes the batches before `start_position` from their headers.
+    /// Indexes the batches before `start_position` from their headers. If those do not lead exactly there, a corrupt
+    /// length may have led into a record's value, so this returns to the start of the segment.
     fn index_trusted_prefix(&mut self) -> io::Result<()> {
+        let start = self.batches.without_buffer();
         while self.batches.position() < self.options.start_position {
             let Some(header) = self.batches.peek_header_with_lookahead()? else { break };
             self.accept(&header);
+        }
+        if self.batches.position() != self.options.start_position {
+            self.batches = start;
+            self.offset_index = OffsetIndex(SparseIndex::file_backed(self.log.base_offset, &self.log.files));
+            self.time_index = TimeIndex(SparseIndex::file_backed(self.log.base_offset, &self.log.files));
+            self.indexer = Indexer::new(self.log.config.index_interval_bytes);
+            self.report.next_offset = None;
         }
         Ok(())
     }
 
     /// Indexes the next batch and moves past it.
     fn accept(&mut self, header: &BatchHeader) {
-        self.indexer.add_batch(self.batches.position(), header, &self.offset_index, &self.time_index);
+        self.indexer.add_scanned_batch(&self.batches, header, &self.offset_index, &self.time_index);
         self.batches.advance(header);
         self.report.next_offset = Some(header.next_offset());
     }
@@ -293,7 +310,7 @@ impl RecoveryScan<'_> {
             Err(reason) => return Ok(Err(reason)),
         };
         if position < self.options.start_position {
-            // A corrupt header made `index_trusted_prefix` stop early. Skip `checks`, because the caller's state
+            // A corrupt header made `index_trusted_prefix` give up. Skip `checks`, because the caller's state
             // already includes the batches before `start_position`.
             return Ok(Ok(header));
         }
@@ -309,10 +326,21 @@ impl RecoveryScan<'_> {
     fn inspect_tail(&mut self, reason: Corruption) -> io::Result<InvalidTail> {
         let position = self.batches.position();
         let all_zeros = self.cursor.is_zero_filled(position)?;
-        let next_valid_position = if all_zeros { None } else { self.batches.find_next_valid_batch()? };
-        let is_interrupted_write = all_zeros || self.batches.is_interrupted_write()?;
+        let is_interrupted_write =
+            all_zeros || (reason != Corruption::Unreadable && self.batches.is_interrupted_write()?);
         let legacy_magic = self.cursor.legacy_magic(position)?;
-        Ok(InvalidTail { position, reason, all_zeros, is_interrupted_write, next_valid_position, legacy_magic })
+        Ok(InvalidTail { position, reason, all_zeros, is_interrupted_write, legacy_magic })
+    }
+
+    /// Copies the old index entries from byte `position` onwards, so that a scan can still resume there if the invalid
+    /// tail is kept. Truncating the tail removes them.
+    fn keep_index_entries_from(&self, position: u64) -> io::Result<()> {
+        for entry in self.batches.index_entries()? {
+            if (position..self.log.size()).contains(&entry.position) {
+                self.offset_index.0.push(entry);
+            }
+        }
+        Ok(())
     }
 
     /// Records that the next batch is corrupt, and moves to the next valid batch or to the end of the file.

@@ -1,36 +1,22 @@
-//! Scans batches sequentially, and finds the next valid batch after corruption.
+//! Reads and verifies the batches at given positions of a `.log` file.
 //!
 //! Length fields are not trusted: a header or batch is read only if it is within the size that the caller gives for the
 //! segment. The file is read in bounded chunks, or one batch at a time if a batch is larger.
-//!
-//! After a corrupt batch, [`find_next_valid_batch`] tries these positions in order:
-//!
-//! 1. The declared end of the corrupt batch, assuming that only its payload is corrupt. Consecutive batches with a
-//!    corrupt payload count as one. There are two exceptions. First, if valid batches start before that end and lead
-//!    exactly to it, the length field is too large, and the first of those batches is used instead. Second, if the
-//!    offsets of the corrupt batch and the next batch overlap, and either base offset could be the wrong one, both
-//!    batches are skipped.
-//! 2. Every byte up to the next anchor, which is a position from the offset index or the end of the segment.
-//! 3. The anchor itself.
-//!
-//! A candidate batch needs a valid checksum and plausible offsets. Its base offset cannot be verified exactly, because
-//! the checksum does not cover that field and the preceding batch is corrupt. However, the corrupt batch held at least
-//! one offset, so the candidate's base offset must be greater than the one that was expected for the corrupt batch.
-//!
-//! A record value can contain an entire encoded batch, which would pass those checks. To avoid picking it, the
-//! byte-wise search follows the length fields from each candidate, header by header. It picks the first candidate for
-//! which this *chain* leads exactly to the anchor.
 
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
+use crc_fast::{CrcAlgorithm, Digest};
 
+use super::damaged_batch::{DamagedBatch, holds_records};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
-use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, verify_checksum};
 use crate::record::legacy;
 use crate::storage::StorageFile;
-use crate::types::Offset;
+use crate::storage::unreadable::{if_readable, read_ahead};
+use crate::types::{Compression, Offset};
 
 /// Read size for scans that need only the headers.
 pub(super) const HEADER_CHUNK_BYTES: u64 = 16 << 10;
@@ -38,12 +24,16 @@ pub(super) const HEADER_CHUNK_BYTES: u64 = 16 << 10;
 pub(super) const VERIFY_CHUNK_BYTES: u64 = 1 << 20;
 /// Read size for recovery, which reads the whole segment.
 pub(super) const RECOVERY_CHUNK_BYTES: u64 = 4 << 20;
-/// A chain of this many valid headers is accepted without following it to its end.
-const MAX_CHAIN_LENGTH: usize = 1024;
+/// The size of the largest batch that is loaded before its checksum is verified. A larger batch is first checksummed in
+/// chunks, so that a corrupt length field cannot cause a huge allocation.
+const MAX_UNCONFIRMED_BYTES: u64 = 4 << 20;
+/// The size of the largest v0 or v1 message that is recognized. Its length field may be corrupt.
+const MAX_LEGACY_BYTES: u64 = 64 << 20;
 
 /// A buffered reader for the batches in a `.log` file.
 ///
 /// Where a method returns a nested `Result`, the outer error is a failed read and the inner error is a corrupt batch.
+/// A batch that the disk cannot read is corrupt.
 #[derive(Debug)]
 pub(super) struct BatchCursor<'a> {
     file: &'a dyn StorageFile,
@@ -63,6 +53,10 @@ impl<'a> BatchCursor<'a> {
         self.file
     }
 
+    pub(super) const fn end(&self) -> u64 {
+        self.end
+    }
+
     /// Returns `len` bytes from `position`, or fewer if the file or the cursor's range ends first.
     #[inline]
     pub(super) fn read_bytes(&mut self, position: u64, len: u64) -> io::Result<&[u8]> {
@@ -70,7 +64,7 @@ impl<'a> BatchCursor<'a> {
         let chunk_end = self.chunk_start + self.chunk.len() as u64;
         if position < self.chunk_start || position + len > chunk_end {
             let read_size = len.max(self.chunk_bytes.min(self.end.saturating_sub(position)));
-            self.chunk = self.file.read(position..position + read_size)?;
+            self.chunk = read_ahead(self.file, position..position + read_size, len)?;
             self.chunk_start = position;
         }
         let from = usize::try_from(position - self.chunk_start).unwrap_or(usize::MAX).min(self.chunk.len());
@@ -82,7 +76,9 @@ impl<'a> BatchCursor<'a> {
     #[inline]
     pub(super) fn parse_header(&mut self, position: u64) -> io::Result<Result<BatchHeader, Corruption>> {
         let available = self.end.saturating_sub(position);
-        let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
+        let Some(bytes) = if_readable(self.read_bytes(position, HEADER_BYTES as u64))? else {
+            return Ok(Err(Corruption::Unreadable));
+        };
         let header = match BatchHeader::parse(bytes) {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
@@ -101,12 +97,11 @@ impl<'a> BatchCursor<'a> {
         validator: &BatchValidator<'_>,
         expected: ExpectedOffset,
     ) -> io::Result<Result<BatchHeader, Corruption>> {
-        let parsed = self.parse_header(position)?;
-        let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
-        let header = match parsed {
+        let header = match self.parse_header(position)? {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
+        let bytes = self.read_bytes(position, HEADER_BYTES as u64)?;
         if let Err(reason) = validator.validate(&header, bytes, expected) {
             return Ok(Err(reason));
         }
@@ -124,9 +119,28 @@ impl<'a> BatchCursor<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
+        let verified = if_readable(self.verify_contents(position, header))?;
+        Ok(verified.unwrap_or(Err(Corruption::Unreadable)))
+    }
+
+    fn verify_contents(&mut self, position: u64, header: BatchHeader) -> io::Result<Result<BatchHeader, Corruption>> {
+        if header.size() > MAX_UNCONFIRMED_BYTES {
+            let computed = self.checksum(position + CRC_DATA_START as u64..position + header.size())?;
+            if computed != header.checksum() {
+                return Ok(Err(Corruption::Checksum { computed, stored: header.checksum() }));
+            }
+        }
         let bytes = self.read_bytes(position, header.size())?;
         if let Err(reason) = verify_checksum(bytes, &header) {
             return Ok(Err(reason));
+        }
+        // A sender can make the checksum fit a damaged length too.
+        if header.compression() == Compression::None
+            && !holds_records(bytes, header.record_count())
+            && let Some(batch) = DamagedBatch::read(self, position)?
+            && batch.is_longer_than_declared(self)?
+        {
+            return Ok(Err(Corruption::Header { field: "batchLength", value: header.size().cast_signed() - 12 }));
         }
         Ok(Ok(header))
     }
@@ -173,17 +187,26 @@ impl<'a> BatchCursor<'a> {
         }
     }
 
-    /// Returns whether all bytes from `from` onwards are zero.
+    /// Computes the CRC-32C of `range` in chunks.
+    pub(super) fn checksum(&mut self, range: Range<u64>) -> io::Result<u32> {
+        let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        let mut from = range.start;
+        while from < range.end {
+            digest.update(self.read_bytes(from, VERIFY_CHUNK_BYTES.min(range.end - from))?);
+            from += VERIFY_CHUNK_BYTES;
+        }
+        Ok(u32::try_from(digest.finalize()).unwrap_or_default())
+    }
+
+    /// Returns whether all bytes from `from` onwards are readable and zero.
     pub(super) fn is_zero_filled(&mut self, from: u64) -> io::Result<bool> {
-        static ZEROS: [u8; 4096] = [0; 4096];
         let mut position = from;
         while position < self.end {
-            let bytes = self.read_bytes(position, self.chunk_bytes)?;
+            let Some(bytes) = if_readable(self.read_bytes(position, self.chunk_bytes))? else { return Ok(false) };
             if bytes.is_empty() {
                 break;
             }
-            // Comparing slices is much faster than testing each byte.
-            if bytes.chunks(ZEROS.len()).any(|chunk| !ZEROS.starts_with(chunk)) {
+            if !is_zeros(bytes) {
                 return Ok(false);
             }
             position += bytes.len() as u64;
@@ -191,21 +214,44 @@ impl<'a> BatchCursor<'a> {
         Ok(true)
     }
 
+    /// Returns the position after the last nonzero byte, and at least `from`.
+    pub(super) fn end_of_data(&mut self, from: u64) -> io::Result<u64> {
+        let mut end = self.end;
+        while end > from {
+            let start = from.max(end.saturating_sub(HEADER_CHUNK_BYTES));
+            let bytes = self.read_bytes(start, end - start)?;
+            if !is_zeros(bytes)
+                && let Some(last) = bytes.iter().rposition(|byte| *byte != 0)
+            {
+                return Ok(start + last as u64 + 1);
+            }
+            end = start;
+        }
+        Ok(from)
+    }
+
     /// Returns the magic byte if there is a valid v0 or v1 message at `position`.
     pub(super) fn legacy_magic(&mut self, position: u64) -> io::Result<Option<i8>> {
         // Every format starts with an 8-byte offset and a 4-byte length, and has its magic byte at position 16.
-        let Some(prefix) = self.read_bytes(position, 17)?.first_chunk::<17>() else { return Ok(None) };
+        let bytes = if_readable(self.read_bytes(position, 17))?;
+        let Some(prefix) = bytes.unwrap_or_default().first_chunk::<17>() else { return Ok(None) };
         let magic = prefix[16].cast_signed();
         if !matches!(magic, 0 | 1) {
             return Ok(None);
         }
         let length = u32::from_be_bytes([prefix[8], prefix[9], prefix[10], prefix[11]]);
-        let message = self.read_bytes(position, 12 + u64::from(length))?;
-        if legacy::validate(message).is_err() {
+        let message = if_readable(self.read_bytes(position, MAX_LEGACY_BYTES.min(12 + u64::from(length))))?;
+        if legacy::validate(message.unwrap_or_default()).is_err() {
             return Ok(None);
         }
         Ok(Some(magic))
     }
+}
+
+fn is_zeros(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    // Comparing slices is much faster than testing each byte.
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }
 
 /// Returns `true` if the following batches show that the otherwise valid batch at `position` has a wrong base offset.
@@ -224,16 +270,14 @@ pub(super) fn conflicts_with_successors(
 
 /// The result of checking a batch's base offset against the following batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BaseOffsetCheck {
+pub(super) enum BaseOffsetCheck {
     Valid,
     Corrupt,
-    /// Either this base offset is corrupt, or that of the next batch, which ends at byte `next_end`.
-    Ambiguous {
-        next_end: u64,
-    },
+    /// Either this base offset is corrupt, or that of the next batch.
+    Ambiguous,
 }
 
-fn compare_with_successors(
+pub(super) fn compare_with_successors(
     cursor: &mut BatchCursor<'_>,
     position: u64,
     header: &BatchHeader,
@@ -274,181 +318,17 @@ fn compare_with_successors(
     if validator.contiguous || !fits_after_bit_flip(header, expected.offset..second.base_offset()) {
         Ok(BaseOffsetCheck::Valid)
     } else if fits_after_bit_flip(&second, header.next_offset()..third) {
-        Ok(BaseOffsetCheck::Ambiguous { next_end: third_position })
+        Ok(BaseOffsetCheck::Ambiguous)
     } else {
         Ok(BaseOffsetCheck::Corrupt)
     }
 }
 
 /// Returns whether flipping one bit of its base offset would move a batch entirely into `offsets`.
-fn fits_after_bit_flip(header: &BatchHeader, offsets: std::ops::Range<Offset>) -> bool {
+fn fits_after_bit_flip(header: &BatchHeader, offsets: Range<Offset>) -> bool {
     let count = header.next_offset().0 - header.base_offset().0;
     (0..63).any(|bit| {
         let base = header.base_offset().0 ^ (1 << bit);
         offsets.start.0 <= base && base.saturating_add(count) <= offsets.end.0
     })
-}
-
-/// Returns the position of the next valid batch after the corrupt one at `position`, or `None` if there is none before
-/// `end`.
-///
-/// `next_anchor` returns the first indexed position after a given position.
-pub(super) fn find_next_valid_batch(
-    file: &dyn StorageFile,
-    end: u64,
-    position: u64,
-    validator: &BatchValidator<'_>,
-    expected: ExpectedOffset,
-    next_anchor: &dyn Fn(u64) -> Option<u64>,
-) -> io::Result<Option<u64>> {
-    let mut probe = BatchCursor::new(file, end, HEADER_CHUNK_BYTES);
-    let mut position = position;
-    // If either this batch or the next could have the corrupt base offset, skip both.
-    if let Ok(header) = probe.read_header(position, validator, expected)?
-        && let BaseOffsetCheck::Ambiguous { next_end } =
-            compare_with_successors(&mut probe, position, &header, validator, expected)?
-    {
-        if next_end == end {
-            return Ok(None);
-        }
-        if probe.verify_batch(next_end, validator, expected)?.is_ok() {
-            return Ok(Some(next_end));
-        }
-        position = next_end;
-    }
-
-    // Step 1: follow the length field. The corrupt batch held at least one offset.
-    let expected = ExpectedOffset { offset: expected.offset.plus(1), exact: false };
-    if let Some(declared_end) = declared_end_of_corruption(&mut probe, position, validator, expected)? {
-        let interior = position + 1..declared_end;
-        let nested = search_range(&mut probe, interior, validator, expected, /* ends_at_anchor */ true)?;
-        if nested.is_some() {
-            return Ok(nested);
-        }
-        if declared_end < end {
-            return Ok(Some(declared_end));
-        }
-        return Ok(None);
-    }
-
-    // Steps 2 and 3: search up to each anchor in turn, and then try the anchor itself.
-    let mut from = position + 1;
-    loop {
-        let anchor = next_anchor(from - 1).filter(|anchor| (from..end).contains(anchor));
-        let to = anchor.unwrap_or(end);
-        if let Some(batch_position) = search_range(&mut probe, from..to, validator, expected, anchor.is_some())? {
-            return Ok(Some(batch_position));
-        }
-        let Some(anchor) = anchor else { return Ok(None) };
-        if probe.verify_batch(anchor, validator, expected)?.is_ok() {
-            return Ok(Some(anchor));
-        }
-        from = anchor + 1;
-    }
-}
-
-/// Follows the length fields from the corrupt batch at `position` to a valid batch or to the end of the file. Returns
-/// `None` if they lead to an invalid header instead.
-fn declared_end_of_corruption(
-    probe: &mut BatchCursor<'_>,
-    position: u64,
-    validator: &BatchValidator<'_>,
-    expected: ExpectedOffset,
-) -> io::Result<Option<u64>> {
-    let Ok(header) = probe.parse_header(position)? else { return Ok(None) };
-    let mut declared_end = position + header.size();
-    while declared_end < probe.end && probe.verify_batch(declared_end, validator, expected)?.is_err() {
-        let Ok(header) = probe.read_header(declared_end, validator, expected)? else { return Ok(None) };
-        declared_end += header.size();
-    }
-    Ok(Some(declared_end))
-}
-
-/// Searches `range` byte by byte for a valid batch whose chain of headers leads to the end of the range.
-///
-/// `ends_at_anchor` means that a batch is expected to end exactly at the end of the range. Without it, the range may
-/// end in a torn batch that no chain can get past, so the search falls back to the first batch that is valid on its
-/// own.
-fn search_range(
-    probe: &mut BatchCursor<'_>,
-    range: std::ops::Range<u64>,
-    validator: &BatchValidator<'_>,
-    expected: ExpectedOffset,
-    ends_at_anchor: bool,
-) -> io::Result<Option<u64>> {
-    let end = probe.end;
-    let mut scanner = BatchCursor::new(probe.file, end, VERIFY_CHUNK_BYTES);
-    let mut fallback = None;
-    // Limit the bytes spent on checking candidates, so that crafted data cannot make the search quadratic.
-    let mut budget = (range.end - range.start).saturating_mul(8).saturating_add(VERIFY_CHUNK_BYTES);
-    let mut position = range.start;
-    while position < range.end && budget > 0 {
-        let window = scanner.read_bytes(position, VERIFY_CHUNK_BYTES)?;
-        if window.len() < HEADER_BYTES {
-            break;
-        }
-        let last = window.len() - HEADER_BYTES;
-        let available = end - position;
-        // Byte 16 of a batch is the magic byte, which must be 2.
-        let is_candidate =
-            |i: usize| window[i + 16] == 2 && could_start_batch(&window[i..], available, validator, expected);
-        let Some(skip) = (0..=last).find(|i| is_candidate(*i)) else {
-            position += last as u64 + 1;
-            continue;
-        };
-        position += skip as u64;
-        if position >= range.end {
-            break;
-        }
-        if let Ok(header) = probe.read_header(position, validator, expected)? {
-            budget = budget.saturating_sub(header.size());
-            if verify_checksum(probe.read_bytes(position, header.size())?, &header).is_ok() {
-                if chain_reaches(probe, position, range.end, validator, &mut budget)? {
-                    return Ok(Some(position));
-                }
-                if fallback.is_none() {
-                    fallback = Some(position);
-                }
-            }
-        }
-        position += 1;
-    }
-    if ends_at_anchor {
-        return Ok(None);
-    }
-    Ok(fallback)
-}
-
-/// Filters candidate positions cheaply, using only the base offset and length.
-fn could_start_batch(bytes: &[u8], available: u64, validator: &BatchValidator<'_>, expected: ExpectedOffset) -> bool {
-    let byte_at = |position: usize| bytes.get(position).copied().unwrap_or(u8::MAX);
-    let base_offset = u64::from_be_bytes(std::array::from_fn(byte_at));
-    let length = u64::from(u32::from_be_bytes([byte_at(8), byte_at(9), byte_at(10), byte_at(11)]));
-    let max_base_offset = match validator.next_base_offset {
-        Some(next) => next.0,
-        None => validator.base_offset.0.saturating_add(i32::MAX.unsigned_abs().into()),
-    };
-    // The length field excludes the first 12 bytes of the 61-byte header, so it is at least 49.
-    (expected.offset.0..=max_base_offset).contains(&base_offset) && length >= 49 && length < available
-}
-
-/// Returns `true` if valid headers lead from `position` exactly to `target`. Subtracts the bytes read from `budget`.
-fn chain_reaches(
-    probe: &mut BatchCursor<'_>,
-    mut position: u64,
-    target: u64,
-    validator: &BatchValidator<'_>,
-    budget: &mut u64,
-) -> io::Result<bool> {
-    let mut expected = validator.expected_anywhere();
-    for _ in 0..MAX_CHAIN_LENGTH {
-        if position >= target {
-            return Ok(position == target);
-        }
-        *budget = budget.saturating_sub(HEADER_BYTES as u64);
-        let Ok(header) = probe.read_header(position, validator, expected)? else { return Ok(false) };
-        position += header.size();
-        expected = validator.expected_after(&header);
-    }
-    Ok(true)
 }

@@ -124,8 +124,6 @@ impl AppendMap {
             compiler_fence(Ordering::Release);
             index += piece.len();
         };
-        // Recovery treats a batch as completely written if its last 16 bytes are not all zeros, so those bytes must be
-        // copied as one piece.
         let (first_bytes, pieces) = bytes.as_rchunks::<16>();
         for byte in first_bytes {
             copy(&[*byte]);

@@ -30,8 +30,8 @@ pub(crate) fn corrupt_voter_identity(world: &World, rng: &mut Rng, node: u32) {
     }
 }
 
-/// Flips a bit in a random segment of a user or internal topic, or deletes that segment. Skips the replicas that have
-/// suffered another fault since the node last opened them.
+/// Flips a bit in a random segment of a user or internal topic, makes part of it unreadable, or deletes it. Skips the
+/// replicas that have suffered another fault since the node last opened them.
 pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
     let storage = world.cluster.storage(node);
     let Model { partitions, trace, .. } = &mut *world.model.lock();
@@ -55,8 +55,15 @@ pub(crate) fn corrupt_segment(world: &World, rng: &mut Rng, node: u32) {
     if rng.one_in(3) {
         trace.log(format_args!("node {node} loses {}", path.display()));
         trace.count("deleted segments");
-        storage.remove(path).unwrap();
+        world.cluster.bad_blocks(node).remove(path).unwrap();
         storage.sync_directory(&directory).unwrap();
+    } else if rng.one_in(2) {
+        // The segments are smaller than a real block.
+        let start = rng.between(0, last_position as u64);
+        let end = rng.between(start, last_position as u64) + 1;
+        trace.log(format_args!("bytes {start}..{end} of {} become unreadable on node {node}", path.display()));
+        trace.count("unreadable blocks");
+        world.cluster.bad_blocks(node).add(path, start..end);
     } else {
         let position = rng.between(0, last_position as u64);
         let bit = rng.below(8) as u8;

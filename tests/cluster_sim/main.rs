@@ -126,6 +126,7 @@ const RARE_EVENTS: &[&str] = &[
     "power losses on all nodes",
     "full disks",
     "flipped bits",
+    "unreadable blocks",
     "deleted segments",
     "I/O errors",
     "poisoned replicas",

@@ -5,13 +5,14 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
+use std::time::Duration;
 
 use taffrail::config::{Durability, Retention};
-use taffrail::types::IsolationLevel;
-use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result};
+use taffrail::types::{IsolationLevel, LeaderEpoch};
+use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Result, Timestamp};
 
 use crate::support::platform::was_killed;
-use crate::support::{child, env_count};
+use crate::support::{child, env_count, oracle};
 
 fn config(durability: Durability) -> PartitionConfig {
     PartitionConfig::new().durability(durability).segment_bytes(64 << 10).retention(Retention::forever().bytes(1 << 20))
@@ -123,5 +124,52 @@ fn partition_keeps_acknowledged_records_after_sigkill() {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let (start, end) = run_and_kill(&path, round, 1 + (random >> 33) % 300);
         child::run(&format!("check {round} {start} {end} {}", path.display()));
+    }
+}
+
+/// Returns about 1 MB of valid batches that could follow the record at `offset`.
+fn batches_after(offset: u64) -> Vec<u8> {
+    let mut value = Vec::new();
+    for next in offset + 1..offset + 100 {
+        let mut batch = BatchBuilder::new();
+        batch.base_offset(Offset(next));
+        batch.leader_epoch(LeaderEpoch(0));
+        batch.push(&Record::new(&[1; 10_000]).timestamp(Timestamp(1))).unwrap();
+        value.extend_from_slice(batch.encode().unwrap());
+    }
+    value
+}
+
+#[test]
+fn batches_inside_a_value_are_not_recovered_after_sigkill() {
+    const RECORDS: u64 = 20;
+    let config = || PartitionConfig::new().durability(Durability::Os);
+    if let Some(directory) = child::enter() {
+        let partition = Partition::open(directory, config()).unwrap();
+        for offset in 0..RECORDS {
+            let mut batch = BatchBuilder::new();
+            batch.push(&Record::new(&batches_after(offset))).unwrap();
+            partition.append(&mut batch).unwrap().wait().unwrap();
+        }
+        std::mem::forget(partition);
+        return;
+    }
+    for round in 0..env_count("TAFFRAIL_KILLS", 10) {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("wal-0");
+        let segment = path.join("00000000000000000000.log");
+        let mut child = child::spawn(&mut child::command(&child::current_test(), path.display().to_string()));
+        // The file grows while a write is in progress, so this aims the kill at the second write.
+        while child.try_wait().unwrap().is_none() && !segment.metadata().is_ok_and(|file| file.len() > 1_100_000) {
+            std::thread::sleep(Duration::from_micros(20));
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+
+        let partition = Partition::open(&path, config()).unwrap();
+        assert!(partition.recovery().is_intact(), "round {round}: {:?}", partition.recovery());
+        let records = oracle::records(&oracle::read_content(&partition));
+        assert!(!records.is_empty(), "round {round}");
+        assert!(records.iter().all(|(offset, value)| *value == batches_after(*offset)), "round {round}");
     }
 }

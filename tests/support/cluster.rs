@@ -19,6 +19,7 @@ use taffrail::testkit::LogTestExt as _;
 use taffrail::types::{NodeId, PartitionState};
 use taffrail::{Log, LogBuilder, Result, Timestamp, TopicConfig, Transport};
 
+use super::bad_blocks::BadBlocks;
 pub use super::network::Faults;
 use super::network::Network;
 
@@ -76,8 +77,13 @@ impl TestClusterBuilder {
             running: Mutex::default(),
             on_step: OnceLock::new(),
         };
-        let mut cluster =
-            TestCluster { world: Arc::new(world), disks: Mutex::default(), formatted: BTreeMap::new(), options: self };
+        let mut cluster = TestCluster {
+            world: Arc::new(world),
+            disks: Mutex::default(),
+            bad_blocks: Mutex::default(),
+            formatted: BTreeMap::new(),
+            options: self,
+        };
         let config = cluster.config().clone();
         for voter in config.get_voters() {
             cluster.format(voter.0).unwrap();
@@ -97,6 +103,7 @@ impl TestClusterBuilder {
 pub struct TestCluster {
     world: Arc<World>,
     disks: Mutex<BTreeMap<u32, MemoryStorage>>,
+    bad_blocks: Mutex<BTreeMap<u32, BadBlocks>>,
     /// The disk of each initial voter before its first start.
     formatted: BTreeMap<u32, MemoryStorage>,
     options: TestClusterBuilder,
@@ -231,6 +238,12 @@ impl TestCluster {
         find().unwrap().1
     }
 
+    /// Returns a node's storage with its unreadable blocks, which last until the disk is replaced.
+    pub fn bad_blocks(&self, id: u32) -> BadBlocks {
+        let storage = self.storage(id);
+        lock(&self.bad_blocks).entry(id).or_insert_with(|| BadBlocks::new(storage.shared())).wrapping(storage.shared())
+    }
+
     /// Returns a node's storage. Killing the node invalidates the handle.
     pub fn storage(&self, id: u32) -> MemoryStorage {
         lock(&self.disks).entry(id).or_insert_with(|| new_disk(self.options.seed, self.random())).clone()
@@ -274,11 +287,13 @@ impl TestCluster {
 
     /// Like [`Self::kill`], but replaces the node's disk with an empty one.
     pub fn wipe(&self, id: u32) {
+        lock(&self.bad_blocks).remove(&id);
         self.terminate(id, new_disk(self.options.seed, self.random()));
     }
 
     /// Like [`Self::kill`], but replaces the node's disk with `backup`.
     pub fn restore(&self, id: u32, backup: MemoryStorage) {
+        lock(&self.bad_blocks).remove(&id);
         self.terminate(id, backup);
     }
 
@@ -305,7 +320,7 @@ impl TestCluster {
     }
 
     fn log_builder(&self, id: u32) -> LogBuilder {
-        let storage = (self.options.wrap_storage)(self.storage(id).shared());
+        let storage = (self.options.wrap_storage)(self.bad_blocks(id).shared());
         let builder = Log::builder(DIRECTORY).storage(storage).disk_reserve_bytes(16 << 10);
         builder.clock(self.clock()).background_threads(false).seed(self.random())
     }

@@ -26,7 +26,11 @@ pub(crate) fn for_each_batch(
     let read_error = |error| Error::io("read", path, error);
     let file = storage.open_read_only(path).map_err(|error| Error::io("open", path, error))?;
     let mut scan = FileScan::new(&*file, base, &ReadBounds::default()).map_err(read_error)?;
-    while let Some((_, region)) = scan.next_region().map_err(read_error)? {
+    while !scan.is_at_end() {
+        if scan.peek_header().map_err(read_error)?.is_none() && scan.is_interrupted_write().map_err(read_error)? {
+            return Ok(false);
+        }
+        let Some((_, region)) = scan.next_region().map_err(read_error)? else { break };
         let reason = match region {
             Region::Batch(_, bytes) => {
                 let batches = Batches::parse(Bytes::copy_from_slice(bytes), MAX_BATCH_BYTES)?;
@@ -35,9 +39,7 @@ pub(crate) fn for_each_batch(
                 }
                 continue;
             }
-            Region::Zeros | Region::Corrupt { reason: Corruption::Truncated { .. }, resume_offset: None } => {
-                return Ok(false);
-            }
+            Region::Zeros => return Ok(false),
             Region::Corrupt { reason, .. } => reason,
             Region::Legacy => Corruption::Malformed { reason: "unsupported legacy message format".to_owned() },
         };

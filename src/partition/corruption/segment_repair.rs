@@ -106,6 +106,7 @@ impl SegmentRepair {
             return Ok(None);
         };
         let original = Arc::clone(original);
+        original.mark_corrupt();
         let config = SegmentConfig::from(writer.config());
         let mut output = CleanedSegmentWriter::new(&inner.dir, base, config, &[original.path()])?;
         let aborted = match original.aborted_transactions() {

@@ -11,11 +11,14 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
+
 use super::format::{Entry, FILE_NAMES, JournalToken, VERSION};
 use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
+use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
 use crate::util::collections::SortedMap;
@@ -28,7 +31,8 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 pub(crate) struct JournalContents {
     /// The entries by token id, sorted by segment and position.
     entries: SortedMap<u64, Vec<Entry>>,
-    is_file_missing: bool,
+    /// Whether a file is missing or partly unreadable.
+    is_incomplete: bool,
 }
 
 /// The entries of one token for one segment.
@@ -43,14 +47,21 @@ impl JournalContents {
     /// Reads the entries of `tokens` from the journal in a log directory. A missing file counts as empty.
     pub(crate) fn read(storage: &dyn Storage, directory: &Path, tokens: &[JournalToken]) -> Result<Self> {
         let mut entries: SortedMap<_, _> = tokens.iter().map(|token| (token.id, Vec::new())).collect();
-        let mut is_file_missing = false;
+        let mut is_incomplete = false;
         if tokens.is_empty() {
-            return Ok(Self { entries, is_file_missing });
+            return Ok(Self { entries, is_incomplete });
         }
         for name in FILE_NAMES {
             let path = directory.join(name);
-            let Some(file) = read_all(storage, &path, MAX_FILE_BYTES)? else {
-                is_file_missing = true;
+            let file = match read_all(storage, &path, MAX_FILE_BYTES) {
+                Err(Error::CorruptFile { reason: Corruption::Unreadable, .. }) => {
+                    is_incomplete = true;
+                    Some(salvage(storage, &path).map_err(|error| Error::io("read", &path, error))?)
+                }
+                result => result?,
+            };
+            let Some(file) = file else {
+                is_incomplete = true;
                 continue;
             };
             let header_bytes = file.slice(..framed::HEADER_BYTES.min(file.len()));
@@ -66,7 +77,7 @@ impl JournalContents {
         for entries in entries.values_mut() {
             sort_by_key(entries, |entry| (entry.base_offset, entry.position));
         }
-        Ok(Self { entries, is_file_missing })
+        Ok(Self { entries, is_incomplete })
     }
 
     /// Writes a token's entries into the segments, syncs them, and removes the token. An interrupted call can be
@@ -95,7 +106,7 @@ impl JournalContents {
             };
             write_and_sync(&*file, entries).map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
-        if self.is_file_missing && !token.is_legacy {
+        if self.is_incomplete && !token.is_legacy {
             return Ok(());
         }
         token.remove(storage)
@@ -130,6 +141,12 @@ impl JournalContents {
             SegmentEntries { base_offset, path, entries }
         })
     }
+}
+
+/// Reads a file, with zeros in place of its unreadable blocks.
+fn salvage(storage: &dyn Storage, path: &Path) -> io::Result<Bytes> {
+    let file = storage.open_read_only(path)?;
+    read_or_zeros(&*file, 0..file.len()?.min(MAX_FILE_BYTES))
 }
 
 /// Writes `entries` into a segment's `.log` file, and syncs it.

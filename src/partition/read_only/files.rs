@@ -22,7 +22,7 @@ use crate::partition::metadata::partition_dir::{EPOCH_CHECKPOINT_FILE, FLAGS_FIL
 use crate::partition::recovery::expected_log::ExpectedLog;
 use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
-use crate::segment::{FileScan, IndexEntry, OffsetIndex, ReadBounds, TimeIndex};
+use crate::segment::{FileScan, IndexEntry, IndexSource, OffsetIndex, ReadBounds, TimeIndex};
 use crate::storage::checkpoint::{line_checksum, partition_metadata, read_all, render_epochs};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset, TopicId};
@@ -282,6 +282,7 @@ impl PartitionFiles {
         };
         let len = if segment.is_merged { segment.sealed_size } else { file.len()? };
         let mut scan = FileScan::with_len(file, len, segment.base_offset, &bounds);
+        scan.set_index_source(IndexSource::NextTo(&*self.storage, &segment.path));
         scan.set_chunk_bytes(CHUNK_BYTES);
         let is_active = bounds.next_base_offset.is_none();
         if is_active && self.expected.synced_end > self.local_log_start {

@@ -110,7 +110,10 @@ impl Tail {
             None => first..=known_end,
         };
         for &offset in files.snapshots.iter().rev().filter(|offset| usable.contains(offset)) {
-            let bytes = read_all(&*files.storage, &files.directory.join(file_name(offset)), MAX_SNAPSHOT_BYTES)?;
+            let bytes = match read_all(&*files.storage, &files.directory.join(file_name(offset)), MAX_SNAPSHOT_BYTES) {
+                Err(Error::CorruptFile { .. }) => continue,
+                result => result?,
+            };
             if let Some(bytes) = bytes
                 && let Ok(producers) = snapshot_codec::parse(&bytes, offset)
             {

@@ -239,7 +239,7 @@ impl LogLoader<'_> {
             return Ok(());
         }
         state.record_lost(missing.clone());
-        if self.reserves_lost_offsets() {
+        if self.reserves_lost_offsets() || state.corrupt_tail.is_some() {
             integrity.record_lost_tail(state, missing)?;
             state.end = state.expected.end;
             state.segments.push(self.create_segment(state.end)?);
@@ -676,7 +676,11 @@ impl LogLoader<'_> {
         if let Some(magic) = tail.legacy_magic {
             return Err(Error::Data(DataError::LegacyFormat { path, position, magic }));
         }
-        if !tail.is_interrupted_write {
+        let is_unreadable = reason == Corruption::Unreadable;
+        if is_unreadable {
+            let bytes = state.segments[index].size() - position;
+            self.expect_unreadable_records(state, bytes);
+        } else if !tail.is_interrupted_write {
             match state.expected.crash_damage_at(state.end) {
                 CrashDamage::None => {}
                 CrashDamage::InterruptedWrite => self.record_unknown_loss(state),
@@ -693,7 +697,7 @@ impl LogLoader<'_> {
         if tail.all_zeros {
             return segment.truncate_bytes(position);
         }
-        if is_corruption && self.reserves_lost_offsets() {
+        if is_corruption && (is_unreadable || self.reserves_lost_offsets()) {
             state.corrupt_tail = Some((position, reason));
             return Ok(());
         }
@@ -709,6 +713,16 @@ impl LogLoader<'_> {
         state.report.truncated_tail = Some(TruncatedTail { path, position, bytes, reason, saved_to });
         state.report.clean_shutdown = false;
         segment.truncate_bytes(position)
+    }
+
+    /// Raises the expected end of the log above the records in an unreadable tail of `bytes` bytes.
+    fn expect_unreadable_records(&self, state: &mut RecoveryState, bytes: u64) {
+        // After a crash, their number is unknown. Leave room for one per byte, so that they keep their offsets if they
+        // become readable again. A replica gets them from the others instead.
+        let count = if self.clean_shutdown || self.replicated { 1 } else { bytes };
+        let found_end = state.end.max(state.log_start);
+        state.expected.end = state.expected.end.max(found_end.plus(count));
+        state.report.may_have_lost_tail = true;
     }
 
     /// Fails if synced records are corrupt or missing.

@@ -26,7 +26,7 @@ use crate::partition::metadata::partition_dir::{PartitionDir, PartitionFlags};
 use crate::partition::producers::snapshot_files::SnapshotFiles;
 use crate::record::batches::Batches;
 use crate::record::header::BatchHeader;
-use crate::segment::{FileScan, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig, SegmentFileName};
+use crate::segment::{FileScan, IndexSource, OffsetIndex, ReadBounds, Region, Segment, SegmentConfig, SegmentFileName};
 use crate::storage::checkpoint::read_all;
 use crate::storage::{Storage, StorageFile};
 use crate::types::Offset;
@@ -97,7 +97,7 @@ fn find_merge(
 ) -> Result<Option<Merge>> {
     let Some(&(next_base, _)) = later.first() else { return Ok(None) };
     let file = ScannedFile::open(storage, directory, base_offset, "")?;
-    let mut merged = file.batches_from(storage, next_base)?;
+    let mut merged = file.batches_from(next_base)?;
     merged.skip_below(next_base)?;
     let mut len = file_len;
     let mut replaced = Vec::new();
@@ -156,7 +156,7 @@ struct Overlap {
 
 /// Compares the batches of `merged` below `end` with those of `source`, and moves past them. Returns `None` if one of
 /// them is corrupt or contradicts the source.
-fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile, end: Offset) -> Result<Option<Overlap>> {
+fn compare(merged: &mut BatchReader<'_>, source: &ScannedFile<'_>, end: Offset) -> Result<Option<Overlap>> {
     let mut originals = source.batches()?;
     let mut overlap = Overlap::default();
     let mut copied_records = 0;
@@ -255,7 +255,7 @@ pub(crate) fn swap_end_offset(
 ) -> Result<Offset> {
     let file = ScannedFile::open(storage, directory, base, ".swap")?;
     // Find the last batch, and the end offset of the one before it.
-    let mut batches = file.batches_from(storage, Offset::MAX)?;
+    let mut batches = file.batches_from(Offset::MAX)?;
     let Some(mut last) = batches.current.take() else { return Ok(base) };
     let mut previous_end = base;
     batches.advance()?;
@@ -271,7 +271,7 @@ pub(crate) fn swap_end_offset(
         return Ok(last.header.next_offset());
     };
     let source = ScannedFile::open(storage, directory, segments[index], "")?;
-    let mut originals = source.batches_from(storage, last.header.base_offset())?;
+    let mut originals = source.batches_from(last.header.base_offset())?;
     originals.skip_below(last.header.base_offset())?;
     let is_confirmed = match &originals.current {
         Some(original) => last.is_copy_of(original),
@@ -282,19 +282,20 @@ pub(crate) fn swap_end_offset(
 }
 
 /// A `.log` or `.log.swap` file that is open for reading.
-struct ScannedFile {
+struct ScannedFile<'a> {
+    storage: &'a dyn Storage,
     base_offset: Offset,
     path: PathBuf,
     index_path: PathBuf,
     file: Arc<dyn StorageFile>,
 }
 
-impl ScannedFile {
-    fn open(storage: &dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
+impl<'a> ScannedFile<'a> {
+    fn open(storage: &'a dyn Storage, directory: &Path, base_offset: Offset, suffix: &str) -> Result<Self> {
         let path = SegmentFileName::new(base_offset, &format!(".log{suffix}")).path_in(directory);
         let index_path = SegmentFileName::new(base_offset, &format!(".index{suffix}")).path_in(directory);
         let file = storage.open_read_only(&path).map_err(|error| Error::io("open", &path, error))?;
-        Ok(Self { base_offset, path, index_path, file })
+        Ok(Self { storage, base_offset, path, index_path, file })
     }
 
     fn batches(&self) -> Result<BatchReader<'_>> {
@@ -302,10 +303,10 @@ impl ScannedFile {
     }
 
     /// Returns the batches from some point below `offset` onwards.
-    fn batches_from(&self, storage: &dyn Storage, offset: Offset) -> Result<BatchReader<'_>> {
+    fn batches_from(&self, offset: Offset) -> Result<BatchReader<'_>> {
         let mut scan = self.scan()?;
         // The index is only a hint, so an unreadable one counts as empty.
-        let bytes = match read_all(storage, &self.index_path, MAX_INDEX_BYTES) {
+        let bytes = match read_all(self.storage, &self.index_path, MAX_INDEX_BYTES) {
             Ok(Some(bytes)) => bytes,
             Ok(None) | Err(_) => Bytes::new(),
         };
@@ -318,7 +319,9 @@ impl ScannedFile {
 
     fn scan(&self) -> Result<FileScan<'_>> {
         let scan = FileScan::new(&*self.file, self.base_offset, &ReadBounds::default());
-        scan.map_err(|error| Error::io("read", &self.path, error))
+        let mut scan = scan.map_err(|error| Error::io("read", &self.path, error))?;
+        scan.set_index_source(IndexSource::NextTo(self.storage, &self.path));
+        Ok(scan)
     }
 
     fn count_batches_with(&self, checksum: u32) -> Result<u64> {

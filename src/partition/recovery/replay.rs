@@ -23,7 +23,8 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::segment_list::SegmentList;
 use crate::record::header::{BatchHeader, verify_checksum};
 use crate::segment::{
-    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentReader, SegmentRecovery,
+    AbortedTransaction, RecoveryChecks, RecoveryMode, RecoveryOptions, Segment, SegmentCorruption, SegmentReader,
+    SegmentRecovery,
 };
 use crate::types::{Offset, Timestamp};
 use crate::util::trace;
@@ -264,7 +265,8 @@ impl RecoveryState {
                 // With this snapshot, the next recovery need not replay the sealed segments.
                 self.snapshots.write(dir, reader.base_offset(), &producers);
             }
-            let aborted = replay_segment(dir, &mut producers, reader, snapshot_offset..end, self.now)?;
+            let offsets = snapshot_offset..end_within(readers, index, end);
+            let aborted = replay_segment(dir, &mut producers, reader, offsets, self.now)?;
             if self.flags.has_transactions && !is_indexed(reader, &aborted)? {
                 trace::warn(&reader.path(), || "rebuilding transaction index from the log");
                 // The replay has not seen the aborts before the snapshot, so keep their entries.
@@ -305,6 +307,11 @@ fn segment_index(readers: &SegmentList, offset: Offset) -> usize {
     readers.count_starting_up_to(offset).saturating_sub(1)
 }
 
+/// Limits `end` to the end of the segment at `index`.
+fn end_within(readers: &SegmentList, index: usize, end: Offset) -> Offset {
+    readers.get(index + 1).map_or(end, |next| end.min(next.base_offset()))
+}
+
 /// Returns the entries of the segment's transaction index whose abort marker is below `end`.
 fn indexed_aborts_below(reader: &SegmentReader, end: Offset) -> Result<Vec<AbortedTransaction>> {
     let mut entries = Vec::new();
@@ -342,7 +349,7 @@ fn replay_segment(
     let mut aborted = Vec::new();
     let is_replica = dir.corruption.handling() == CorruptionHandling::Repair;
     let mut has_bad_checksum = false;
-    let has_bad_header = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
+    let skipped = reader.for_each_batch(range.start, range.end, &mut |header, bytes| {
         if is_replica && verify_checksum(bytes, header).is_err() {
             has_bad_checksum = true;
         }
@@ -350,9 +357,16 @@ fn replay_segment(
             aborted.push(transaction);
         }
     })?;
-    if is_replica && (has_bad_header || has_bad_checksum) {
+    if is_replica && (!skipped.is_empty() || has_bad_checksum) {
         report_invalid_segment(dir, reader);
         dir.corruption.require_replay_after_repair();
+        return Ok(aborted);
+    }
+    // The state lacks these batches. The finding makes recovery replay them if they become readable again.
+    for SegmentCorruption { position, offsets, reason } in skipped {
+        if reason == Corruption::Unreadable {
+            dir.corruption.add(&CorruptRange { path: reader.path(), position, offsets, reason, was_durable: true });
+        }
     }
     Ok(aborted)
 }
@@ -385,8 +399,9 @@ pub(crate) fn rebuild_producers(
     let (snapshot_offset, mut producers) = snapshots.read_newest(dir, end)?.unwrap_or_default();
     producers.reset_last_seen(now);
     restore_uncommitted(&mut producers, dir, snapshots, readers, high_watermark..snapshot_offset, now)?;
-    for reader in readers.range(segment_index(readers, snapshot_offset)..readers.len()) {
-        replay_segment(dir, &mut producers, reader, snapshot_offset..end, now)?;
+    let first = segment_index(readers, snapshot_offset);
+    for (index, reader) in (first..).zip(readers.range(first..readers.len())) {
+        replay_segment(dir, &mut producers, reader, snapshot_offset..end_within(readers, index, end), now)?;
     }
     Ok(producers)
 }

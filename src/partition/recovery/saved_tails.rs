@@ -38,7 +38,7 @@ impl SavedTails {
     /// Durably copies the bytes of `segment` from `position` onwards. Returns the path of the copy.
     pub(crate) fn copy_tail(&mut self, dir: &PartitionDir, segment: &Segment, position: u64) -> Result<PathBuf> {
         let path = self.add(dir, segment.base_offset(), &format!(".cut-{position}"))?;
-        if let Err(error) = segment.reader().copy_range(position..segment.size(), &path, &dir.storage) {
+        if let Err(error) = segment.reader().salvage_range(position..segment.size(), &path, &dir.storage) {
             // The error of the copy is the one to report, even if the partial file cannot be removed.
             let _ = dir.storage.remove(&path);
             return Err(error);

@@ -10,8 +10,8 @@ use std::path::Path;
 #[cfg(feature = "tools")]
 use super::expected_log::CrashDamage;
 use super::expected_log::ExpectedLog;
-use crate::error::{Error, Result};
-use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
+use crate::error::{Corruption, Error, Result};
+use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::{Storage, StorageFile};
 use crate::types::{LeaderEpoch, Offset};
 
@@ -37,7 +37,8 @@ pub(crate) fn find_torn_segment(
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             result => result.map_err(read_error)?,
         };
-        if is_torn(&*file, base..next_base, expected, leader_epochs).map_err(read_error)? {
+        let index = IndexSource::NextTo(storage, &path);
+        if is_torn(&*file, index, base..next_base, expected, leader_epochs).map_err(read_error)? {
             return Ok(Some(base));
         }
     }
@@ -47,6 +48,7 @@ pub(crate) fn find_torn_segment(
 /// Returns whether the sealed segment that should hold `offsets` has damage that the crash explains.
 fn is_torn(
     file: &dyn StorageFile,
+    index: IndexSource<'_>,
     offsets: Range<Offset>,
     expected: &ExpectedLog,
     leader_epochs: &[(LeaderEpoch, Offset)],
@@ -58,12 +60,17 @@ fn is_torn(
         ..ReadBounds::default()
     };
     let mut scan = FileScan::new(file, offsets.start, &bounds)?;
+    scan.set_index_source(index);
     let mut valid_end = offsets.start;
     while let Some((_, region)) = scan.next_region()? {
         match region {
             Region::Batch(header, _) => valid_end = header.next_offset(),
             // The crash has only undone the removal of the preallocated zeros.
             Region::Zeros if valid_end == offsets.end => {}
+            // A failed read is no evidence of a lost write.
+            Region::Corrupt { reason: Corruption::Unreadable, resume_offset } => {
+                valid_end = resume_offset.unwrap_or(offsets.end)
+            }
             _ if valid_end >= expected.holes_possible_from => return Ok(true),
             _ => {}
         }
@@ -79,7 +86,7 @@ pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> 
     match expected.crash_damage_at(scan.next_offset()) {
         CrashDamage::None => Ok(false),
         CrashDamage::InterruptedWrite => was_being_written(scan),
-        CrashDamage::Any => Ok(true),
+        CrashDamage::Any => Ok(scan.peek()?.err() != Some(Corruption::Unreadable)),
     }
 }
 

@@ -27,7 +27,7 @@ use crate::partition::recovery::unsynced_tail::is_end_of_log;
 use crate::record::batches::Batches;
 use crate::record::control::ControlRecord;
 use crate::record::header::BatchHeader;
-use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
+use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::partition_metadata;
 use crate::storage::directory::file_exists;
 use crate::storage::{Storage, StorageFile};
@@ -197,6 +197,7 @@ impl<'a> Scan<'a> {
             None => file.len().map_err(read_error)?,
         };
         let mut regions = self.start_file_scan(&*file, len, base, bounds);
+        regions.set_index_source(IndexSource::NextTo(storage, path));
         loop {
             let has_reached_end = self.next_offset >= end;
             let is_in_unsynced_tail = has_reached_end && next_base.is_none();

@@ -13,7 +13,8 @@ use super::flush_state::PendingSync;
 use super::segment_swap;
 use crate::clock::{Clock, MonotonicTime};
 use crate::config::PartitionConfig;
-use crate::error::{Error, Result};
+use crate::error::{Corruption, Error, Result};
+use crate::partition::corruption::tracker::CorruptionHandling;
 use crate::partition::handles::Handles;
 use crate::partition::health::Health;
 use crate::partition::metadata::partition_dir::PartitionDir;
@@ -442,6 +443,12 @@ impl LocalLog {
                 segment.truncation_point_at(batch.position, base.min(offset))
             }
             Ok(None) => segment.truncation_point_at(segment.size(), offset),
+            // Only a replica can get back the unreadable records below `offset`.
+            Err(error @ Error::Corrupt { reason: Corruption::Unreadable, .. })
+                if self.dir.corruption.handling() != CorruptionHandling::Repair =>
+            {
+                Err(error)
+            }
             Err(Error::Corrupt { position, .. }) => {
                 let valid_end = segment.truncation_point_at(position, offset)?;
                 let lower_bound = view.local_log_start.min(offset);

@@ -134,6 +134,10 @@ impl IndexCache {
         }
     }
 
+    pub(crate) fn loaded_offset_index(&self) -> Option<Arc<OffsetIndex>> {
+        self.indexes.load().offset_index.clone()
+    }
+
     pub(crate) fn sealed_timestamp(&self) -> Option<Timestamp> {
         self.indexes.load().sealed_timestamp
     }
@@ -211,7 +215,15 @@ fn build_indexes(log: &LogFile, validator: &BatchValidator<'_>) -> Result<Loaded
         // A header is invalid, so start again with empty indexes and verify every batch.
         offset_index = OffsetIndex(SparseIndex::file_backed(log.base_offset, &log.files));
         time_index = TimeIndex(SparseIndex::file_backed(log.base_offset, &log.files));
-        build_skipping_corruption(file, end, interval, validator, &offset_index, &time_index).map_err(read_error)?;
+        let mut scan = log.scan(0..end, validator);
+        scan.move_to(0, validator.expected_at_start());
+        let is_readable = build_skipping_corruption(scan, interval, &offset_index, &time_index).map_err(read_error)?;
+        if !is_readable {
+            // Keep the files, which may describe batches that become readable again.
+            let offset_index = Some(Arc::new(offset_index));
+            let time_index = Some(Arc::new(time_index));
+            return Ok(LoadedIndexes { offset_index, time_index, rebuilt: true, sealed_timestamp: None });
+        }
     }
     Ok(spill_indexes(Arc::new(offset_index), Arc::new(time_index), /* rebuilt */ true))
 }

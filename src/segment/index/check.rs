@@ -16,6 +16,7 @@ use std::io;
 
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::time_index::{TimeIndex, TimeIndexEntry};
+use crate::error::Corruption;
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
 use crate::types::{Offset, Timestamp};
@@ -43,7 +44,8 @@ pub(crate) fn offset_index_matches_log(log: &LogFile, index: &OffsetIndex) -> io
 fn offset_entry_matches_log(log: &LogFile, entry: IndexEntry) -> io::Result<bool> {
     let mut scan = log.scan(entry.position..log.size(), &BatchValidator::new(log.base_offset));
     let header = scan.skip_to_batch_ending_at(entry.offset)?;
-    Ok(header.is_some())
+    // Unreadable bytes are no evidence against the index.
+    Ok(header.is_some() || scan.verify()? == Err(Corruption::Unreadable))
 }
 
 /// Returns `true` if a batch starts more than one index interval after byte `last_indexed`. Stops and returns `false`

@@ -10,6 +10,7 @@ use std::io;
 
 use super::offset_index::{IndexEntry, OffsetIndex};
 use super::time_index::{TimeIndex, TimeIndexEntry};
+use crate::error::Corruption;
 use crate::record::header::BatchHeader;
 use crate::segment::file_scan::FileScan;
 use crate::segment::scan::{HEADER_CHUNK_BYTES, VERIFY_CHUNK_BYTES};
@@ -43,11 +44,30 @@ impl Indexer {
         self.update_max_timestamp(header);
         let needs_entry = position.saturating_sub(self.last_position) > self.interval_bytes;
         if needs_entry {
-            offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
-            self.append_time_entry(time_index);
-            self.last_position = position;
+            self.add_entry(position, header, offset_index, time_index);
         }
         needs_entry
+    }
+
+    /// Processes the next batch of `scan`. A batch after corruption always gets an entry, because later scans may have
+    /// no other way to find it.
+    pub(crate) fn add_scanned_batch(
+        &mut self,
+        scan: &FileScan<'_>,
+        header: &BatchHeader,
+        offset_index: &OffsetIndex,
+        time_index: &TimeIndex,
+    ) {
+        let is_indexed = self.add_batch(scan.position(), header, offset_index, time_index);
+        if !is_indexed && scan.follows_corruption() {
+            self.add_entry(scan.position(), header, offset_index, time_index);
+        }
+    }
+
+    fn add_entry(&mut self, position: u64, header: &BatchHeader, offset_index: &OffsetIndex, time_index: &TimeIndex) {
+        offset_index.0.push(IndexEntry { offset: header.last_offset(), position });
+        self.append_time_entry(time_index);
+        self.last_position = position;
     }
 
     pub(crate) fn update_max_timestamp(&mut self, header: &BatchHeader) {
@@ -91,24 +111,28 @@ pub(crate) fn build_from_headers(
 }
 
 /// Builds both indexes like [`build_from_headers`], but verifies every batch and skips the corrupt ones.
+/// Returns `false` if any bytes were unreadable.
 pub(crate) fn build_skipping_corruption(
-    file: &dyn StorageFile,
-    end: u64,
+    mut scan: FileScan<'_>,
     interval: u32,
-    validator: &BatchValidator<'_>,
     offset_index: &OffsetIndex,
     time_index: &TimeIndex,
-) -> io::Result<()> {
+) -> io::Result<bool> {
     let mut indexer = Indexer::new(interval);
-    let mut scan = FileScan::with_validator(file, end, validator, VERIFY_CHUNK_BYTES);
+    let mut is_readable = true;
+    scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
     while !scan.is_at_end() {
-        if let Ok(header) = scan.verify()? {
-            indexer.add_batch(scan.position(), &header, offset_index, time_index);
-            scan.advance(&header);
-        } else {
-            scan.skip_corruption()?;
+        match scan.verify()? {
+            Ok(header) => {
+                indexer.add_scanned_batch(&scan, &header, offset_index, time_index);
+                scan.advance(&header);
+            }
+            Err(reason) => {
+                is_readable &= reason != Corruption::Unreadable;
+                scan.skip_corruption()?;
+            }
         }
     }
     indexer.append_time_entry(time_index);
-    Ok(())
+    Ok(is_readable)
 }

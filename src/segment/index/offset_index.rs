@@ -184,10 +184,6 @@ impl OffsetIndex {
         self.0.find_last(|entry| u64::from(entry.offset.cast_unsigned()) <= distance).unwrap_or(start)
     }
 
-    pub(crate) fn first_after_position(&self, position: u64) -> Option<IndexEntry> {
-        self.entries().into_iter().find(|entry| entry.position > position)
-    }
-
     pub(crate) fn last_before_position(&self, position: u64) -> Option<IndexEntry> {
         self.0.find_last(|entry| u64::from(entry.position.cast_unsigned()) < position)
     }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use super::append_only_vec::AppendOnlyVec;
 use crate::segment::files::{FileKind, SegmentFiles};
+use crate::storage::StorageFile;
 use crate::util::sync::atomic::{AtomicUsize, Ordering};
 
 /// A fixed-size entry, stored as bytes on disk and as 64-bit words in memory.
@@ -173,7 +174,7 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         let Some((files, kind)) = &self.file else { return Ok(()) };
         self.write_entries(self.len() - self.written.load(Ordering::Relaxed))?;
         let file = files.open_or_create_index(*kind)?;
-        file.truncate((self.len() * E::BYTES) as u64)
+        truncate_file(&**file, *kind, (self.len() * E::BYTES) as u64)
     }
 
     /// Writes the next `count` unwritten entries to the file, creating the file if necessary.
@@ -224,10 +225,18 @@ impl<E: TableEntry, const WORDS: usize> IndexTable<E, WORDS> {
         if let Some((files, kind)) = &self.file
             && let Ok(Some(file)) = files.open_index(*kind)
         {
-            let _ = file.truncate((written * E::BYTES) as u64);
+            let _ = truncate_file(&**file, *kind, (written * E::BYTES) as u64);
         }
         table
     }
+}
+
+/// Truncates an index file. Offset index entries are removed durably, because one that returned after a power loss
+/// could point into the value of a newer record.
+fn truncate_file(file: &dyn StorageFile, kind: FileKind, len: u64) -> io::Result<()> {
+    let removes_positions = kind == FileKind::OffsetIndex && file.len()? > len;
+    file.truncate(len)?;
+    if removes_positions { file.sync() } else { Ok(()) }
 }
 
 /// Returns the `N` bytes of an encoded entry that start at byte `start`. A missing field reads as zero.

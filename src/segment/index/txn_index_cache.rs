@@ -6,6 +6,7 @@ use super::txn_index::{AbortedTransaction, ENTRY_BYTES, TxnIndex};
 use crate::error::{Corruption, Error, Result};
 use crate::segment::files::FileKind;
 use crate::segment::log_file::LogFile;
+use crate::storage::unreadable::try_read;
 use crate::util::sync::{self, ArcCell, Mutex};
 
 /// A transaction index that is too large for the size of its `.log` is rejected as corrupt, unless it has at most this
@@ -84,6 +85,8 @@ fn load_txn_index(log: &LogFile) -> Result<TxnIndex> {
         let message = format!("file size {len} exceeds the limit of {max_len} bytes for this segment");
         return Err(corrupt_error(Corruption::Malformed { reason: message }));
     }
-    let bytes = file.read(0..len).map_err(read_error)?;
+    let Some(bytes) = try_read(&**file, 0..len).map_err(read_error)? else {
+        return Err(corrupt_error(Corruption::Unreadable));
+    };
     TxnIndex::from_bytes(log.base_offset, &bytes).map_err(corrupt_error)
 }

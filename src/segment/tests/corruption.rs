@@ -231,6 +231,8 @@ fn torn_base_offset_after_corruption_is_rejected() {
         for (base, is_readable) in [(BASE, false), (BASE + 15, true)] {
             bytes[last..last + 8].copy_from_slice(&base.to_be_bytes());
             dir.write_file(BASE, "log", &bytes);
+            let entry = [(base + 2 - BASE) as u32, last as u32];
+            dir.write_file(BASE, "index", &entry.map(u32::to_be_bytes).concat());
             let mut segment = dir.load_segment(BASE, &config(INDEX_INTERVAL_BYTES));
             let options = RecoveryOptions { contiguous: true, ..RecoveryOptions::sealed(end) };
             let recovery = segment.recover(&options, &mut ()).unwrap();
@@ -341,7 +343,7 @@ fn recovers_tail_torn_at_any_byte() {
                 recovery.invalid_tail.as_ref().map(|tail| tail.position),
                 (torn > 0).then_some(valid_len as u64)
             );
-            assert_eq!(recovery.invalid_tail.and_then(|tail| tail.next_valid_position), None);
+            assert!(recovery.invalid_tail.is_none_or(|tail| tail.is_interrupted_write));
             segment.truncate_bytes(recovery.valid_bytes).unwrap();
             append(&mut segment, &batches[5]);
             assert_eq!(read_all(segment.reader(), Offset(BASE), 500, &bounds(6)).unwrap(), batches);

@@ -91,8 +91,8 @@ fn active_recovery_stops_at_first_invalid_batch() {
     let tail = recovery.invalid_tail.unwrap();
     assert!(matches!(tail.reason, Corruption::Checksum { .. }));
     assert_eq!(
-        (tail.position, tail.all_zeros, tail.next_valid_position, tail.legacy_magic),
-        (200, false, Some(300), None)
+        (tail.position, tail.all_zeros, tail.is_interrupted_write, tail.legacy_magic),
+        (200, false, false, None)
     );
     assert_eq!(recovery.corrupt_ranges, []);
     assert_eq!(dir.read_file(0, "log").unwrap(), bytes, "recovery should not modify the log");
@@ -110,7 +110,12 @@ fn recovery_distinguishes_zero_tail_from_corruption() {
         let mut segment = load_from_bytes(&dir, &bytes);
         let recovery = segment.recover(&RecoveryOptions::active(), &mut ()).unwrap();
         let tail = recovery.invalid_tail.unwrap();
-        assert_eq!((recovery.valid_bytes, tail.all_zeros, tail.next_valid_position), (300, true, None), "{}", dir.name);
+        assert_eq!(
+            (recovery.valid_bytes, tail.all_zeros, tail.is_interrupted_write),
+            (300, true, true),
+            "{}",
+            dir.name
+        );
         segment.truncate_bytes(300).unwrap();
         assert_eq!(dir.read_file(0, "log").unwrap().len(), 300);
         *bytes.last_mut().unwrap() = 1;

@@ -39,6 +39,7 @@ use bytes::Bytes;
 
 use super::Storage;
 use crate::error::{Corruption, DataError, Error, Result, is_out_of_space};
+use crate::storage::unreadable::try_read;
 use crate::types::{LeaderEpoch, Offset, TopicPartition, check_topic_name};
 use crate::util::collections::SortedMap;
 
@@ -132,8 +133,10 @@ pub(crate) fn read_all(storage: &dyn Storage, path: &Path, max_bytes: u64) -> Re
         let reason = malformed(format!("file has {len} bytes, above the limit of {max_bytes}"));
         return Err(reason.with_path(path));
     }
-    let bytes = file.read(0..len).map_err(read_error)?;
-    Ok(Some(bytes))
+    match try_read(&*file, 0..len).map_err(read_error)? {
+        Some(bytes) => Ok(Some(bytes)),
+        None => Err(Error::CorruptFile { path: path.to_owned(), reason: Corruption::Unreadable }),
+    }
 }
 
 /// Fails if `content` must not be written to `path`, because the reader of that file accepts only `max_bytes`.

@@ -35,9 +35,10 @@ use crate::log::state_machine::{EventContext, RaftStateMachine, StateMachine};
 use crate::partition::{Problem, ProblemKind, VerifiedPartition};
 use crate::record::batches::Batches;
 use crate::record::header::{BatchHeader, HEADER_BYTES, verify_checksum};
-use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
+use crate::segment::{FileScan, IndexSource, ReadBounds, Region, SegmentFileName};
 use crate::storage::Storage;
 use crate::storage::checkpoint::framed::{read_correcting, read_framed};
+use crate::storage::unreadable::read_or_zeros;
 #[cfg(feature = "tiering")]
 use crate::types::TierId;
 use crate::types::{LeaderEpoch, Offset, ProducerId, TopicId};
@@ -384,6 +385,7 @@ impl Records {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let base = SegmentFileName::parse_leading_offset(&name, ".log").unwrap_or_default();
         let mut scan = FileScan::new(&*file, base, &ReadBounds { contiguous: true, ..ReadBounds::default() })?;
+        scan.set_index_source(IndexSource::NextTo(storage, path));
         while scan.next_offset() < log_end
             && let Some((bytes, region)) = scan.next_region()?
         {
@@ -391,7 +393,7 @@ impl Records {
                 Region::Batch(_, batch) => self.read_batches(batch),
                 Region::Corrupt { .. } | Region::Legacy => {
                     let end = bytes.end.min(bytes.start + MAX_CORRUPT_BYTES);
-                    let contents = file.read(bytes.start..end)?;
+                    let contents = read_or_zeros(&*file, bytes.start..end)?;
                     self.read_batches(&contents);
                 }
                 Region::Zeros => {}

@@ -12,6 +12,7 @@ use crate::log::manager::log_dir::REPAIR_MARKER_FILE;
 use crate::storage::Storage;
 use crate::storage::checkpoint::{read_framed, write_framed};
 use crate::storage::directory::{LOCK_FILE_NAME, list, list_or_create, restrict_access, sync_directory};
+use crate::storage::unreadable::read_or_zeros;
 
 const REPAIR_MARKER_VERSION: u16 = 0;
 const MAX_REPAIR_MARKER_BYTES: u64 = 255;
@@ -104,7 +105,7 @@ impl<'a> Originals<'a> {
         let len = source.len()?;
         for position in (0..len.div_ceil(COPY_BYTES)).map(|chunk| chunk * COPY_BYTES) {
             let end = len.min(position + COPY_BYTES);
-            let bytes = source.read(position..end)?;
+            let bytes = read_or_zeros(&*source, position..end)?;
             copy.write(position, &[IoSlice::new(&bytes)])?;
         }
         copy.sync()

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use taffrail::config::CleanupPolicy;
 use taffrail::storage::{Fault, OperationKind};
+use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 
 use super::repair::{BATCH_BYTES, assert_repaired, corrupt, segment_path, start, start_with, topic};
 use crate::support::cluster::{DIRECTORY, TestCluster};
 use crate::support::damage::Damage;
+use crate::support::wal;
 
 const SECOND: Duration = Duration::from_secs(1);
 const POLICIES: [CleanupPolicy; 2] = [CleanupPolicy::Delete, CleanupPolicy::Compact];
@@ -175,4 +177,31 @@ fn mapped_segment_that_was_truncated_is_repaired_without_a_bus_error() {
     let expected = std::fs::read(&path).unwrap();
     std::fs::write(&path, []).unwrap();
     crate::support::wait_until("the file is restored", || std::fs::read(&path).is_ok_and(|bytes| bytes == expected));
+}
+
+#[test]
+fn unreadable_block_is_repaired_whoever_finds_it() {
+    type Finder = fn(&TestCluster, u32);
+    let finders: [(&str, Option<Duration>, Finder); 4] = [
+        ("scrubbing", Some(SECOND), |_, _| {}),
+        ("a read", None, |cluster, node| drop(wal::read_all(&cluster.log(node).raw_partition("t", 0).unwrap()))),
+        ("verify", None, |cluster, node| drop(cluster.log(node).partition(("t", 0)).unwrap().verify())),
+        ("recovery", Some(SECOND), TestCluster::restart),
+    ];
+    for policy in POLICIES {
+        for (name, interval, find) in finders {
+            for (replica, base) in [(0, 4), (0, 8), (1, 0), (1, 8)] {
+                let builder = TestCluster::builder(3).customize(move |_, builder| builder.scrub_interval(interval));
+                let (cluster, nodes) = start_with(builder, topic().cleanup_policy(policy));
+                let node = nodes[replica];
+                let expected = stored(&cluster, node);
+                let disk = cluster.bad_blocks(node);
+                disk.add(segment_path(base), 100..200);
+                find(&cluster, node);
+                let context = format!("{name} repairs segment {base} of replica {replica} with {policy:?}");
+                cluster.run_until(&context, || !disk.paths().contains(&segment_path(base).into()));
+                assert_restored(&cluster, &expected, &context);
+            }
+        }
+    }
 }

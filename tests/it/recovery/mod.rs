@@ -3,6 +3,7 @@
 mod corrupt_headers;
 mod corruption;
 mod deleted_files;
+mod embedded_batches;
 mod failed_sync;
 mod failing_open;
 mod header_flips;
@@ -21,6 +22,7 @@ mod scrubbing;
 mod sparse_files;
 mod truncate_corruption;
 mod unacknowledged_loss;
+mod unreadable_blocks;
 mod unrelated_files;
 mod unsynced_tail;
 mod verify;

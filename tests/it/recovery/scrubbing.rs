@@ -125,8 +125,10 @@ fn unreadable_segment_is_listed_and_skipped() {
         let is_unreadable = operation.kind == OperationKind::Read && operation.path.ends_with(SECOND_SEGMENT);
         is_unreadable.then_some(Fault::Io)
     });
-    assert_eq!(fixture.run(60), (12, 1));
-    assert!(matches!(&fixture.log.background_errors()[..], [Error::Io { path, .. }] if path.ends_with(SECOND_SEGMENT)));
+    assert_eq!(fixture.run(60), (20, 1));
+    assert!(
+        matches!(&fixture.log.background_errors()[..], [Error::Corrupt { path, .. }] if path.ends_with(SECOND_SEGMENT))
+    );
 }
 
 #[test]

@@ -292,7 +292,8 @@ fn log_with_lost_change() -> MemoryStorage {
     log.close().unwrap();
     let mut bytes = storage.contents(METADATA).unwrap().to_vec();
     let (_, lost) = batches(&bytes).into_iter().nth_back(1).unwrap();
-    bytes[lost].fill(0xff);
+    // Keep the header. Without it, nothing shows where the next batch starts.
+    bytes[lost][61..].fill(0xff);
     storage.set_contents(METADATA, &bytes).unwrap();
     storage
 }

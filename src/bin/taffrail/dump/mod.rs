@@ -176,9 +176,13 @@ fn scan_segment(
     on_event: &mut OnEvent<'_>,
 ) -> Result<()> {
     let read_error = |error| io_error("read", &segment.path, error);
+    let index = OffsetIndex::from_bytes(segment.base, &read_index_file(segment, "index", 8));
     let mut scan = FileScan::new(log, segment.base, &ReadBounds::default()).map_err(read_error)?;
     // Old Kafka brokers could write offsets more than 2^31 − 1 above the segment's base offset.
     scan.allow_overflow();
+    if let Ok(index) = &index {
+        scan.set_index(index);
+    }
     while let Some((bytes, region)) = scan.next_region().map_err(read_error)? {
         let position = bytes.start;
         match region {

@@ -1,0 +1,285 @@
+//! Works out where an invalid batch ends, and whether an interrupted write explains it.
+//!
+//! Three things indicate the end of a batch, and none is enough alone:
+//!
+//! - The length field, which the checksum does not cover.
+//! - The checksum. A sender can choose a value that makes it fit a shorter length too.
+//! - The lengths of the records, unless they are compressed. No value has any influence on where they lead.
+
+use std::io;
+use std::ops::Range;
+
+use super::scan::{BatchCursor, VERIFY_CHUNK_BYTES};
+use super::validator::{BatchValidator, ExpectedOffset};
+use crate::error::Error;
+use crate::record::batches::Batches;
+use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES};
+use crate::record::varint;
+use crate::storage::unreadable::if_readable;
+use crate::types::Offset;
+
+/// The size of the base offset and the length field, which the length does not include.
+const LOG_OVERHEAD: u64 = 12;
+/// The length of a record without key, value and headers.
+const MIN_RECORD_LENGTH: u64 = 6;
+const MAX_VARINT_BYTES: u64 = 5;
+/// Limits the bytes that are examined to find another length at which the checksum fits.
+const MAX_SEARCH_BYTES: u64 = 64 << 20;
+/// Limits the lengths that are tried. More than one occurs only in a forged batch.
+const MAX_CHECKSUM_FITS: usize = 8;
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
+/// The polynomial of CRC-32C, with its bits reversed.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// The header of an invalid batch. Any of its fields may be wrong.
+pub(super) struct DamagedBatch {
+    position: u64,
+    header: [u8; HEADER_BYTES],
+}
+
+/// The byte position at which a [`DamagedBatch`] ends.
+pub(super) enum BatchEnd {
+    Exactly(u64),
+    AtLeast(u64),
+}
+
+impl DamagedBatch {
+    /// Returns `None` if the header is incomplete or unreadable.
+    pub(super) fn read(cursor: &mut BatchCursor<'_>, position: u64) -> io::Result<Option<Self>> {
+        let bytes = if_readable(cursor.read_bytes(position, HEADER_BYTES as u64))?;
+        Ok(bytes.unwrap_or_default().first_chunk().map(|header| Self { position, header: *header }))
+    }
+
+    /// Returns the end according to the length field.
+    pub(super) fn declared_end(&self) -> u64 {
+        self.position + LOG_OVERHEAD + u64::from(self.field(8))
+    }
+
+    /// Finds the end of the batch, which is not expected beyond byte `limit`.
+    pub(super) fn end(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
+        limit: u64,
+    ) -> io::Result<BatchEnd> {
+        let declared_end = self.declared_end();
+        let unknown = BatchEnd::AtLeast(self.position + 1);
+        if let Some(end) = self.end_of_records(cursor)? {
+            if end == declared_end || self.is_intact_up_to(cursor, end)? {
+                return Ok(BatchEnd::Exactly(end));
+            }
+            if self.offsets_continue_at(cursor, validator, end)? {
+                return Ok(unknown);
+            }
+        }
+        if self.is_intact_up_to(cursor, declared_end)? {
+            return Ok(BatchEnd::Exactly(declared_end));
+        }
+        if declared_end < self.records_start() || !self.starts_at(expected) {
+            return Ok(unknown);
+        }
+        let fits = self.checksum_fits(cursor, limit)?;
+        for end in &fits {
+            // This is no place to resume, because a Kafka client can pad a compressed stream with bytes of its choice.
+            if self.is_intact_up_to(cursor, *end)? {
+                return Ok(BatchEnd::AtLeast(*end));
+            }
+        }
+        let fits_other_length = fits.iter().any(|end| *end != declared_end);
+        if !fits_other_length && self.offsets_continue_at(cursor, validator, declared_end)? {
+            return Ok(BatchEnd::Exactly(declared_end));
+        }
+        if BatchHeader::parse(&self.header).is_ok() { Ok(BatchEnd::AtLeast(declared_end)) } else { Ok(unknown) }
+    }
+
+    /// Returns whether the bytes up to `written_end`, which only zeros follow, can be the start of a valid batch.
+    pub(super) fn is_incomplete(&self, cursor: &mut BatchCursor<'_>, written_end: u64) -> io::Result<bool> {
+        let declared_end = self.declared_end();
+        if written_end >= declared_end || BatchHeader::parse(&self.header).is_err() {
+            return Ok(false);
+        }
+        // The batch may be complete, with a length field that is too large.
+        let mut other_ends = Vec::new();
+        match self.end_of_records(cursor)? {
+            Some(end) if end < written_end => return Ok(false),
+            Some(end) => other_ends.push(end),
+            None if self.is_compressed() => other_ends = self.checksum_fits(cursor, declared_end)?,
+            None => {}
+        }
+        for end in other_ends {
+            if self.is_intact_up_to(cursor, end)? {
+                return Ok(false);
+            }
+        }
+        if declared_end > cursor.end() {
+            return Ok(true);
+        }
+        self.lacks_last_bytes(cursor, written_end..declared_end)
+    }
+
+    /// Returns whether other bytes in place of the `zeros` at the end of the batch would explain its checksum. Most
+    /// complete batches end in a zero too.
+    fn lacks_last_bytes(&self, cursor: &mut BatchCursor<'_>, zeros: Range<u64>) -> io::Result<bool> {
+        let mismatch = cursor.checksum(self.checksummed_start()..zeros.end)? ^ self.checksum();
+        if mismatch == 0 {
+            return Ok(false);
+        }
+        // A CRC is linear. Running it backwards from the mismatch yields the bits that would have to differ.
+        let zero_bits = (zeros.end - zeros.start) * 8;
+        let mut difference = (0..zero_bits).fold(mismatch, |crc, _| unshift(crc));
+        if zero_bits < u32::BITS.into() {
+            return Ok(difference >> zero_bits == 0);
+        }
+        // Four bytes can explain any checksum. But preallocated space hardly ever ends exactly with a batch, so in that
+        // case a flipped bit is the better explanation, if there is one.
+        if zeros.end < cursor.end() {
+            return Ok(true);
+        }
+        for _ in self.checksummed_start() * 8..zeros.start * 8 {
+            difference = unshift(difference);
+            if difference == 1 {
+                return Ok(false);
+            }
+        }
+        Ok(!mismatch.is_power_of_two())
+    }
+
+    /// Returns whether the records lead beyond the declared end, and are intact up to there.
+    pub(super) fn is_longer_than_declared(&self, cursor: &mut BatchCursor<'_>) -> io::Result<bool> {
+        match self.end_of_records(cursor)? {
+            Some(end) if end > self.declared_end() => self.is_intact_up_to(cursor, end),
+            _ => Ok(false),
+        }
+    }
+
+    /// Follows the lengths of the records. Returns `None` if they are compressed, invalid or unreadable.
+    fn end_of_records(&self, cursor: &mut BatchCursor<'_>) -> io::Result<Option<u64>> {
+        if self.is_compressed() {
+            return Ok(None);
+        }
+        let mut position = self.records_start();
+        for _ in 0..self.record_count() {
+            let bytes = if_readable(cursor.read_bytes(position, MAX_VARINT_BYTES))?;
+            let Some(size) = bytes.and_then(record_size) else { return Ok(None) };
+            position += size;
+        }
+        Ok(Some(position))
+    }
+
+    /// Returns whether the checksum and the records are valid if the batch ends at `end`.
+    fn is_intact_up_to(&self, cursor: &mut BatchCursor<'_>, end: u64) -> io::Result<bool> {
+        if end < self.records_start() || end > cursor.end() {
+            return Ok(false);
+        }
+        if if_readable(cursor.checksum(self.checksummed_start()..end))? != Some(self.checksum()) {
+            return Ok(false);
+        }
+        let Ok(length) = u32::try_from(end - self.position - LOG_OVERHEAD) else { return Ok(false) };
+        let checksummed = cursor.read_bytes(self.checksummed_start(), end - self.checksummed_start())?;
+        // Replace the base offset, length, leader epoch and magic byte, which the checksum does not cover.
+        let parts = [&[0; 8][..], &length.to_be_bytes(), &[0, 0, 0, 0, 2], &self.checksum().to_be_bytes(), checksummed];
+        let parsed = Batches::parse(parts.concat().into(), MAX_DECOMPRESSED_BYTES);
+        // Any other error means that this build cannot decompress the records.
+        Ok(!matches!(parsed, Err(Error::InvalidBatch { .. })))
+    }
+
+    /// Returns the ends up to byte `limit` at which the checksum fits. Stops at unreadable bytes.
+    fn checksum_fits(&self, cursor: &mut BatchCursor<'_>, limit: u64) -> io::Result<Vec<u64>> {
+        let table: Vec<u32> = (0..256).map(|byte| (0..8).fold(byte, |crc, _| shift(crc))).collect();
+        let limit = limit.min(self.position + MAX_SEARCH_BYTES);
+        let wanted = !self.checksum();
+        let mut fits = Vec::new();
+        let mut crc = u32::MAX;
+        let mut position = self.checksummed_start();
+        while position < limit {
+            let chunk = if_readable(cursor.read_bytes(position, VERIFY_CHUNK_BYTES.min(limit - position)))?;
+            let Some(chunk @ [_, ..]) = chunk else { break };
+            for byte in chunk {
+                crc = (crc >> 8) ^ table[usize::from(crc.to_le_bytes()[0] ^ byte)];
+                position += 1;
+                if crc == wanted && fits.len() < MAX_CHECKSUM_FITS {
+                    fits.push(position);
+                }
+            }
+        }
+        Ok(fits)
+    }
+
+    /// Returns whether there is a header at `position` whose offsets follow those of this batch.
+    fn offsets_continue_at(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        validator: &BatchValidator<'_>,
+        position: u64,
+    ) -> io::Result<bool> {
+        let Ok(next) = cursor.parse_header(position)? else { return Ok(false) };
+        let Some(distance) = next.base_offset().0.checked_sub(self.base_offset().0) else { return Ok(false) };
+        // Either the last offset delta or the record count may be the damaged field.
+        let counts = [u64::from(self.field(23)) + 1, self.record_count().into()];
+        Ok(counts.into_iter().any(|count| distance == count || (distance > count && !validator.contiguous)))
+    }
+
+    fn starts_at(&self, expected: ExpectedOffset) -> bool {
+        let max_gap = if expected.exact { 0 } else { i32::MAX.unsigned_abs().into() };
+        (expected.offset..=expected.offset.plus(max_gap)).contains(&self.base_offset())
+    }
+
+    const fn checksummed_start(&self) -> u64 {
+        self.position + CRC_DATA_START as u64
+    }
+
+    const fn records_start(&self) -> u64 {
+        self.position + HEADER_BYTES as u64
+    }
+
+    fn base_offset(&self) -> Offset {
+        Offset(u64::from_be_bytes(std::array::from_fn(|i| self.header[i])))
+    }
+
+    fn checksum(&self) -> u32 {
+        self.field(17)
+    }
+
+    const fn is_compressed(&self) -> bool {
+        self.header[22] & 0b111 != 0
+    }
+
+    fn record_count(&self) -> u32 {
+        self.field(57)
+    }
+
+    /// Returns the four bytes from `start`. `record/header.rs` has the layout.
+    fn field(&self, start: usize) -> u32 {
+        u32::from_be_bytes(std::array::from_fn(|i| self.header[start + i]))
+    }
+}
+
+/// Returns whether `batch` is long enough for `count` uncompressed records.
+pub(super) fn holds_records(batch: &[u8], count: u32) -> bool {
+    let mut rest = batch.get(HEADER_BYTES..).unwrap_or_default();
+    for _ in 0..count {
+        let size = record_size(rest).and_then(|size| usize::try_from(size).ok());
+        let Some(following) = size.and_then(|size| rest.get(size..)) else { return false };
+        rest = following;
+    }
+    true
+}
+
+/// Returns the size of the record that starts `bytes`, including its length field.
+#[inline]
+fn record_size(bytes: &[u8]) -> Option<u64> {
+    let mut rest = bytes;
+    let length = u64::try_from(varint::read_i32(&mut rest)?).ok()?;
+    if length < MIN_RECORD_LENGTH { None } else { Some((bytes.len() - rest.len()) as u64 + length) }
+}
+
+/// Advances a CRC-32C by one zero bit.
+const fn shift(crc: u32) -> u32 {
+    if crc & 1 == 0 { crc >> 1 } else { (crc >> 1) ^ POLYNOMIAL }
+}
+
+/// Undoes [`shift`].
+const fn unshift(crc: u32) -> u32 {
+    if crc >> 31 == 0 { crc << 1 } else { ((crc ^ POLYNOMIAL) << 1) | 1 }
+}

@@ -1,0 +1,108 @@
+//! Reads files that may have blocks which the disk cannot read.
+//!
+//! Every function here repeats a failed read, so that a single failure does not pass for a bad block.
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::StorageFile;
+
+/// The unit in which the page cache reads, and so fails.
+const BLOCK_BYTES: u64 = 4096;
+
+/// `EIO`, and the codes for a bad medium or checksum: `ENODATA`, `EBADMSG`, `EILSEQ` and `EUCLEAN`.
+#[cfg(target_os = "linux")]
+const MEDIA_ERRORS: &[i32] = &[libc::EIO, libc::ENODATA, libc::EBADMSG, libc::EILSEQ, libc::EUCLEAN];
+/// `ERROR_CRC`, `ERROR_SECTOR_NOT_FOUND`, `ERROR_READ_FAULT`, `ERROR_DATA_CHECKSUM_ERROR`, `ERROR_IO_DEVICE` and
+/// `ERROR_FILE_CORRUPT`.
+#[cfg(windows)]
+const MEDIA_ERRORS: &[i32] = &[23, 27, 30, 323, 1117, 1392];
+/// `EIO`.
+#[cfg(not(any(target_os = "linux", windows)))]
+const MEDIA_ERRORS: &[i32] = &[5];
+
+/// Returns whether the `error` of a read concerns the stored bytes, unlike a lack of permissions or descriptors.
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+    match error.raw_os_error() {
+        Some(code) => MEDIA_ERRORS.contains(&code),
+        None => matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::InvalidData),
+    }
+}
+
+/// Turns the error for unreadable bytes into `None`.
+pub(crate) fn if_readable<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(error) if is_unreadable(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads `range`, or returns `None` if part of it is unreadable.
+pub(crate) fn try_read(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Option<Bytes>> {
+    let len = range.end - range.start;
+    if_readable(read_ahead(file, range, len))
+}
+
+/// Reads `range` up to its first unreadable block. Fails if that block is within the first `needed` bytes.
+#[inline]
+pub(crate) fn read_ahead(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Result<Bytes> {
+    match file.read(range.clone()) {
+        Err(error) if is_unreadable(&error) => read_prefix(file, range, needed),
+        result => result,
+    }
+}
+
+#[cold]
+fn read_prefix(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Result<Bytes> {
+    let needed_end = range.end.min(range.start + needed);
+    let mut prefix = file.read(range.start..needed_end)?.to_vec();
+    for block in blocks(needed_end..range.end) {
+        let is_at_end_of_file = range.start + (prefix.len() as u64) < block.start;
+        if is_at_end_of_file {
+            break;
+        }
+        let Some(bytes) = if_readable(file.read(block))? else { break };
+        prefix.extend_from_slice(&bytes);
+    }
+    Ok(prefix.into())
+}
+
+/// Returns the readable parts of `range` with their positions.
+pub(crate) fn readable_parts(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Vec<(u64, Bytes)>> {
+    if let Some(bytes) = if_readable(file.read(range.clone()))? {
+        return Ok(vec![(range.start, bytes)]);
+    }
+    let mut parts = Vec::new();
+    for block in blocks(range) {
+        if let Some(bytes) = try_read(file, block.clone())? {
+            parts.push((block.start, bytes));
+        }
+    }
+    Ok(parts)
+}
+
+/// Reads `range`, which must lie within the file, with zeros in place of the unreadable blocks.
+pub(crate) fn read_or_zeros(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Bytes> {
+    if let Some(bytes) = if_readable(file.read(range.clone()))? {
+        return Ok(bytes);
+    }
+    let mut contents = Vec::new();
+    for block in blocks(range) {
+        match try_read(file, block.clone())? {
+            Some(bytes) => contents.extend_from_slice(&bytes),
+            None => contents.extend(block.map(|_| 0)),
+        }
+    }
+    Ok(contents.into())
+}
+
+/// Splits `range` at the block boundaries.
+fn blocks(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let Range { start, end } = range;
+    let numbers = start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
+    let blocks = numbers.map(move |number| start.max(number * BLOCK_BYTES)..end.min((number + 1) * BLOCK_BYTES));
+    blocks.filter(|block| !block.is_empty())
+}
