@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
-use super::files::FileKind;
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
 use super::index::time_index::TimeIndex;

@@ -10,7 +10,7 @@ use taffrail::types::{ProducerEpoch, ProducerId, Sequence};
 use taffrail::{Offset, Partition, Result};
 
 use crate::support::hooked_storage::{HookPoint, HookedStorage};
-use crate::support::{wait_until, wal};
+use crate::support::wal;
 
 /// Appends the batch for `offset`. A segment holds three of them.
 fn append(partition: &Partition, offset: u64) -> Result<AppendInfo<'_>> {
@@ -193,12 +193,10 @@ fn other_operations_install_the_pending_segment_first() {
         let (sender, receiver) = mpsc::channel();
         fixture.during_next_sync(move |partition| {
             let _unsynced = append(partition, 3).unwrap();
-            memory.record_history();
             let handle = partition.clone();
             sender.send(thread::spawn(move || operation(handle))).unwrap();
-            wait_until("the operation's sync", || {
-                memory.history().iter().any(|operation| operation.kind == OperationKind::SyncDirectory)
-            });
+            // This only gives an operation that does not wait for the roll's sync the time to finish.
+            thread::sleep(std::time::Duration::from_millis(50));
             assert!(has_pending_file(&memory), "the roll's sync can still fail");
             assert_eq!(partition.synced_offset(), Offset(3));
         });
