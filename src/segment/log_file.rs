@@ -18,6 +18,7 @@ use super::validator::BatchValidator;
 use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::header::BatchHeader;
 use crate::storage::directory::restrict_access;
+use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::readable_parts;
 use crate::storage::{Storage, StorageFile};
 use crate::types::{Offset, Timestamp};
@@ -237,13 +238,14 @@ impl LogFile {
     /// failed fsync, the operating system may otherwise treat the data as already written. Skips unreadable blocks.
     pub(super) fn rewrite(&self, from: u64) -> Result<()> {
         let log = self.file();
+        let path = self.path();
+        let mut rewriter = Rewriter::new(&**self.files.storage(), &path, log);
         let end = self.size();
         let mut position = from;
         while position < end {
             let chunk_end = end.min(position + CHUNK_BYTES);
             for (start, bytes) in readable_parts(log, position..chunk_end).map_err(|e| self.read_error(e))? {
-                log.write(start, &[IoSlice::new(&bytes)])
-                    .map_err(|e| self.files.io_error("rewrite", FileKind::Log, e))?;
+                rewriter.write(start, &bytes).map_err(|e| self.files.io_error("rewrite", FileKind::Log, e))?;
             }
             position = chunk_end;
         }

@@ -36,7 +36,7 @@ use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, DataError, Error, Result};
+use crate::error::{Corruption, DataError, Error, Result, is_out_of_space};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -444,16 +444,25 @@ impl Segment {
     ///
     /// The next append reuses the offsets. Without the sync, a power loss could bring back a batch of the failed write,
     /// with a valid checksum, in place of the one that was acknowledged at its offsets.
-    fn erase_partial_write(&self, position: u64, size: u64) -> io::Result<()> {
-        if self.file_len <= position {
-            self.truncate_file(position)?;
-        } else {
-            // The write started in preallocated space, which must hold zeros again.
-            let zeros_end = self.file_len.min(position + size);
-            self.reader.log.write_zeros(position..zeros_end)?;
-            self.truncate_file(self.file_len)?;
+    fn erase_partial_write(&mut self, position: u64, size: u64) -> Result<()> {
+        let erased = self.erase_range(position..position + size);
+        erased.map_err(|e| self.files().io_error("truncate", FileKind::Log, e))?;
+        self.files().sync_log()
+    }
+
+    /// Leaves only zeros or the end of the file in `range`, which follows the data.
+    fn erase_range(&mut self, range: Range<u64>) -> io::Result<()> {
+        let preallocated = range.start..self.file_len.clamp(range.start, range.end);
+        match self.reader.log.write_zeros(preallocated.clone()) {
+            // Overwriting can need space. If the write has left anything, give up the preallocated space instead.
+            Err(error) if is_out_of_space(&error) => {
+                if self.reader.log.file().read(preallocated)?.iter().any(|byte| *byte != 0) {
+                    self.file_len = range.start;
+                }
+            }
+            result => result?,
         }
-        self.files().sync_log().map_err(io::Error::other)
+        self.truncate_file(self.file_len)
     }
 
     fn truncate_file(&self, len: u64) -> io::Result<()> {

@@ -34,6 +34,7 @@ mod pending_removals;
 mod platform;
 #[cfg(target_os = "linux")]
 mod residency;
+pub(crate) mod rewriter;
 pub(crate) mod unreadable;
 
 use std::fmt;
@@ -126,6 +127,9 @@ pub trait Storage: Send + Sync + fmt::Debug + 'static {
 
     /// Like [`open_read_only`](Self::open_read_only), for verifying what the disk holds. Reads should neither use nor
     /// fill a cache. The default calls `open_read_only`.
+    ///
+    /// If a full disk prevents overwriting, recovery takes what this returns after a sync to be durable. A storage on
+    /// which overwriting needs space, and whose cache keeps the data of a failed sync, must therefore implement this.
     ///
     /// # Errors
     ///
@@ -301,8 +305,7 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
         self.write(position, &[IoSlice::new(bytes)])
     }
 
-    /// Extends the file to `len` bytes by writing zeros, so that later writes below `len` need no free space. Has no
-    /// effect on a longer file.
+    /// Extends the file to `len` bytes by writing zeros, which take up disk space. Has no effect on a longer file.
     ///
     /// # Errors
     ///

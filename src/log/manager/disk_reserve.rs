@@ -143,6 +143,11 @@ impl DiskReserve {
         };
         // Shrinking a file that has other links would free no space.
         file.unshare()?;
+        if let Some(storage) = self.storage.as_file_storage()
+            && storage.is_sparse(&self.path())?
+        {
+            file.truncate(0)?;
+        }
         *bytes = file.len()?;
         if *bytes == self.full_bytes {
             return Ok(());
@@ -244,7 +249,14 @@ impl DiskReserve {
         let len = file.len()?;
         let new_len = len.saturating_sub(bytes).max(self.min_bytes(priority)).min(len);
         self.set_bytes(new_len);
-        file.truncate(new_len)?;
+        match file.truncate(new_len) {
+            // A file system that has no room for metadata can still remove files.
+            Err(error) if is_out_of_space(&error) => {
+                self.storage.remove(&self.path())?;
+                self.set_bytes(0);
+            }
+            result => result?,
+        }
         Ok(new_len < len)
     }
 }
@@ -411,7 +423,7 @@ impl StorageFile for ReservingFile {
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.inner.truncate(len)
+        self.reserve.run(Priority::Medium, || self.inner.truncate(len))
     }
 
     fn release(&self) {

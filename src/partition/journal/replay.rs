@@ -7,7 +7,7 @@
 //! Both journal files are created before any token, so a token without them shows that entries may have been lost. A
 //! *legacy* token, which an earlier version of this crate created, does not show that.
 
-use std::io::{self, IoSlice};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -18,6 +18,7 @@ use crate::error::{Corruption, DataError, Error, LogDirProblem, Result};
 use crate::segment::SegmentFileName;
 use crate::storage::checkpoint::{framed, read_all};
 use crate::storage::directory::{list, list_partition, sync_directory};
+use crate::storage::rewriter::Rewriter;
 use crate::storage::unreadable::read_or_zeros;
 use crate::storage::{DirEntry, Storage, StorageFile};
 use crate::types::{Offset, TopicPartition};
@@ -104,7 +105,8 @@ impl JournalContents {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(Error::io("open", &path, error)),
             };
-            write_and_sync(&*file, entries).map_err(|error| Error::io("replay the journal into", &path, error))?;
+            write_and_sync(storage, &path, &*file, entries)
+                .map_err(|error| Error::io("replay the journal into", &path, error))?;
         }
         if self.is_incomplete && !token.is_legacy {
             return Ok(());
@@ -150,13 +152,13 @@ fn salvage(storage: &dyn Storage, path: &Path) -> io::Result<Bytes> {
 }
 
 /// Writes `entries` into a segment's `.log` file, and syncs it.
-fn write_and_sync(file: &dyn StorageFile, entries: &[Entry]) -> io::Result<()> {
-    // Write even the bytes that read back correctly, because after a failed sync they may exist only in the page cache.
+fn write_and_sync(storage: &dyn Storage, path: &Path, file: &dyn StorageFile, entries: &[Entry]) -> io::Result<()> {
+    let mut rewriter = Rewriter::new(storage, path, file);
     // A gap before an entry means that synced bytes were lost, which recovery reports when it finds the zeros.
     for entry in entries {
         let position = u64::from(entry.position);
         file.extend(position)?;
-        file.write(position, &[IoSlice::new(&entry.data)])?;
+        rewriter.write(position, &entry.data)?;
     }
     file.sync()
 }

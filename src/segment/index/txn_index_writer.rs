@@ -9,6 +9,7 @@ use crate::error::{Error, Result};
 use crate::segment::files::{FileKind, SegmentFiles};
 use crate::segment::log_file::LogFile;
 use crate::segment::validator::BatchValidator;
+use crate::storage::rewriter::Rewriter;
 
 /// Keeps the `.txnindex` file consistent with the index in memory.
 #[derive(Debug, Default)]
@@ -120,9 +121,15 @@ fn replace_entries(files: &SegmentFiles, length: u64, bytes: &[u8]) -> Result<()
         Some(file) if bytes.is_empty() && file.len().map_err(write_error)? == length => return Ok(()),
         Some(file) => file,
     };
-    file.truncate(length).map_err(write_error)?;
+    // A full disk may not give back the space of entries that are truncated and written again.
+    let stored = file.read(length..length + bytes.len() as u64 + 1);
+    let is_unchanged = stored.is_ok_and(|stored| stored == bytes);
+    if !is_unchanged {
+        file.truncate(length).map_err(write_error)?;
+    }
     if !bytes.is_empty() {
-        file.write(length, &[IoSlice::new(bytes)]).map_err(write_error)?;
+        let path = files.path(FileKind::TxnIndex);
+        Rewriter::new(&**files.storage(), &path, &**file).write(length, bytes).map_err(write_error)?;
     }
     files.mark_txn_index_dirty();
     files.sync_txn_index()?;

@@ -77,6 +77,9 @@ pub(super) struct AccessMethods {
     /// Whether the file is also extended with zeros ahead of appends that are not mapped. Linux then caches that space
     /// as one large unit of memory (a *folio*) instead of many pages, which saves more time than the zeros cost.
     pub(super) preallocates: bool,
+    /// Whether `extend` allocates each block of zeros separately, so that a truncation can free it.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux can allocate"))]
+    pub(super) allocates_in_steps: bool,
     /// Whether reads bypass the page cache.
     #[cfg(target_os = "linux")]
     pub(super) reads_directly: bool,
@@ -149,9 +152,14 @@ impl Writer {
         const STEP_BYTES: u64 = 2 << 20;
         let start = self.extent.length().next_multiple_of(STEP_BYTES).max(STEP_BYTES);
         if start < len {
-            // After a failure, the writes allocate their own blocks.
-            let _ = rustix::fs::fallocate(self.file(), rustix::fs::FallocateFlags::KEEP_SIZE, start, STEP_BYTES);
+            self.allocate(start, STEP_BYTES);
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, position: u64, len: u64) {
+        // After a failure, the writes allocate their own blocks.
+        let _ = rustix::fs::fallocate(self.file(), rustix::fs::FallocateFlags::KEEP_SIZE, position, len);
     }
 
     /// Extends the file with zeros towards `len`, in a single system call that may stop early.
@@ -604,7 +612,10 @@ impl StorageFile for FileHandle {
         let result = writer.write(position, slices);
         match result {
             Ok(end) => writer.extent.advance_stable_end(end.max(stable_end)),
-            Err(_) => Self::refresh_length(&writer),
+            Err(_) => {
+                writer.extent.advance_stable_end(stable_end);
+                Self::refresh_length(&writer);
+            }
         }
         self.mark_dirty();
         if let Err(error) = result {
@@ -641,6 +652,10 @@ impl StorageFile for FileHandle {
         while cursor < len {
             let remaining = usize::try_from(len - cursor).unwrap_or(usize::MAX);
             let block_len = remaining.min(ZEROS.len());
+            #[cfg(target_os = "linux")]
+            if self.methods.allocates_in_steps {
+                writer.allocate(cursor, block_len as u64);
+            }
             let result = writer.file().write_all_at(&ZEROS[..block_len], cursor);
             cursor += block_len as u64;
             match result {

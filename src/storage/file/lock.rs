@@ -127,9 +127,9 @@ fn open_lock_file(location: &Location, mode: CreationMode) -> io::Result<fs::Fil
 
 /// Replaces the contents of the lock file with the process id.
 fn write_process_id(file: &fs::File) -> io::Result<()> {
-    file.set_len(0)?;
     let process_id = std::process::id().to_string();
-    match file.write_all_at(process_id.as_bytes(), 0) {
+    let written = file.set_len(0).and_then(|()| file.write_all_at(process_id.as_bytes(), 0));
+    match written {
         // Ignore a full disk, because the process id is only used in error messages.
         Err(error) if is_out_of_space(&error) => Ok(()),
         result => result,

@@ -188,6 +188,13 @@ impl FileStorage {
         self.fork_detector.is_forked()
     }
 
+    /// Returns whether a file takes less disk space than its length, as after `cp --sparse=always`.
+    #[cfg(feature = "log")]
+    pub(crate) fn is_sparse(&self, path: &Path) -> io::Result<bool> {
+        let file = self.resolver.resolve(path)?.open_read_only()?;
+        platform::is_sparse(&file)
+    }
+
     pub(crate) fn open_file_count(&self) -> usize {
         self.pool.open_count()
     }
@@ -219,6 +226,7 @@ impl FileStorage {
             },
             maps_appends: self.mapped_writes && file_system.overwrites_in_place,
             preallocates: file_system.has_large_folios,
+            allocates_in_steps: file_system.frees_whole_extents,
             #[cfg(target_os = "linux")]
             reads_directly: false,
         }

@@ -7,6 +7,7 @@ use std::fs;
 
 use crate::storage::platform::open_file_limit;
 
+const BTRFS: i128 = 0x9123_683e;
 const EXT4: i128 = 0x0000_ef53; // also ext2 and ext3
 const TMPFS: i128 = 0x0102_1994;
 const XFS: i128 = 0x5846_5342;
@@ -14,11 +15,11 @@ const XFS: i128 = 0x5846_5342;
 /// Linux's `statfs` magic numbers for file systems that store data locally and keep memory maps coherent with writes.
 /// Network file systems, FUSE and file systems that have not been checked for this are excluded.
 const LOCAL_FILE_SYSTEMS: &[i128] = &[
+    BTRFS,
     EXT4,
     TMPFS,
     XFS,
     0xca45_1a4e, // bcachefs
-    0x9123_683e, // btrfs
     0x2011_bab0, // exfat
     0xf2f5_2010, // f2fs
     0x0000_482b, // hfsplus
@@ -52,12 +53,15 @@ fn max_open_files_for(soft_limit: Option<u64>) -> usize {
 
 /// The known properties of a file system. A property that is unknown is `false`.
 #[derive(Clone, Copy, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "the properties are independent")]
 pub(super) struct FileSystem {
     pub(super) is_local: bool,
     /// Whether overwriting bytes needs no free space.
     pub(super) overwrites_in_place: bool,
     /// Whether the page cache stores a large, aligned write as one unit, which Linux calls a large folio.
     pub(super) has_large_folios: bool,
+    /// Whether space that was allocated in one piece is only freed once the file uses none of it.
+    pub(super) frees_whole_extents: bool,
 }
 
 impl FileSystem {
@@ -69,6 +73,7 @@ impl FileSystem {
             is_local: is_local_type(f_type),
             overwrites_in_place: matches!(f_type, EXT4 | TMPFS | XFS),
             has_large_folios: f_type == EXT4 && ext4_has_large_folios(&release),
+            frees_whole_extents: f_type & 0xffff_ffff == BTRFS,
         }
     }
 }

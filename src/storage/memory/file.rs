@@ -20,11 +20,17 @@ pub(super) struct MemoryFile {
     handle: u64,
     /// Whether this handle has made sure that the file has no other links.
     is_unshared: AtomicBool,
+    bypasses_cache: bool,
 }
 
 impl MemoryFile {
     pub(super) fn new(machine: &Arc<Mutex<SimulatedMachine>>, handle: u64) -> Self {
-        Self { machine: Arc::clone(machine), handle, is_unshared: AtomicBool::new(false) }
+        Self { machine: Arc::clone(machine), handle, is_unshared: AtomicBool::new(false), bypasses_cache: false }
+    }
+
+    pub(super) fn uncached(mut self) -> Self {
+        self.bypasses_cache = true;
+        self
     }
 
     /// Detaches the file from its other links before this handle first modifies it.
@@ -66,7 +72,11 @@ impl StorageFile for MemoryFile {
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let content = self.machine.lock().read(self.handle, range.clone())?;
+        let content = if self.bypasses_cache {
+            self.machine.lock().read_uncached(self.handle, range.clone())?
+        } else {
+            self.machine.lock().read(self.handle, range.clone())?
+        };
         Ok(content.read(range))
     }
 

@@ -53,6 +53,16 @@ impl Inode {
         &self.durable
     }
 
+    /// Returns what a read that bypasses the cache finds. It lacks the bytes that a failed sync has lost.
+    pub(super) fn uncached_content(&self) -> Content {
+        if !self.has_failed_sync {
+            return self.content.clone();
+        }
+        let mut synced = self.clone();
+        synced.sync();
+        synced.durable
+    }
+
     /// Applies a change and records it as unsynced.
     pub(super) fn apply(&mut self, sequence: u64, change: Change) {
         change.apply(&mut self.content);

@@ -345,6 +345,11 @@ impl Storage for MemoryStorage {
         Ok(Arc::new(MemoryFile::new(&self.machine, handle)))
     }
 
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn StorageFile>> {
+        let handle = self.machine.lock().open(&normalize_path(path)?)?;
+        Ok(Arc::new(MemoryFile::new(&self.machine, handle).uncached()))
+    }
+
     fn create(&self, path: &Path, _capacity: u64) -> io::Result<Arc<dyn StorageFile>> {
         let handle = self.machine.lock().create(&normalize_path(path)?)?;
         Ok(Arc::new(MemoryFile::new(&self.machine, handle)))

@@ -328,6 +328,13 @@ impl SimulatedMachine {
         Ok(self.inode_content(inode))
     }
 
+    /// Like [`Self::read`], but bypasses the cache.
+    pub(super) fn read_uncached(&mut self, handle: u64, range: Range<u64>) -> io::Result<Content> {
+        let Handle { inode, path } = self.handle(handle)?;
+        self.begin_operation(&PendingOperation::new(OperationKind::Read, &path).with_range(range))?;
+        Ok(self.inode(inode).map(Inode::uncached_content).unwrap_or_default())
+    }
+
     pub(super) fn truncate(&mut self, handle: u64, len: u64) -> io::Result<()> {
         let Handle { inode, path } = self.handle(handle)?;
         let current_len = self.inode_len(inode);

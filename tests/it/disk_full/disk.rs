@@ -43,6 +43,8 @@ impl Disk {
     pub(super) fn mounted(mebibytes: u64) -> Self {
         let mounts = std::env::var("TAFFRAIL_MOUNTS").expect("run this test with `.ci/run disk_full`");
         let directory = tempfile::tempdir_in(format!("{mounts}/{mebibytes}")).unwrap();
+        // A full XFS cannot even create an empty file.
+        fs::write(directory.path().join("filler"), "").unwrap();
         Self::new(Arc::new(FileStorage::new()), Kind::Mounted(directory))
     }
 

@@ -3,5 +3,6 @@
 mod cluster;
 mod compaction;
 mod disk;
+mod overwrites;
 mod quota;
 mod standalone;

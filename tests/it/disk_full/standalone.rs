@@ -39,6 +39,7 @@ macro_rules! on_both_disks {
 
 on_both_disks! {
     writes_resume_after_each_kind_of_deletion,
+    one_run_of_retention_deletes_every_segment,
     log_is_usable_with_400_kib_free,
     log_is_usable_with_nothing_free,
     log_without_reserve_opens_and_deletes_records,
@@ -84,6 +85,20 @@ fn writes_resume_after_each_kind_of_deletion(disk: &Disk) {
         send(&log, "t", 20).unwrap();
         assert_eq!(log.stats().unwrap().disk_reserve_bytes, 4 * MIB);
     }
+}
+
+fn one_run_of_retention_deletes_every_segment(disk: &Disk) {
+    let log = disk.open();
+    log.create_topic("t", topic()).unwrap();
+    disk.fill(3 * MIB);
+    send_until_full(&log, "t");
+    log.close().unwrap();
+    disk.fill(0);
+    let log = disk.open();
+    log.set_topic_config("t", topic().retention(Retention::forever().bytes(0))).unwrap();
+    let partition = log.partition(("t", 0)).unwrap();
+    partition.maintain().unwrap();
+    assert_eq!(partition.log_start_offset(), partition.log_end_offset());
 }
 
 fn log_is_usable_with_400_kib_free(disk: &Disk) {
@@ -185,7 +200,9 @@ fn topic_creation_on_a_full_disk_does_not_prevent_opening(disk: &Disk) {
     let log = disk.open();
     log.create_topic("t", topic()).unwrap();
     send_until_full(&log, "t");
+    disk.fill(0);
     assert!(log.add_partitions("t", 40).unwrap_err().is_disk_full());
+    disk.fill(0);
     assert!(log.create_topic("new", topic().partitions(40)).unwrap_err().is_disk_full());
     log.close().unwrap();
 

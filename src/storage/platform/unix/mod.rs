@@ -38,6 +38,13 @@ pub(crate) fn file_info(file: &fs::File) -> io::Result<FileInfo> {
     Ok(FileInfo { id, len: metadata.len(), links: metadata.nlink(), created })
 }
 
+/// Returns whether a file takes less disk space than its length.
+#[cfg(feature = "log")]
+pub(crate) fn is_sparse(file: &fs::File) -> io::Result<bool> {
+    let metadata = file.metadata()?;
+    Ok(metadata.blocks().saturating_mul(512) < metadata.len())
+}
+
 /// Makes one write call, without further stack frames. Returns the number of bytes written, which may be 0.
 #[expect(clippy::inline_always, reason = "the CPU mispredicts function returns that follow a system call")]
 #[inline(always)]

@@ -154,3 +154,12 @@ fn read_boot_id() -> Option<String> {
 fn join_halves(high: u32, low: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
+
+/// Returns whether a file may take less disk space than its length.
+#[cfg(feature = "log")]
+pub(crate) fn is_sparse(file: &std::fs::File) -> io::Result<bool> {
+    use std::os::windows::fs::MetadataExt as _;
+
+    const FILE_ATTRIBUTE_SPARSE_FILE: u32 = 0x200;
+    Ok(file.metadata()?.file_attributes() & FILE_ATTRIBUTE_SPARSE_FILE != 0)
+}
