@@ -28,7 +28,6 @@
 mod arrays;
 #[cfg(feature = "tiering")]
 mod bucket;
-mod capacity;
 mod codec;
 mod command;
 mod decide;
@@ -62,13 +61,13 @@ use crate::types::{NodeId, ProducerId, TopicId};
 
 #[cfg(feature = "tiering")]
 pub(crate) use bucket::{BucketIdentity, BucketImage, TierEvent};
-pub(crate) use capacity::MAX_SNAPSHOT_BYTES;
 pub(crate) use codec::missing_feature_error;
 pub(crate) use command::{
     Command, Heartbeat, IsrChange, IsrRejection, LogComparison, PreviousRun, Registration, ReplicaCondition,
     ReplicaLog, ReplicaReport, Reply, SettingChange,
 };
 pub(crate) use history::MetadataPosition;
+pub(crate) use image::capacity::MAX_SNAPSHOT_BYTES;
 #[cfg(feature = "cluster")]
 pub(crate) use image::settings::SettingName;
 pub(crate) use image::settings::Settings;
@@ -186,7 +185,7 @@ impl StateMachine for MetadataImage {
             Ok(accepted) => accepted,
             Err(error) => return Decision::reply(Err(error)),
         };
-        if let Err(error) = capacity::check(self, &events) {
+        if let Err(error) = image::capacity::check(self, &events) {
             return Decision::reply(Err(error));
         }
         reassignment::update_resized_topics(self, &mut events);

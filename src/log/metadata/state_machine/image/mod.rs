@@ -3,6 +3,7 @@
 //! Invariants: `topic_ids` indexes exactly the entries of `topics`, and no id is in both `topics` and
 //! `pending_deletions`.
 
+pub(super) mod capacity;
 pub(super) mod settings;
 
 use std::collections::VecDeque;
@@ -59,7 +60,7 @@ pub(crate) struct TopicImage {
     /// are always set.
     pub(crate) config: TopicConfig,
     /// The encoded size of `config`.
-    pub(super) config_bytes: u64,
+    config_bytes: u64,
     /// Whether the topic was added to the metadata because its partitions were found on disk, and its configuration has
     /// not been set since.
     pub(crate) imported: bool,

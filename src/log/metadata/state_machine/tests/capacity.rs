@@ -29,7 +29,7 @@ fn assert_too_large(image: &mut MetadataImage, command: Command) {
 #[test]
 fn only_additions_are_rejected_well_below_the_snapshot_limit() {
     let mut image = MetadataImage::default();
-    for number in 100..4200_u128 {
+    for number in 100..4300_u128 {
         let id = TopicId(number.to_be_bytes());
         let name = number.to_string();
         apply(&mut image, &Event::TopicCreated { name, id, config: holding(32_000), imported: false });

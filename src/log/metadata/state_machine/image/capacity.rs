@@ -4,8 +4,8 @@
 //! creation of internal topics. The nodes, the state of the replicas and the settings of users have limits of their
 //! own, which fit in that rest.
 
-use super::{Event, MetadataImage, codec, is_internal};
 use crate::error::{Error, Result};
+use crate::log::metadata::state_machine::{Event, MetadataImage, codec, is_internal};
 use crate::storage::checkpoint::MAX_CHECKPOINT_BYTES;
 
 /// The size limit of a snapshot.
@@ -33,7 +33,7 @@ impl Usage {
 }
 
 /// Fails if `events` would enlarge a file beyond the share of the application's topics.
-pub(super) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
+pub(crate) fn check(image: &MetadataImage, events: &[Event]) -> Result<()> {
     let mut added = Usage::default();
     let mut removed = Usage::default();
     for event in events {
