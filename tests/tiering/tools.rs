@@ -250,8 +250,8 @@ fn incremental_backup_downloads_only_what_it_lacks() {
     evict(&fixture, &log);
     let (reader, requests) = counting_reader(&fixture);
     reader.backup("/backup").unwrap();
-    // The indexes of the ten objects, and the four new batches.
-    assert_eq!(requests.load(Ordering::Relaxed), 14);
+    // The index of each object, and the four new batches.
+    assert_eq!(requests.load(Ordering::Relaxed), fixture.listing().partitions[0].objects.len() as u64 + 4);
     assert_eq!(reader.backup("/backup").unwrap().copied_bytes, 0);
     assert_eq!(restored_numbers(&fixture), (0..104).collect::<Vec<_>>());
 

@@ -16,7 +16,7 @@ use crate::storage::checkpoint::read_all;
 use crate::types::{Offset, Timestamp};
 use crate::util::collections::SortedMap;
 
-/// Enough for a time index entry for every batch of the largest segment.
+/// Enough for a transaction index entry for every batch of the largest segment.
 const MAX_INDEX_BYTES: u64 = 1 << 30;
 
 /// One of the three index files of a segment.
