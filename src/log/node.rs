@@ -154,7 +154,7 @@ impl Node {
     ) -> Result<Arc<Self>> {
         let BaseComponents { env, scheduler, metadata, log_manager, meta, was_clean } = base;
         let node = Self::assemble(env, scheduler, peers, metadata, log_manager, mode, &options);
-        if let Err(error) = node.start_components(meta.as_ref(), options.cluster_id) {
+        if let Err(error) = node.start_components(meta.as_ref(), options.cluster_id, was_clean) {
             node.env.mark_closed(CloseReason::LogClosed);
             node.scheduler.executor().shut_down();
             if let Some(peers) = node.peers() {
@@ -259,7 +259,12 @@ impl Node {
     }
 
     /// Opens the partitions of a standalone log, and then starts the coordinators and the background threads.
-    fn start_components(&self, meta: Option<&MetaProperties>, cluster_id: Option<String>) -> Result<()> {
+    fn start_components(
+        &self,
+        meta: Option<&MetaProperties>,
+        cluster_id: Option<String>,
+        was_clean: bool,
+    ) -> Result<()> {
         if let ControllerMode::Standalone(controller) = self.controller.mode() {
             controller.start(self.env.node_id(), meta, cluster_id)?;
             self.log_manager.finish_startup()?;
@@ -284,6 +289,10 @@ impl Node {
             self.groups.local_coordinator(),
         );
         self.log_manager.metrics().report_recoveries();
+        let is_new = meta.is_none();
+        if !is_new && !was_clean {
+            self.maintenance.schedule_catch_up();
+        }
         self.scheduler.start(NodeTasks {
             coordinators: vec![Arc::downgrade(&self.groups) as _, Arc::downgrade(&self.transactions) as _],
             flush_queue: Arc::clone(self.log_manager.flush_queue()),
@@ -319,7 +328,14 @@ impl Node {
         if let Some(peers) = self.peers() {
             peers.drain();
         }
+        // A background thread may be closing the log from within the work that retention would wait for.
+        let mut group_offsets =
+            if self.scheduler.is_background_thread() { None } else { self.maintenance.prepare_close() };
         if let Some(member) = self.controller.cluster() {
+            // Only leaders apply retention.
+            if let Some(offsets) = group_offsets.take() {
+                self.maintenance.finish_short_run(&offsets);
+            }
             member.leave();
         }
         let was_open = self.env.mark_closed(reason);
@@ -327,6 +343,10 @@ impl Node {
             return Ok(());
         }
         self.scheduler.close();
+        // The producers of a standalone log have only now written their last batches.
+        if let Some(offsets) = group_offsets {
+            self.maintenance.finish_short_run(&offsets);
+        }
         if let Some(peers) = self.peers() {
             peers.shut_down();
         }

@@ -23,6 +23,7 @@ mod record;
 mod recovery;
 mod segment;
 mod settings;
+mod short_runs;
 mod storage;
 mod time;
 mod transactions;

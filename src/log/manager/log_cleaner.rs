@@ -6,6 +6,7 @@
 //! is reopened.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::local_topics::{LocalTopics, Topic, Topics};
 use super::metrics::report_compaction_metrics;
@@ -25,12 +26,15 @@ const MAX_STEP_BYTES: u64 = 4 << 20;
 const STEPS_PER_SECOND: u64 = 20;
 /// The smallest I/O budget of a step, however low the I/O limit is.
 const MIN_STEP_BYTES: u64 = 64 << 10;
+/// The first backoff of a node in a cluster.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Schedules compaction across all partitions, like Kafka's `LogCleaner`.
 pub(crate) struct LogCleaner {
     env: Arc<Environment>,
     topics: Arc<LocalTopics>,
     config: CleanerConfig,
+    started_at: MonotonicTime,
     /// The topic id and index of the partition being compacted. Locked for the duration of a step.
     in_progress: Mutex<Option<(TopicId, u32)>>,
     /// Has a lock of its own, so that `Log::next_tick` does not wait for a step.
@@ -40,7 +44,7 @@ pub(crate) struct LogCleaner {
 impl LogCleaner {
     pub(crate) fn new(env: Arc<Environment>, topics: Arc<LocalTopics>, config: CleanerConfig) -> Self {
         let now = env.clock().monotonic();
-        Self { env, topics, config, in_progress: Mutex::new(None), next_run: Mutex::new(now) }
+        Self { env, topics, config, started_at: now, in_progress: Mutex::new(None), next_run: Mutex::new(now) }
     }
 
     pub(crate) const fn config(&self) -> CleanerConfig {
@@ -53,6 +57,14 @@ impl LogCleaner {
         let report = local_topic.partition(partition)?.compact_all_at(self.env.now())?;
         report_compaction_metrics(topic, &report);
         Ok(report)
+    }
+
+    /// A node of a cluster opens its partitions after the cleaner has started, so its backoff grows with its uptime.
+    fn backoff(&self, now: MonotonicTime) -> Duration {
+        if !self.env.has_failover() {
+            return self.config.backoff;
+        }
+        now.since(self.started_at).max(INITIAL_BACKOFF).min(self.config.backoff)
     }
 
     fn step_bytes(&self) -> u64 {
@@ -91,7 +103,7 @@ impl Worker for LogCleaner {
         let resumed = previous.and_then(|(topic_id, index)| find_partition(&topics, topic_id, index));
         let selected = resumed.or_else(|| dirtiest_partition(&topics, now));
         let Some(SelectedPartition { topic, index, partition }) = selected else {
-            *self.next_run.lock() = now.monotonic.after(self.config.backoff);
+            *self.next_run.lock() = now.monotonic.after(self.backoff(now.monotonic));
             return;
         };
         match partition.compact_at(now, self.step_bytes()) {

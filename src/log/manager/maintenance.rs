@@ -1,16 +1,21 @@
 //! Runs a node's periodic jobs. They update the local partitions to match the metadata, apply retention, refill the
 //! disk reserve (a file that sets space aside for recovering from a full disk), report metrics, save checkpoints and
 //! scrub.
+//!
+//! A process can end before retention is first due. Retention therefore *catches up* when a log closes after a short
+//! run, and early in the next run if the log was not closed. It never runs while the log opens, because the application
+//! cannot set its pins and change its retention until then.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::log_manager::LogManager;
-use super::retention::RetentionManager;
+use super::retention::{HeldGroupOffsets, RetentionManager};
 use super::scrubber::{ScrubOptions, Scrubber};
 use crate::clock::{Clock, ClockReading, MonotonicTime};
 use crate::error::{Error, Result};
 use crate::log::metadata::controller_client::ControllerClient;
+use crate::log::metadata::state_machine::is_internal;
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::scheduler::Worker;
 use crate::util::metrics;
@@ -19,6 +24,10 @@ use crate::util::sync::Mutex;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
+/// The time after opening at which retention catches up, if the log was not closed.
+const CATCH_UP_DELAY: Duration = Duration::from_millis(250);
+/// A longer run has had time to join its cluster and to apply retention, whatever the check interval is.
+const SHORT_RUN: Duration = Duration::from_secs(60);
 
 /// Runs each periodic job at its own interval.
 pub(crate) struct Maintenance {
@@ -28,6 +37,8 @@ pub(crate) struct Maintenance {
     retention: RetentionManager,
     scrubber: Scrubber,
     last_runs: Mutex<LastRuns>,
+    opened_at: MonotonicTime,
+    catch_up_at: Mutex<Option<MonotonicTime>>,
 }
 
 /// The time at which each job last ran.
@@ -76,7 +87,16 @@ impl Maintenance {
         let now = env.clock().monotonic();
         let last_runs = Mutex::new(LastRuns { maintenance: now, checkpoint: now, metrics: now });
         let scrubber = Scrubber::new(Arc::clone(&env), Arc::clone(log_manager.topics()), scrub);
-        Self { env, controller, log_manager, retention, scrubber, last_runs }
+        Self {
+            env,
+            controller,
+            log_manager,
+            retention,
+            scrubber,
+            last_runs,
+            opened_at: now,
+            catch_up_at: Mutex::new(None),
+        }
     }
 
     pub(crate) const fn scrubber(&self) -> &Scrubber {
@@ -85,6 +105,36 @@ impl Maintenance {
 
     pub(crate) const fn retention(&self) -> &RetentionManager {
         &self.retention
+    }
+
+    /// Makes retention catch up soon, because the previous process did not close the log.
+    pub(crate) fn schedule_catch_up(&self) {
+        *self.catch_up_at.lock() = Some(self.env.clock().monotonic().after(CATCH_UP_DELAY));
+    }
+
+    /// Returns the offsets for [`Self::finish_short_run`], or `None` unless the log is open and its run was short.
+    pub(crate) fn prepare_close(&self) -> Option<HeldGroupOffsets> {
+        let is_short = self.env.clock().monotonic() < self.opened_at.after(SHORT_RUN);
+        if !is_short || self.env.check_open().is_err() {
+            return None;
+        }
+        Some(self.prepare_catch_up())
+    }
+
+    /// Makes retention catch up, unless the run has only read or administered the log.
+    pub(crate) fn finish_short_run(&self, group_offsets: &HeldGroupOffsets) {
+        let topics = self.log_manager.topics().snapshot();
+        let user_topics = topics.values().filter(|topic| !is_internal(&topic.name));
+        let mut partitions = user_topics.flat_map(|topic| topic.local_partitions());
+        if partitions.any(|partition| partition.append_totals().records > 0) {
+            self.retention.catch_up(group_offsets, self.log_manager.reclaimer());
+        }
+    }
+
+    fn prepare_catch_up(&self) -> HeldGroupOffsets {
+        // Apply pending configuration changes before retention deletes anything.
+        self.controller.reconcile();
+        self.retention.group_offsets()
     }
 
     /// Runs the work that is repeated at every [`MAINTENANCE_INTERVAL`].
@@ -137,15 +187,21 @@ impl Worker for Maintenance {
     }
 
     fn next_run(&self) -> MonotonicTime {
-        self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL)
+        let scheduled = self.last_runs.lock().maintenance.after(MAINTENANCE_INTERVAL);
+        self.catch_up_at.lock().map_or(scheduled, |time| time.min(scheduled))
     }
 
     /// Always returns a full interval, so that the thread pauses even after a run that took longer than the interval.
     fn sleep_duration(&self, _clock: &dyn Clock) -> Duration {
-        MAINTENANCE_INTERVAL
+        if self.catch_up_at.lock().is_some() { CATCH_UP_DELAY } else { MAINTENANCE_INTERVAL }
     }
 
     fn run(&self, now: ClockReading) {
+        let catch_up = self.catch_up_at.lock().take_if(|time| *time <= now.monotonic);
+        if catch_up.is_some() {
+            let group_offsets = self.prepare_catch_up();
+            self.retention.catch_up(&group_offsets, self.log_manager.reclaimer());
+        }
         let due = self.last_runs.lock().take_due_jobs(now.monotonic);
         let errors = self.env.background_errors();
         if due.maintenance {

@@ -90,9 +90,45 @@ impl RetentionManager {
         let topics = self.topics.snapshot();
         let held_groups = held_groups(&topics);
         let group_offsets = self.groups.take_offsets(&held_groups, now.monotonic);
+        self.run_pass(&topics, &group_offsets, now, reclaimer, checks_age);
+        self.groups.finish_pass(&held_groups);
+    }
+
+    /// Returns the offsets for [`Self::catch_up`].
+    pub(crate) fn group_offsets(&self) -> HeldGroupOffsets {
+        let topics = self.topics.snapshot();
+        self.groups.take_offsets(&held_groups(&topics), self.env.clock().monotonic())
+    }
+
+    /// Runs a pass outside the schedule, for a process that may end before the next one.
+    pub(crate) fn catch_up(&self, group_offsets: &HeldGroupOffsets, reclaimer: &SpaceReclaimer) {
+        let now = self.env.now();
+        let topics = self.topics.snapshot();
+        // An application drops its pins when it exits, even if its next run needs the records.
+        let mut renewed_pins = Vec::new();
         for topic in topics.values() {
             for partition in topic.local_partitions() {
-                self.maintain_partition(topic, partition, &group_offsets, now, checks_age);
+                renewed_pins.extend(partition.renew_released_pins());
+                // New records with old timestamps wait for a scheduled check of their age.
+                let _pin = partition.pin_new_records();
+                self.maintain_partition(topic, partition, group_offsets, now, /* checks_age */ true);
+            }
+        }
+        self.run_pass(&topics, group_offsets, now, reclaimer, /* checks_age */ false);
+        drop(renewed_pins);
+    }
+
+    fn run_pass(
+        &self,
+        topics: &Topics,
+        group_offsets: &HeldGroupOffsets,
+        now: ClockReading,
+        reclaimer: &SpaceReclaimer,
+        checks_age: bool,
+    ) {
+        for topic in topics.values() {
+            for partition in topic.local_partitions() {
+                self.maintain_partition(topic, partition, group_offsets, now, checks_age);
             }
         }
         #[cfg(feature = "tiering")]
@@ -101,11 +137,10 @@ impl RetentionManager {
         if let Some(usage) = reclaimer.quota()
             && usage.quota().policy == QuotaPolicy::DeleteOldest
         {
-            let is_freed = self.delete_oldest(&topics, &group_offsets, excess_bytes, now.wall);
+            let is_freed = self.delete_oldest(topics, group_offsets, excess_bytes, now.wall);
             // If deleting could not bring the log within its disk quota, make appends fail instead.
             usage.set_rejects_excess(!is_freed);
         }
-        self.groups.finish_pass(&held_groups);
     }
 
     fn maintain_partition(

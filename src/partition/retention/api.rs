@@ -12,8 +12,11 @@ impl Partition {
     /// Protects the records at and after `offset` from retention, manual deletion and compaction until the pin is
     /// dropped.
     ///
-    /// There is one exception. If compaction failed while replacing segments and poisoned the partition
-    /// ([`Partition::poison_cause`]), reopening may finish the replacement, even if that removes pinned records.
+    /// Pins are not stored. In a `Log`, set them directly after opening it: retention first runs after a second, or
+    /// after a quarter of a second if the log was not closed.
+    ///
+    /// If compaction failed while replacing segments and poisoned the partition ([`Partition::poison_cause`]),
+    /// reopening may finish the replacement, even if that removes pinned records.
     ///
     /// # Errors
     ///
@@ -75,6 +78,18 @@ impl Partition {
     /// if the partition is not writable. Returns [`ClusterError::NotLeader`] if it is a follower in a cluster.
     pub fn delete_segments_while(&self, predicate: impl FnMut(&SegmentSummary) -> bool) -> Result<Vec<DeletedSegment>> {
         self.inner.retention.delete_segments_while(predicate)
+    }
+
+    /// Returns a pin that replaces those that were dropped since retention last ran.
+    pub(crate) fn renew_released_pins(&self) -> Option<RetentionPin> {
+        self.inner.retention.pins.renew_released()
+    }
+
+    /// Pins the records that were appended since the partition was opened.
+    pub(crate) fn pin_new_records(&self) -> RetentionPin {
+        let end = self.log_end_offset();
+        let first_new = Offset(end.0.saturating_sub(self.append_totals().records));
+        self.inner.retention.pins.add(first_new)
     }
 
     /// Returns the oldest segments that could be deleted to meet the log's disk quota (unpinned and entirely below the

@@ -161,6 +161,7 @@ impl PartitionRetention {
         checks_age: bool,
     ) -> Result<Vec<DeletedSegment>> {
         let _removal = self.removal_lock.lock();
+        self.pins.forget_released();
         #[cfg(feature = "tiering")]
         if let Some(deleted) = self.apply_tiered_retention(now, progress, checks_age)? {
             return Ok(deleted);

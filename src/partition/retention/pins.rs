@@ -31,6 +31,7 @@ impl Drop for RetentionPin {
         if !self.registry.is_inherited() {
             let mut table = self.registry.table.lock();
             table.offsets.remove(&self.id);
+            table.min_released = Some(self.offset.min(table.min_released.unwrap_or(Offset::MAX)));
             #[cfg(feature = "tiering")]
             table.local.retain(|id| *id != self.id);
         }
@@ -47,6 +48,8 @@ pub(crate) struct PinRegistry {
 struct PinTable {
     next_id: u64,
     offsets: SortedMap<u64, Offset>,
+    /// The lowest offset of the pins that were dropped since retention last ran.
+    min_released: Option<Offset>,
     /// The ids of the pins that also keep uploaded segments on the disk.
     #[cfg(feature = "tiering")]
     local: Vec<u64>,
@@ -74,6 +77,16 @@ impl PinRegistry {
     #[cfg(feature = "tiering")]
     pub(crate) fn has_local_pin(&self) -> bool {
         !self.table.lock().local.is_empty()
+    }
+
+    /// Returns a pin that replaces those that were dropped since [`Self::forget_released`].
+    pub(crate) fn renew_released(self: &Arc<Self>) -> Option<RetentionPin> {
+        let offset = self.table.lock().min_released?;
+        Some(self.add(offset))
+    }
+
+    pub(crate) fn forget_released(&self) {
+        self.table.lock().min_released = None;
     }
 
     pub(crate) fn min_offset(&self) -> Option<Offset> {

@@ -1,0 +1,185 @@
+//! Tests the periodic work of a log that is never open for as long as its intervals.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use taffrail::clock::ManualClock;
+use taffrail::config::{CleanupPolicy, DiskQuota, QuotaPolicy};
+use taffrail::storage::MemoryStorage;
+use taffrail::{
+    ClusterConfig, InProcessNetwork, Log, LogBuilder, NodeId, Offset, Record, Retention, Timestamp, TopicConfig,
+};
+
+use crate::support::cluster::TestCluster;
+
+const DAY: Duration = Duration::from_hours(24);
+const RECORD_BYTES: usize = 100_000;
+const NODE: NodeId = NodeId(1);
+
+#[derive(Clone, Copy, Debug)]
+enum Ending {
+    Close,
+    Drop,
+    Exit,
+}
+
+struct Machine {
+    storage: MemoryStorage,
+    clock: Arc<ManualClock>,
+}
+
+impl Machine {
+    fn new() -> Self {
+        Self { storage: MemoryStorage::new(1), clock: Arc::new(ManualClock::at(Timestamp(1_700_000_000_000))) }
+    }
+
+    fn builder(&self) -> LogBuilder {
+        let builder = Log::builder("data").storage(self.storage.shared()).clock(Arc::clone(&self.clock) as _);
+        builder.background_threads(false).disk_reserve_bytes(0)
+    }
+
+    fn run_half_a_second(&self, log: &Log) {
+        for _ in 0..10 {
+            self.clock.advance(Duration::from_millis(50));
+            log.tick();
+        }
+    }
+
+    /// Ends a run, and waits for the next day.
+    fn end(&mut self, log: Log, ending: Ending) {
+        match ending {
+            Ending::Close => log.close().unwrap(),
+            Ending::Drop => drop(log),
+            Ending::Exit => {
+                self.run_half_a_second(&log);
+                self.storage = self.storage.kill();
+            }
+        }
+        self.clock.advance(DAY);
+    }
+
+    /// Returns the number of records that fit in the files of the topic.
+    fn stored_records(&self) -> usize {
+        let paths = self.storage.paths().into_iter().filter(|path| path.starts_with("data/t-0"));
+        let files = paths.filter_map(|path| self.storage.contents(path));
+        files.map(|bytes| bytes.len() / RECORD_BYTES).sum()
+    }
+}
+
+fn send(log: &Log, config: &TopicConfig) {
+    log.ensure_topic("t", config.clone()).unwrap();
+    let producer = log.producer().open().unwrap();
+    producer.send("t", Record::new(&vec![1; RECORD_BYTES]).key("key")).unwrap().wait().unwrap();
+}
+
+fn check_daily_runs(retention: Retention, customize: fn(LogBuilder) -> LogBuilder) {
+    let config = TopicConfig::new().retention(retention);
+    for ending in [Ending::Close, Ending::Drop, Ending::Exit] {
+        let mut machine = Machine::new();
+        for _ in 0..35 {
+            let log = customize(machine.builder()).open().unwrap();
+            send(&log, &config);
+            machine.end(log, ending);
+        }
+        let records = machine.stored_records();
+        assert!((3..=16).contains(&records), "{ending:?} left {records} records");
+    }
+}
+
+#[test]
+fn short_runs_apply_the_age_limit() {
+    check_daily_runs(Retention::forever().age(7 * DAY), |builder| builder);
+}
+
+#[test]
+fn short_runs_apply_the_size_limit() {
+    check_daily_runs(Retention::forever().bytes(400_000), |builder| builder);
+}
+
+#[test]
+fn short_runs_apply_the_disk_quota() {
+    check_daily_runs(Retention::forever(), |builder| {
+        builder.disk_quota(DiskQuota::new(1 << 20, QuotaPolicy::DeleteOldest))
+    });
+}
+
+#[test]
+fn short_runs_keep_records_that_are_pinned_until_just_before_closing() {
+    let mut machine = Machine::new();
+    for ending in [Ending::Close, Ending::Drop].repeat(10) {
+        let log = machine.builder().open().unwrap();
+        send(&log, &TopicConfig::new());
+        let pin = log.partition(("t", 0)).unwrap().pin(Offset::ZERO).unwrap();
+        machine.run_half_a_second(&log);
+        drop(pin);
+        machine.end(log, ending);
+    }
+    assert_eq!(machine.stored_records(), 20);
+}
+
+#[test]
+fn short_runs_keep_held_records_until_they_are_read() {
+    let config = TopicConfig::new().retention(Retention::forever().age(DAY).hold_for_groups(["billing"], 1 << 30));
+    let mut machine = Machine::new();
+    for ending in [Ending::Exit, Ending::Close].repeat(6) {
+        let log = machine.builder().open().unwrap();
+        send(&log, &config);
+        machine.end(log, ending);
+    }
+    assert_eq!(machine.stored_records(), 12);
+
+    let log = machine.builder().open().unwrap();
+    send(&log, &config);
+    let mut consumer = log.consumer("billing").subscribe(["t"]).open().unwrap();
+    let mut count = 0;
+    for _ in 0..20 {
+        log.tick();
+        count += consumer.poll(Duration::ZERO).unwrap().len();
+    }
+    assert_eq!(count, 13);
+    consumer.commit().unwrap();
+    log.close().unwrap();
+    assert_eq!(machine.stored_records(), 6);
+}
+
+#[test]
+fn short_runs_of_a_cluster_apply_the_age_limit() {
+    let mut machine = Machine::new();
+    let config = ClusterConfig::new("test", [NODE]);
+    machine.builder().format(NODE, &config).unwrap();
+    for _ in 0..20 {
+        let transport = InProcessNetwork::new().join(NODE);
+        let log = machine.builder().cluster(NODE, config.clone(), transport).open().unwrap();
+        machine.run_half_a_second(&log);
+        send(&log, &TopicConfig::new());
+        machine.end(log, Ending::Close);
+    }
+    assert_eq!(machine.stored_records(), 13);
+}
+
+#[test]
+fn node_compacts_soon_after_it_has_joined_its_cluster() {
+    let cluster = TestCluster::new(1);
+    cluster.run_for(Duration::from_secs(30));
+    let config = TopicConfig::new().cleanup_policy(CleanupPolicy::Compact);
+    for _ in 0..3 {
+        send(&cluster.log(1), &config);
+    }
+    cluster.log(1).partition(("t", 0)).unwrap().roll().unwrap();
+    cluster.stop(1);
+    cluster.restart(1);
+    cluster.run_for(Duration::from_millis(500));
+    assert_eq!(cluster.values(1, "t", 0).len(), 1);
+}
+
+#[test]
+fn closing_keeps_new_records_with_old_timestamps() {
+    let machine = Machine::new();
+    let log = machine.builder().open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    let producer = log.producer().open().unwrap();
+    producer.send("t", Record::new(&vec![1; RECORD_BYTES]).timestamp(Timestamp(1))).unwrap().wait().unwrap();
+    log.close().unwrap();
+    machine.builder().open().unwrap().close().unwrap();
+    assert_eq!(machine.stored_records(), 1);
+}
