@@ -7,6 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use taffrail::storage::{FileStorage, Storage};
+use taffrail::{ClusterConfig, InProcessNetwork, Log, NodeId, Record, TopicConfig};
+
+use crate::support::on_disk::FIRST_SEGMENT;
+use crate::support::{WATCHDOG, wait_until};
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -63,6 +67,53 @@ fn block_that_goes_bad_after_a_read_returns_an_error() {
         for range in [0..u64::MAX, 40_959..40_961, 45_055..45_057] {
             let error = file.read(range).map(|bytes| bytes.to_vec()).unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EIO));
+        }
+    }
+}
+
+/// Node 1 is the preferred leader of one of the three partitions, and has a bad block in an old segment of each.
+#[test]
+#[ignore = "needs the btrfs mount of `.ci/run disk_full`"]
+fn cluster_repairs_a_bad_block_from_the_other_replicas() {
+    let mounts = std::env::var("TAFFRAIL_MOUNTS").unwrap();
+    for scrub_interval in [Some(Duration::ZERO), None] {
+        let disks = [32, 64, 64].map(|size| tempfile::tempdir_in(format!("{mounts}/{size}")).unwrap());
+        let config = ClusterConfig::new("test", [NodeId(3)]);
+        Log::format(&disks[2], NodeId(3), &config).unwrap();
+        let network = InProcessNetwork::new();
+        let start = |id: u32, scrub_interval| {
+            let builder = Log::builder(&disks[id as usize - 1]).scrub_interval(scrub_interval);
+            builder.cluster(NodeId(id), config.clone(), network.join(NodeId(id))).open().unwrap()
+        };
+        let voter = start(3, None);
+        let _other = start(2, None);
+        let node = start(1, None);
+        voter.cluster().unwrap().wait_for_nodes(3, WATCHDOG).unwrap();
+        let topic = TopicConfig::new().partitions(3).replication_factor(3).segment_bytes(128 << 10);
+        voter.create_topic("t", topic).unwrap();
+        let producer = voter.producer().open().unwrap();
+        for value in [vec![1; 50_000], vec![7; 2 * BLOCK_BYTES - 1], vec![2; 50_000], vec![3; 50_000]] {
+            for partition in 0..3 {
+                producer.send("t", Record::new(&value).partition(partition)).unwrap().wait().unwrap();
+            }
+        }
+        node.close().unwrap();
+
+        let segment = |disk: usize, partition| disks[disk].path().join(format!("t-{partition}/{FIRST_SEGMENT}"));
+        corrupt_block(&Path::new(&mounts).join("32.img"), &[7; BLOCK_BYTES]);
+        for partition in 0..3 {
+            evict(&segment(0, partition));
+            assert!(fs::read(segment(0, partition)).is_err());
+        }
+        let node = start(1, scrub_interval);
+        for partition in 0..3 {
+            if scrub_interval.is_none() {
+                wait_until("the replica is verified", || {
+                    node.partition(("t", partition)).and_then(|replica| replica.verify()).is_ok()
+                });
+            }
+            let expected = fs::read(segment(1, partition)).unwrap();
+            wait_until("the file is restored", || fs::read(segment(0, partition)).is_ok_and(|bytes| bytes == expected));
         }
     }
 }
