@@ -205,3 +205,23 @@ fn unreadable_block_is_repaired_whoever_finds_it() {
         }
     }
 }
+
+#[test]
+fn unreadable_block_is_repaired_if_a_follower_or_compaction_finds_it() {
+    for policy in POLICIES {
+        let cleaner = taffrail::config::CleanerConfig::new().backoff(3600 * SECOND);
+        let builder =
+            TestCluster::builder(3).customize(move |_, builder| builder.cleaner(cleaner).scrub_interval(None));
+        let (cluster, [leader, follower, _]) = start_with(builder, topic().cleanup_policy(policy));
+        let disk = cluster.bad_blocks(leader);
+        disk.add(segment_path(4), 100..200);
+        if policy == CleanupPolicy::Compact {
+            cluster.log(leader).compact(("t", 0)).unwrap_err();
+        } else {
+            cluster.wipe(follower);
+            cluster.restart(follower);
+        }
+        cluster.run_until("the segment is replaced", || !disk.paths().contains(&segment_path(4).into()));
+        assert_repaired(&cluster);
+    }
+}

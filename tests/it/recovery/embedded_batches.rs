@@ -3,7 +3,7 @@
 use taffrail::config::{Durability, Retention};
 use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::types::LeaderEpoch;
+use taffrail::types::{Compression, LeaderEpoch};
 use taffrail::{BatchBuilder, Offset, Partition, PartitionConfig, ReadOptions, Record, Timestamp};
 
 use crate::support::sample;
@@ -146,4 +146,30 @@ fn stale_index_entry_inside_a_torn_write_is_ignored() {
     let entry = [2, u32::try_from(bytes.len() - 256).unwrap()];
     storage.set_contents(INDEX, &entry.map(u32::to_be_bytes).concat()).unwrap();
     assert_eq!(values(&open(&storage)), [b"first"]);
+}
+
+#[test]
+fn flipped_bit_in_the_last_batch_is_told_from_a_torn_write() {
+    let killed = killed_after(&[]);
+    let mut batches = vec![builder(b"value")];
+    if cfg!(feature = "zstd") {
+        batches.push(builder(&[7; 500]).compression(Compression::Zstd));
+    }
+    for mut batch in batches {
+        batch.leader_epoch(LeaderEpoch(0));
+        let bytes = batch.encode().unwrap().to_vec();
+        let last_nonzero = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        for zeros in [&[][..], &[0; 1000]] {
+            for position in sample(0..last_nonzero) {
+                let torn = killed.snapshot();
+                torn.set_contents(SEGMENT, &[&bytes[..=position], zeros].concat()).unwrap();
+                assert!(!open(&torn).is_offline(), "torn after byte {position}");
+
+                let flipped = killed.snapshot();
+                flipped.set_contents(SEGMENT, &[&bytes, zeros].concat()).unwrap();
+                flipped.flip_bit(SEGMENT, position as u64, 1).unwrap();
+                assert!(open(&flipped).is_offline(), "byte {position} of {}", bytes.len());
+            }
+        }
+    }
 }
