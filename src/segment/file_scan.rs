@@ -6,16 +6,17 @@ use std::io;
 use std::ops::Range;
 
 use super::bounds::ReadBounds;
-use super::damaged_batch::DamagedBatch;
+use super::damaged_batch::{DamagedBatch, holds_records};
 use super::index::offset_index::{IndexEntry, OffsetIndex};
-use super::resume::{IndexSource, find_resume_position};
+use super::index::source::IndexSource;
+use super::resume::find_resume_position;
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
 use crate::record::header::{BatchHeader, HEADER_BYTES};
 use crate::storage::StorageFile;
 use crate::storage::unreadable::if_readable;
-use crate::types::Offset;
+use crate::types::{Compression, Offset};
 
 /// The size of one read. It is small enough for the data to stay in the processor's cache until it is checksummed.
 const CHUNK_BYTES: u64 = 512 << 10;
@@ -121,12 +122,12 @@ impl<'a> FileScan<'a> {
     }
 
     /// Sets the segment's offset index. Without it, a destroyed batch header makes the rest of the file corrupt.
-    pub const fn set_index(&mut self, index: &'a OffsetIndex) {
-        self.index = IndexSource::Loaded(index);
+    pub fn set_index(&mut self, index: &'a OffsetIndex) {
+        self.index = IndexSource::Borrowed(index);
     }
 
     /// Like [`Self::set_index`], for an index that is read only if it is needed.
-    pub(crate) const fn set_index_source(&mut self, index: IndexSource<'a>) {
+    pub(crate) fn set_index_source(&mut self, index: IndexSource<'a>) {
         self.index = index;
     }
 
@@ -180,7 +181,7 @@ impl<'a> FileScan<'a> {
     /// Returns a scan at the same position that reads the file again.
     pub(super) fn without_buffer(&self) -> Self {
         let cursor = BatchCursor::new(self.cursor.file(), self.remaining.end, self.cursor.chunk_bytes);
-        Self { cursor, remaining: self.remaining.clone(), ..*self }
+        Self { cursor, remaining: self.remaining.clone(), index: self.index.clone(), ..*self }
     }
 
     /// Classifies the invalid bytes at the current position and moves past them.
@@ -301,15 +302,6 @@ impl<'a> FileScan<'a> {
         self.follows_corruption = false;
     }
 
-    /// Returns the next header if its batch is intact, and valid headers lead from it to a batch that ends at `offset`.
-    /// This confirms an index entry. It moves the scan.
-    pub(super) fn confirm_entry(&mut self, offset: Offset) -> io::Result<Option<BatchHeader>> {
-        let verified = self.cursor.verify_batch(self.remaining.start, &self.validator, self.expected)?;
-        let Ok(first) = verified else { return Ok(None) };
-        let last = self.skip_to_batch_ending_at(offset)?;
-        Ok(last.and(Some(first)))
-    }
-
     /// Returns whether the invalid bytes at the current position are what a killed writer leaves: at most the start of
     /// the next batch, and then only zeros. Unreadable bytes never are.
     ///
@@ -390,6 +382,9 @@ impl<'a> FileScan<'a> {
             Ok(header) => header,
             Err(reason) => return Ok(Err(reason)),
         };
+        if self.is_longer_than_declared(&header)? {
+            return Ok(Err(Corruption::Header { field: "batchLength", value: header.size().cast_signed() - 12 }));
+        }
         if self.skips_synced_offset(&header) {
             let successor = self.successor_base_offset(&header)?;
             let is_confirmed = successor.is_some_and(|next| next >= header.next_offset());
@@ -399,6 +394,19 @@ impl<'a> FileScan<'a> {
             }
         }
         Ok(Ok(header))
+    }
+
+    /// Returns whether the length in the next `header` is damaged, although a sender has made the checksum fit it.
+    fn is_longer_than_declared(&mut self, header: &BatchHeader) -> io::Result<bool> {
+        if header.compression() != Compression::None
+            || holds_records(self.peek_bytes(header.size())?, header.record_count())
+        {
+            return Ok(false);
+        }
+        match DamagedBatch::read(&mut self.cursor, self.remaining.start)? {
+            Some(batch) => batch.is_longer_than_declared(&mut self.cursor),
+            None => Ok(false),
+        }
     }
 
     /// Given the `header` of the batch at the current position, returns the base offset of the batch after it.

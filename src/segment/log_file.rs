@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::config::SegmentConfig;
 use super::file_scan::FileScan;
 use super::files::{FileKind, SegmentFiles};
-use super::resume::IndexSource;
+use super::index::source::IndexSource;
 use super::scan::{BatchCursor, HEADER_CHUNK_BYTES};
 use super::validator::BatchValidator;
 use crate::error::{Corruption, DataError, Error, Result};

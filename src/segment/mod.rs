@@ -59,6 +59,7 @@ pub use file_name::SegmentFileName;
 pub use file_scan::{FileScan, Region};
 pub(crate) use files::PENDING_LOG_SUFFIX;
 pub use index::offset_index::{IndexEntry, OffsetIndex};
+pub(crate) use index::source::IndexSource;
 pub use index::time_index::{TimeIndex, TimeIndexEntry};
 pub use index::txn_index::{AbortedTransaction, TxnIndex};
 pub(crate) use plain_records::{RecordRun, is_plain, read_plain_records};
@@ -67,6 +68,5 @@ pub use records::SegmentRecords;
 pub(crate) use recovery::{
     InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery,
 };
-pub(crate) use resume::IndexSource;
 pub(crate) use roll::RollParams;
 pub use writer::Segment;

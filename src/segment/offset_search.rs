@@ -175,22 +175,22 @@ impl OffsetSearch<'_> {
     /// of the segment. The first mismatch triggers an index rebuild.
     fn find_scan_start(&self, from: Offset, validator: &BatchValidator<'_>, end: u64) -> Result<ScanStart> {
         let mut offset_index = self.indexes.offset_index(self.log, validator)?;
-        let mut scan = self.log.scan(0..end, validator);
+        let mut cursor = self.log.header_cursor(end);
         let mut target = from;
         loop {
             let entry = offset_index.lookup(target);
             if entry.position == 0 {
                 break;
             }
-            scan.move_to(entry.position, validator.expected_anywhere());
-            if let Some(header) = scan.confirm_entry(entry.offset).map_err(|e| self.log.read_error(e))? {
-                let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
-                return Ok(ScanStart { offset_index, position: entry.position, expected });
-            }
-            // Unreadable bytes are no evidence against the index.
-            let was_rebuilt = match scan.verify().map_err(|e| self.log.read_error(e))? {
+            let confirmed = cursor.confirm_entry(entry, validator, validator.expected_anywhere());
+            let was_rebuilt = match confirmed.map_err(|e| self.log.read_error(e))? {
+                Ok(header) => {
+                    let expected = ExpectedOffset { offset: header.base_offset(), exact: true };
+                    return Ok(ScanStart { offset_index, position: entry.position, expected });
+                }
+                // Unreadable bytes are no evidence against the index.
                 Err(Corruption::Unreadable) => false,
-                _ => self.indexes.try_rebuild(self.log, validator)?,
+                Err(_) => self.indexes.try_rebuild(self.log, validator)?,
             };
             if was_rebuilt {
                 offset_index = self.indexes.offset_index(self.log, validator)?;

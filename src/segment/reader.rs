@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::bounds::{Decoding, ReadBounds, SegmentBatches};
 use super::index::cache::{IndexCache, LoadedIndexes};
 use super::index::offset_index::OffsetIndex;
+use super::index::source::IndexSource;
 use super::index::time_index::TimeIndex;
 use super::index::txn_index::{AbortedTransaction, TxnIndex};
 use super::index::txn_index_cache::TxnIndexCache;
@@ -17,7 +18,6 @@ use super::log_file::LogFile;
 use super::offset_search::{BatchLocation, OffsetSearch};
 use super::read_batches::read_batches_strict;
 use super::recovery::SegmentCorruption;
-use super::resume::IndexSource;
 use super::scan::VERIFY_CHUNK_BYTES;
 use super::timestamp_search::TimestampSearch;
 use super::validator::{BatchValidator, ExpectedOffset};
@@ -429,7 +429,7 @@ impl SegmentReader {
         let start = self.indexed_position(from)?;
         let mut scan = self.log.scan(start..end, &validator);
         scan.set_chunk_bytes(VERIFY_CHUNK_BYTES);
-        scan.set_index_source(IndexSource::Reader(self));
+        scan.set_index_source(self.index_source());
         while !scan.is_at_end() && scan.next_offset() < to {
             if let Some(header) = scan.peek_header_with_lookahead().map_err(read_error)? {
                 if header.base_offset() >= to {
@@ -555,6 +555,14 @@ impl SegmentReader {
     /// Returns the offset index, loading or rebuilding it on first use.
     pub(super) fn offset_index(&self, validator: &BatchValidator<'_>) -> Result<Arc<OffsetIndex>> {
         self.indexes.offset_index(&self.log, validator)
+    }
+
+    /// Returns the offset index if it is loaded, and otherwise its file.
+    pub(crate) fn index_source(&self) -> IndexSource<'_> {
+        match self.indexes.loaded_offset_index() {
+            Some(index) => IndexSource::Shared(index),
+            None => IndexSource::Files(&self.log.files),
+        }
     }
 
     /// Returns the time index, loading or rebuilding it on first use.

@@ -9,14 +9,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 
-use super::damaged_batch::{DamagedBatch, holds_records};
+use super::index::offset_index::IndexEntry;
 use super::validator::{BatchValidator, ExpectedOffset};
 use crate::error::Corruption;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, verify_checksum};
 use crate::record::legacy;
 use crate::storage::StorageFile;
 use crate::storage::unreadable::{if_readable, read_ahead};
-use crate::types::{Compression, Offset};
+use crate::types::Offset;
 
 /// Read size for scans that need only the headers.
 pub(super) const HEADER_CHUNK_BYTES: u64 = 16 << 10;
@@ -134,14 +134,6 @@ impl<'a> BatchCursor<'a> {
         if let Err(reason) = verify_checksum(bytes, &header) {
             return Ok(Err(reason));
         }
-        // A sender can make the checksum fit a damaged length too.
-        if header.compression() == Compression::None
-            && !holds_records(bytes, header.record_count())
-            && let Some(batch) = DamagedBatch::read(self, position)?
-            && batch.is_longer_than_declared(self)?
-        {
-            return Ok(Err(Corruption::Header { field: "batchLength", value: header.size().cast_signed() - 12 }));
-        }
         Ok(Ok(header))
     }
 
@@ -185,6 +177,32 @@ impl<'a> BatchCursor<'a> {
             Ok(next) if validator.is_valid_successor(&header, &next) => Ok(Ok(header)),
             _ => self.verify_with_lookahead(position, validator, expected),
         }
+    }
+
+    /// Returns the header at the position of `entry` if its batch is intact, and valid headers lead from it to a batch
+    /// that ends at the offset of `entry`.
+    pub(super) fn confirm_entry(
+        &mut self,
+        entry: IndexEntry,
+        validator: &BatchValidator<'_>,
+        expected: ExpectedOffset,
+    ) -> io::Result<Result<BatchHeader, Corruption>> {
+        let first = self.verify_batch(entry.position, validator, expected)?;
+        let mut current = first.clone();
+        let mut position = entry.position;
+        while let Ok(header) = current
+            && header.last_offset() < entry.offset
+        {
+            position += header.size();
+            current = self.read_header(position, validator, validator.expected_after(&header))?;
+        }
+        Ok(match current {
+            Ok(last) if last.last_offset() == entry.offset => first,
+            Ok(last) => {
+                Err(Corruption::UnexpectedBaseOffset { found: last.base_offset().to_i64(), expected: entry.offset })
+            }
+            Err(reason) => Err(reason),
+        })
     }
 
     /// Computes the CRC-32C of `range` in chunks.

@@ -11,7 +11,7 @@ use crate::error::{Corruption, Error, Result};
 use crate::partition::Partition;
 use crate::partition::recovery::report::CorruptRange;
 use crate::partition::write::writer::Writer;
-use crate::segment::{FileScan, IndexEntry, IndexSource, ReadBounds, Region, SegmentReader};
+use crate::segment::{FileScan, IndexEntry, ReadBounds, Region, SegmentReader};
 use crate::types::Offset;
 
 /// The size of one read. A write to the same disk may have to wait for it.
@@ -148,7 +148,7 @@ impl SegmentScan<'_> {
             return Ok(Outcome::Shortened(self.range(len, base..end, reason)));
         }
         let mut scan = FileScan::with_len(&*file, size, base, &self.bounds);
-        scan.set_index_source(IndexSource::Reader(self.segment));
+        scan.set_index_source(self.segment.index_source());
         scan.set_chunk_bytes(max_bytes.min(READ_BYTES));
         if from.position > 0 && from.offset >= base {
             let is_unchanged = scan.seek(from)?;

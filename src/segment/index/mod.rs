@@ -7,6 +7,7 @@ pub(super) mod check;
 mod file;
 pub(super) mod indexer;
 pub(super) mod offset_index;
+pub(super) mod source;
 pub(super) mod sparse_index;
 pub(super) mod table;
 pub(super) mod time_index;
