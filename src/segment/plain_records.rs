@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::record::decode::validate_and_visit;
 use crate::record::header::{BatchHeader, CRC_DATA_START, HEADER_BYTES, crc32c};
 use crate::record::owned::OwnedRecord;
-use crate::storage::unreadable::if_readable;
+use crate::storage::unreadable::try_read;
 use crate::types::{Compression, Offset};
 
 /// The size limit of a plain batch. For larger batches, this shortcut is no faster than a fetch.
@@ -58,7 +58,7 @@ pub(crate) fn read_plain_records(
     let validator = BatchValidator::with_bounds(log.base_offset, bounds);
     let entry = segment.indexes.lookup(log, &validator, from)?;
     let end = log.size().clamp(entry.position, entry.position + max_bytes as u64);
-    let chunk = if_readable(log.file().read(entry.position..end)).map_err(|e| log.read_error(e))?;
+    let chunk = try_read(log.file(), entry.position..end).map_err(|e| log.read_error(e))?;
     let Some(chunk) = chunk else { return Ok(None) };
 
     // The checksum does not cover base offsets. The segment's name or the index entry confirms the first one.

@@ -327,8 +327,8 @@ pub trait StorageFile: Send + Sync + fmt::Debug {
     /// Fails on an I/O error. May return [`io::ErrorKind::NotFound`] if the file was removed.
     ///
     /// The log treats bytes as corrupt if reading them fails twice with the system's error for a bad block, such as
-    /// `EIO`, or with [`io::ErrorKind::Other`] or [`io::ErrorKind::InvalidData`]. Use another kind, such as
-    /// [`io::ErrorKind::TimedOut`], for a storage that is only unavailable.
+    /// `EIO`, or with [`io::ErrorKind::Other`] or [`io::ErrorKind::InvalidData`], while [`len`](Self::len) succeeds.
+    /// Use another kind, such as [`io::ErrorKind::TimedOut`], for a storage that is only unavailable.
     fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
 
     /// Indicates that `range` is unlikely to be read again soon. It may extend past the end of the file.

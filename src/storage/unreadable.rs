@@ -1,6 +1,7 @@
 //! Reads files that may have blocks which the disk cannot read.
 //!
-//! Every function here repeats a failed read, so that a single failure does not pass for a bad block.
+//! Every function here repeats a failed read, and checks that the file is otherwise accessible. Neither a single
+//! failure nor a storage that fails altogether passes for a bad block.
 
 use std::io;
 use std::ops::Range;
@@ -23,24 +24,30 @@ const MEDIA_ERRORS: &[i32] = &[23, 27, 30, 323, 1117, 1392];
 #[cfg(not(any(target_os = "linux", windows)))]
 const MEDIA_ERRORS: &[i32] = &[5];
 
-/// Returns whether the `error` of a read concerns the stored bytes, unlike a lack of permissions or descriptors.
-pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+/// Marks the error of a read that has failed because of a bad block.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct BadBlock(io::Error);
+
+/// Returns whether the `error` of a read may concern the stored bytes, unlike a lack of permissions or descriptors.
+fn is_media_error(error: &io::Error) -> bool {
     match error.raw_os_error() {
         Some(code) => MEDIA_ERRORS.contains(&code),
         None => matches!(error.kind(), io::ErrorKind::Other | io::ErrorKind::InvalidData),
     }
 }
 
-/// Turns the error for unreadable bytes into `None`.
+/// Turns the error that [`read_ahead`] returns for a bad block into `None`.
 pub(crate) fn if_readable<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(error) if is_unreadable(&error) => Ok(None),
+        Err(error) if matches!(error.get_ref(), Some(cause) if cause.is::<BadBlock>()) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
 /// Reads `range`, or returns `None` if part of it is unreadable.
+#[inline]
 pub(crate) fn try_read(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Option<Bytes>> {
     let len = range.end - range.start;
     if_readable(read_ahead(file, range, len))
@@ -50,7 +57,7 @@ pub(crate) fn try_read(file: &dyn StorageFile, range: Range<u64>) -> io::Result<
 #[inline]
 pub(crate) fn read_ahead(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Result<Bytes> {
     match file.read(range.clone()) {
-        Err(error) if is_unreadable(&error) => read_prefix(file, range, needed),
+        Err(error) if is_media_error(&error) => read_prefix(file, range, needed),
         result => result,
     }
 }
@@ -58,13 +65,17 @@ pub(crate) fn read_ahead(file: &dyn StorageFile, range: Range<u64>, needed: u64)
 #[cold]
 fn read_prefix(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Result<Bytes> {
     let needed_end = range.end.min(range.start + needed);
-    let mut prefix = file.read(range.start..needed_end)?.to_vec();
-    for block in blocks(needed_end..range.end) {
-        let is_at_end_of_file = range.start + (prefix.len() as u64) < block.start;
-        if is_at_end_of_file {
+    let file_len = file.len()?;
+    let mut prefix = match file.read(range.start..needed_end) {
+        Err(error) if is_media_error(&error) => return Err(io::Error::new(error.kind(), BadBlock(error))),
+        result => result?.to_vec(),
+    };
+    for block in blocks(needed_end..range.end.min(file_len)) {
+        let was_truncated = range.start + (prefix.len() as u64) < block.start;
+        if was_truncated {
             break;
         }
-        let Some(bytes) = if_readable(file.read(block))? else { break };
+        let Ok(bytes) = file.read(block) else { break };
         prefix.extend_from_slice(&bytes);
     }
     Ok(prefix.into())
@@ -72,7 +83,7 @@ fn read_prefix(file: &dyn StorageFile, range: Range<u64>, needed: u64) -> io::Re
 
 /// Returns the readable parts of `range` with their positions.
 pub(crate) fn readable_parts(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Vec<(u64, Bytes)>> {
-    if let Some(bytes) = if_readable(file.read(range.clone()))? {
+    if let Some(bytes) = try_read(file, range.clone())? {
         return Ok(vec![(range.start, bytes)]);
     }
     let mut parts = Vec::new();
@@ -86,7 +97,7 @@ pub(crate) fn readable_parts(file: &dyn StorageFile, range: Range<u64>) -> io::R
 
 /// Reads `range`, which must lie within the file, with zeros in place of the unreadable blocks.
 pub(crate) fn read_or_zeros(file: &dyn StorageFile, range: Range<u64>) -> io::Result<Bytes> {
-    if let Some(bytes) = if_readable(file.read(range.clone()))? {
+    if let Some(bytes) = try_read(file, range.clone())? {
         return Ok(bytes);
     }
     let mut contents = Vec::new();

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use taffrail::config::{Durability, Retention};
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::LogTestExt as _;
 use taffrail::tools::verify::{RepairMode, Verifier};
 use taffrail::{Error, Log, LogBuilder, Offset, Partition, ReadOptions, Record, TopicConfig};
@@ -124,4 +124,11 @@ fn unreadable_file_that_can_be_rebuilt_loses_nothing() {
             assert_eq!(read(&builder(&disk).open().unwrap()), (COUNT, vec![]), "{}", path.display());
         }
     }
+}
+
+#[test]
+fn storage_that_fails_altogether_is_not_corrupt() {
+    let (storage, _, log) = filled_log(Durability::Sync);
+    storage.fail_from(storage.operation_count(), Fault::Io);
+    assert!(matches!(partition(&log).try_read(Offset(0), ReadOptions::new()), Err(Error::Io { .. })));
 }
