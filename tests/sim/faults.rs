@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use taffrail::record::{BatchHeader, HEADER_BYTES};
-use taffrail::storage::Fault;
+use taffrail::storage::{Fault, Operation, OperationKind};
 
 use super::model::PartitionId;
 use super::world::{DIRECTORY, World};
@@ -102,7 +102,7 @@ impl World {
         let operation = self.storage.operation_count() + self.rng.below(80);
         match crash {
             ScheduledCrash::PowerLoss => self.storage.crash_at(operation),
-            ScheduledCrash::Kill(_) => self.storage.fail_from(operation, Fault::Io),
+            ScheduledCrash::Kill(_) => self.storage.fail_when(move |next| fault_after_kill(operation, next)),
         }
         self.scheduled_crash =
             Some(if crash == ScheduledCrash::PowerLoss { crash } else { ScheduledCrash::Kill(operation) });
@@ -206,5 +206,17 @@ impl World {
             return None;
         }
         Some(self.rng.pick(&batches))
+    }
+}
+
+/// Returns the fault for `operation` in a process that is killed during operation number `kill`. Unlike a failed write,
+/// a killed one leaves a prefix, and nothing is written after it.
+fn fault_after_kill(kill: u64, operation: &Operation) -> Option<Fault> {
+    let len = operation.range.end - operation.range.start;
+    match operation.kind {
+        _ if operation.number < kill => None,
+        OperationKind::Write if operation.number == kill => Some(Fault::ShortWrite(kill % (len + 1))),
+        OperationKind::Write => Some(Fault::ShortWrite(0)),
+        _ => Some(Fault::Io),
     }
 }
