@@ -257,7 +257,8 @@ impl Repairer {
             Ok(Uploaded::MissingBelow(end)) => lost_end = lost_end.min(end),
             Err(_) => is_lost = false,
         }
-        if !is_lost {
+        // A truncation during the search may have removed the range. The rest of its segment can then be repaired.
+        if !is_lost || !wanted.is_still_wanted(replica.partition()) {
             return Search::NotFound;
         }
         report_loss(replica.partition(), base, start_offset..lost_end)

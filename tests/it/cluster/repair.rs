@@ -576,3 +576,34 @@ fn segments_deleted_on_full_disk_are_not_reported_as_lost_after_power_loss() {
         assert_eq!(replica(&cluster, 1).log_start_offset(), Offset(8), "seed {seed}");
     }
 }
+
+#[test]
+fn range_that_is_truncated_during_its_repair_is_not_reported_as_lost() {
+    let (cluster, [old_leader, first, second]) = start(topic());
+    let producer = cluster.log(0).producer().open().unwrap();
+    for value in ["12", "13"] {
+        producer.send("t", Record::new(value).key(value).timestamp(Timestamp(12))).unwrap().wait().unwrap();
+    }
+    cluster.isolate(old_leader);
+    let damaged = replica(&cluster, old_leader);
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("14").key("14").timestamp(Timestamp(12))).unwrap();
+    let _uncommitted = damaged.append(&mut batch).unwrap();
+    damaged.sync().unwrap();
+    assert_eq!(cluster.wait_for_new_leader("t", 0, old_leader), first);
+    corrupt(&cluster, old_leader, 12);
+    corrupt(&cluster, old_leader, 14);
+
+    // The replica learns of the new leader while it waits for the last response about offset 14.
+    cluster.heal();
+    cluster.block(0, old_leader);
+    cluster.clog(second, old_leader, 5 * SECOND);
+    assert_eq!(damaged.verify().unwrap().len(), 2);
+    cluster.run_for(SECOND);
+    cluster.heal();
+    cluster.run_until("the committed record is repaired", || {
+        let result = damaged.try_read(Offset(12), ReadOptions::new());
+        assert!(!matches!(result, Err(Error::Corrupt { .. })), "{result:?}");
+        result.is_ok()
+    });
+}
