@@ -235,7 +235,7 @@ impl VoterStorage {
             let path = source.join(&entry.name);
             storage.rename(&path, &target.join(&entry.name)).map_err(|error| Error::io("rename", path, error))?;
         }
-        sync_directory(storage, &target)?;
+        sync_stray_directories(log_dir)?;
         sync_directory(storage, &source)?;
         self.remove_checkpoints()?;
         storage.remove(&identity).map_err(|error| Error::io("remove", identity, error))?;
@@ -249,6 +249,17 @@ impl VoterStorage {
         }
         self.checkpoints.save()
     }
+}
+
+/// Syncs every directory to which metadata files were moved. An interrupted attempt used a directory of its own, from
+/// which a power loss could otherwise move the files back, with the votes of the former identity.
+fn sync_stray_directories(log_dir: &LogDir) -> Result<()> {
+    for entry in list(&*log_dir.storage, &log_dir.directory)? {
+        if entry.name.starts_with(METADATA_DIR) && entry.name.ends_with("-stray") {
+            sync_directory(&*log_dir.storage, &log_dir.path(&entry.name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the commands that turn an empty metadata log into that of a cluster. On a log that already belongs to a

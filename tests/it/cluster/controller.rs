@@ -601,3 +601,26 @@ fn leader_that_can_send_but_not_receive_is_replaced() {
     cluster.heal();
     assert_recovers(&cluster, &["a", "b"]);
 }
+
+#[test]
+#[cfg(feature = "raft")]
+fn metadata_log_that_was_set_aside_in_two_attempts_does_not_return_after_a_power_loss() {
+    const SEGMENT: &str = "/log/__taffrail_metadata-0/00000000000000000000.log";
+    let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
+    cluster.stop(1);
+    let stopped = cluster.storage(1);
+    stopped.flip_bit("/log/__taffrail_metadata-0/voter.taffrail", 20, 0).unwrap();
+    for step in 0.. {
+        cluster.restore(1, stopped.snapshot());
+        cluster.storage(1).kill_at(step);
+        cluster.try_restart(1, cluster.config().clone()).unwrap_err();
+        if cluster.storage(1).contents(SEGMENT).is_none() {
+            break;
+        }
+    }
+    cluster.kill(1);
+    cluster.restart(1);
+    for seed in 0..20 {
+        assert!(cluster.storage(1).crash(seed).contents(SEGMENT).is_none(), "the segment returns with seed {seed}");
+    }
+}
