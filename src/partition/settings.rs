@@ -28,6 +28,8 @@ pub(super) struct AtomicSettings {
     is_replicated: bool,
     /// Whether no other replica is in sync. Always set if the partition is not replicated.
     is_sole_replica: AtomicBool,
+    /// Whether syncs are required whatever the durability setting.
+    are_syncs_forced: AtomicBool,
     /// The offset below which every replica has synced the log.
     fully_replicated_offset: AtomicU64,
     flags: AtomicU32,
@@ -46,6 +48,7 @@ impl AtomicSettings {
             high_watermark_mode: config.high_watermark_mode,
             is_replicated,
             is_sole_replica: AtomicBool::new(!is_replicated),
+            are_syncs_forced: AtomicBool::new(false),
             fully_replicated_offset: AtomicU64::new(if is_replicated { 0 } else { Offset::MAX.0 }),
             flags: AtomicU32::new(0),
             max_batch_bytes: AtomicU64::new(0),
@@ -98,7 +101,7 @@ impl AtomicSettings {
     #[inline]
     pub(super) fn requires_sync(&self) -> bool {
         let flags = self.flags.load(Ordering::Acquire);
-        if flags & DURABILITY_SYNC != 0 {
+        if flags & DURABILITY_SYNC != 0 || self.are_syncs_forced.load(Ordering::Acquire) {
             return true;
         }
         flags & DURABILITY_AUTO != 0 && self.is_sole_replica.load(Ordering::Acquire)
@@ -106,6 +109,9 @@ impl AtomicSettings {
 
     /// Returns what [`Self::requires_sync`] would return under `durability`.
     pub(super) fn would_require_sync(&self, durability: Durability) -> bool {
+        if self.are_syncs_forced.load(Ordering::Acquire) {
+            return true;
+        }
         match durability {
             Durability::Sync => true,
             Durability::Auto => self.is_sole_replica.load(Ordering::Acquire),
@@ -124,6 +130,12 @@ impl AtomicSettings {
         }
         let was_sole = self.is_sole_replica.swap(is_sole, Ordering::AcqRel);
         was_sole != is_sole
+    }
+
+    /// Returns whether the value changed.
+    pub(super) fn set_syncs_forced(&self, are_forced: bool) -> bool {
+        let were_forced = self.are_syncs_forced.swap(are_forced, Ordering::AcqRel);
+        were_forced != are_forced
     }
 
     pub(super) fn fully_replicated_offset(&self) -> Offset {

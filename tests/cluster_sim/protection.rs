@@ -3,7 +3,7 @@
 //! A node is *damaged* while its replicas may lack committed records without the controller knowing (see [`Damage`]).
 //!
 //! One intact replica at the time of the fault is not enough, because it could leave the ISR before the controller
-//! learns of the damage. A replica that leaves the ISR stays a candidate until the ISR has `min.insync.replicas` members.
+//! learns of the damage. A replica that leaves the ISR may stay a candidate until a record is committed without it.
 //! The simulator therefore keeps the number of damaged replicas that can be in the ISR below `min.insync.replicas`. An
 //! ISR that reaches the minimum size then always contains an intact replica.
 //!

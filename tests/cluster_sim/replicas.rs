@@ -1,6 +1,6 @@
 //! The invariants of one partition: its metadata, and the offsets and records of its replicas.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
@@ -70,12 +70,25 @@ pub(crate) struct PartitionModel {
     /// Each state that any node has seen, by partition epoch.
     states: BTreeMap<u32, PartitionState>,
     leaders: BTreeMap<LeaderEpoch, Option<NodeId>>,
+    /// The nodes without which a record was committed, and that have not been in sync since.
+    left_behind: BTreeSet<u32>,
 }
 
 impl PartitionModel {
     pub(crate) fn new(id: PartitionId, plan: Plan) -> Self {
-        let (log, replicas, applied_epochs, damage_since_open, states, leaders) = Default::default();
-        Self { id, plan, log, replicas, applied_epochs, damage_since_open, may_report_loss: false, states, leaders }
+        let (log, replicas, applied_epochs, damage_since_open, states, leaders, left_behind) = Default::default();
+        Self {
+            id,
+            plan,
+            log,
+            replicas,
+            applied_epochs,
+            damage_since_open,
+            may_report_loss: false,
+            states,
+            leaders,
+            left_behind,
+        }
     }
 
     /// Returns the latest state that any node has seen.
@@ -90,7 +103,7 @@ impl PartitionModel {
 
     /// Returns `true` if the controller may rely on the replica, as an electable one or when it compares logs.
     pub(crate) fn may_be_candidate(&self, node: u32) -> bool {
-        self.state().isr.contains(&NodeId(node)) || self.state().isr.len() < self.plan.min_isr_of(self.id.0)
+        self.state().replicas.contains(&NodeId(node)) && !self.left_behind.contains(&node)
     }
 
     /// Returns a node that considers itself the leader, but whose high watermark is behind the committed log. The node
@@ -136,6 +149,9 @@ impl PartitionModel {
             assert!(previous.leader_epoch <= *leader_epoch, "the leader epoch of {id:?} decreased");
             self.count_changes(previous, state, trace);
         }
+        // Any node may have been in sync in a state that no node has seen.
+        let follows_known_state = self.states.contains_key(&state.partition_epoch.wrapping_sub(1));
+        self.left_behind.retain(|node| follows_known_state && !isr_ids.contains(node));
         self.states.insert(state.partition_epoch, state.clone());
         let copies = replicas.iter().filter(|node| !self.is_still_copying(**node, state.partition_epoch)).count();
         assert!(
@@ -200,6 +216,9 @@ impl PartitionModel {
                 "the only replica of {:?} commits before a sync",
                 self.id
             );
+        }
+        if end > self.log.end() && self.applied_epochs.get(&leader) == Some(&self.state().partition_epoch) {
+            self.left_behind = self.plan.nodes().filter(|node| !self.state().isr.contains(&NodeId(*node))).collect();
         }
         if !self.compare_and_extend(leader, self.log.end()..end, history, damaged) {
             let intact = self.electable().find(|node| !damaged.contains_key(node) && self.replicas.contains_key(node));

@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     /// Restores the original replicas of `partitions`, and deletes the new ones. Ignores partitions that are not
-    /// moving.
+    /// moving. If a new replica has caught up, the partition keeps moving until the original ones have synced.
     ///
     /// # Errors
     ///

@@ -68,9 +68,7 @@ use crate::error::{CloseReason, ClusterError, Error, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::cache::MetadataCache;
 use crate::log::metadata::controller_client::{ControllerClient, Membership};
-use crate::log::metadata::state_machine::{
-    Command, IsrChange, MetadataImage, Registration, ReplicaCondition, ReplicaReport, Reply,
-};
+use crate::log::metadata::state_machine::{Command, IsrChange, MetadataImage, Registration, ReplicaReport, Reply};
 use crate::log::runtime::environment::Environment;
 use crate::log::runtime::executor::{BoxFuture, Task, race};
 use crate::log::runtime::scheduler::Scheduler;
@@ -586,16 +584,7 @@ impl ControllerChannel for ClusterMember {
         })
     }
 
-    fn report_replicas(
-        &self,
-        node_epoch: u64,
-        partitions: Vec<(TopicId, u32)>,
-        condition: ReplicaCondition,
-    ) -> BoxFuture<'_, Result<()>> {
-        let mut reports = Vec::with_capacity(partitions.len());
-        for (topic_id, partition) in partitions {
-            reports.push(ReplicaReport { topic_id, partition, condition });
-        }
+    fn report_replicas(&self, node_epoch: u64, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>> {
         let publisher = &self.publisher;
         let deadline = self.connection.request_deadline();
         Box::pin(async move {

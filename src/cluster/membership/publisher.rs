@@ -134,6 +134,10 @@ impl MetadataPublisher {
             is_offline: condition == ReplicaCondition::Offline,
             is_corrupt: condition == ReplicaCondition::Corrupt,
             is_unwritable: condition == ReplicaCondition::Unwritable,
+            confirmed_epoch: match condition {
+                ReplicaCondition::ConfirmsRemoval { partition_epoch } => Some(partition_epoch),
+                _ => None,
+            },
         };
         let request =
             ReportReplicasRequest { broker_epoch: node_epoch, replicas: reports.iter().map(encode).collect() };

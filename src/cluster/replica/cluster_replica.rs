@@ -37,7 +37,7 @@ use super::{tier::TierAccess, tier_claim::TierClaim};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{ActiveNodes, FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
-use crate::log::metadata::state_machine::Reassignment;
+use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::next_deadline::earlier;
@@ -75,6 +75,8 @@ pub(crate) struct ClusterReplica {
 pub(crate) struct ControllerQueues {
     /// Leaders that have an ISR change to propose.
     pub(crate) isr_changes: WorkQueue,
+    /// Leaders that confirm a [`PendingRemoval`].
+    pub(crate) confirmations: WorkQueue,
     /// Replicas to report as offline, and then to recover.
     pub(crate) failures: WorkQueue,
     /// Corrupt leaders that ask the controller to elect another replica.
@@ -103,6 +105,7 @@ pub(crate) struct Assignment {
     /// may truncate committed records.
     pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
     pub(crate) reassignment: Option<Arc<Reassignment>>,
+    pub(crate) pending_removal: Option<PendingRemoval>,
     /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
     pub(crate) is_offline: bool,
     /// The node epochs of the nodes that are neither fenced nor shutting down.
@@ -110,6 +113,16 @@ pub(crate) struct Assignment {
     /// Set if records can leave the disks for the object store, which means that the topic is tiered and not compacted.
     #[cfg(feature = "tiering")]
     pub(crate) evicting_tier: Option<PartitionPrefix>,
+}
+
+impl Assignment {
+    /// Returns the replicas that remain once any running reassignment is complete.
+    pub(super) fn target_replicas(&self) -> &[NodeId] {
+        match &self.reassignment {
+            Some(reassignment) => &reassignment.target,
+            None => &self.state.replicas,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -282,7 +295,10 @@ impl ClusterReplica {
     /// Polls the leader or the follower. Returns the next time to poll it.
     fn poll_role(&self, state: &mut State, now: MonotonicTime) -> Option<MonotonicTime> {
         match &mut state.role {
-            Role::Leader(leader) => leader.poll(&mut state.log, &self.controller.isr_changes, now),
+            Role::Leader(leader) => {
+                leader.confirm_removal(&state.log, &self.controller.confirmations);
+                leader.poll(&mut state.log, &self.controller.isr_changes, now)
+            }
             Role::Follower(follower) => {
                 if follower.has_unreported_divergence() {
                     self.controller.divergences.push(self.id);
@@ -653,6 +669,11 @@ impl ClusterReplica {
         if is_throttled { Some(rate) } else { None }
     }
 
+    /// Returns the latest partition epoch whose pending removal this leader has confirmed.
+    pub(crate) fn confirmed_epoch(&self) -> Option<u32> {
+        self.with_leader(None, |leader, _| Ok(leader.confirmed_epoch())).ok().flatten()
+    }
+
     pub(crate) fn take_isr_change(&self) -> Option<IsrChange> {
         self.with_leader(None, |leader, _| Ok(leader.take_isr_change())).ok().flatten()
     }
@@ -851,7 +872,7 @@ impl State {
         self.log.writes.set_dispensable(other_members >= *min_isr as usize);
         let partition = &self.log.partition;
         match &mut self.role {
-            Role::Leader(leader) => leader.set_state(state, *min_isr),
+            Role::Leader(leader) => leader.set_assignment(assignment),
             Role::Inactive | Role::Follower(_) => {}
             Role::Failed => return,
         }
@@ -859,9 +880,11 @@ impl State {
         // for this, not a proposed one: an expansion may be rejected, and during a shrink the high watermark still
         // waits for the old members.
         let is_sole = matches!(self.role, Role::Leader(_)) && state.isr.len() < 2;
-        // A replica that is about to be the only one must have synced its records before the others are deleted.
+        // A partition with one replica keeps syncing while it moves to another node.
         let will_be_sole = reassignment.as_ref().is_some_and(|running| running.target.len() == 1);
         partition.set_sole_replica(is_sole || will_be_sole);
+        let is_in_target = assignment.target_replicas().contains(node_id);
+        partition.set_syncs_forced(is_in_target && assignment.pending_removal == Some(PendingRemoval::Replicas));
         let metadata = PartitionMetadata { state, min_insync_replicas: *min_isr as usize, active_nodes };
         self.log.replication.on_metadata(&metadata, &view(&partition.log_state()), now);
     }

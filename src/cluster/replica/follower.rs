@@ -158,7 +158,7 @@ impl Follower {
         #[cfg(feature = "tiering")]
         self.tier.follow_tiered_offset(&log.partition, &offsets);
         let has_changed = self.reported != Some(view(&offsets).fetch_position())
-            || self.reported_synced_offset != log.partition.synced_offset()
+            || self.reported_synced_offset != log.intact_offset()
             || self.reported_standing_aside != log.writes.stands_aside()
             || self.can_advance_log_start(&offsets);
         if has_changed && self.retry_at.is_none() {
@@ -199,7 +199,7 @@ impl Follower {
                 return None;
             }
         };
-        let synced_offset = log.partition.synced_offset();
+        let synced_offset = log.intact_offset();
         self.reported_synced_offset = synced_offset;
         let offsets = log.partition.log_state();
         let caught_up_epoch = log.partition.caught_up_epoch(&offsets, position.durable_offset);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::Assignment;
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
 #[cfg(feature = "tiering")]
 use super::tier::LeaderTier;
@@ -23,6 +24,7 @@ use super::work_queue::{PartitionId, WorkQueue};
 use crate::clock::MonotonicTime;
 use crate::cluster::replication::{Fetch, FetchDecision, FetchResponse, IsrChange, IsrOutcome, LeaderOutput};
 use crate::error::{ClusterError, Error, Result};
+use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::runtime::next_deadline::earlier;
 use crate::partition::{CatchUpPoint, LogState, Partition};
 use crate::storage::checkpoint::skip_if_disk_full;
@@ -53,6 +55,11 @@ pub(super) struct LeaderReplica {
     /// The members of all ISRs proposed in this partition epoch.
     proposed_members: SortedSet<NodeId>,
     unsent_change: Option<IsrChange>,
+    pending_removal: Option<PendingRemoval>,
+    /// The members of the ISR that remain once any running reassignment is complete.
+    remaining_isr: Vec<NodeId>,
+    /// The latest partition epoch whose pending removal this leader has confirmed.
+    confirmed_epoch: Option<u32>,
     /// The reason why the latest output of the replication protocol was rejected, if it was.
     violation: Option<&'static str>,
 }
@@ -118,6 +125,9 @@ impl LeaderReplica {
             followers: SortedMap::new(),
             proposed_members: SortedSet::new(),
             unsent_change: None,
+            pending_removal: None,
+            remaining_isr: Vec::new(),
+            confirmed_epoch: None,
             violation: None,
         }
     }
@@ -126,7 +136,8 @@ impl LeaderReplica {
         self.state.leader_epoch
     }
 
-    pub(super) fn set_state(&mut self, state: &PartitionState, min_isr: u32) {
+    pub(super) fn set_assignment(&mut self, assignment: &Assignment) {
+        let state = &assignment.state;
         if state.partition_epoch != self.state.partition_epoch {
             self.proposed_members.clear();
         }
@@ -135,7 +146,45 @@ impl LeaderReplica {
             self.followers.entry(node).or_default();
         }
         self.state = state.clone();
-        self.min_isr = min_isr;
+        self.min_isr = assignment.min_isr;
+        self.pending_removal = assignment.pending_removal;
+        self.remaining_isr.clone_from(&state.isr);
+        self.remaining_isr.retain(|node| assignment.target_replicas().contains(node));
+    }
+
+    /// Queues the confirmation of the pending removal, once that is safe.
+    pub(super) fn confirm_removal(&mut self, log: &ReplicatedLog, confirmations: &WorkQueue) {
+        let is_safe = match self.pending_removal {
+            None => return,
+            Some(PendingRemoval::Candidates) => {
+                log.partition.durable_offset() >= self.high_watermark.max(self.epoch_start_offset)
+            }
+            Some(PendingRemoval::Replicas) => {
+                self.remaining_isr.iter().all(|node| self.intact_offset_of(*node, log) >= self.epoch_start_offset)
+            }
+        };
+        if is_safe && self.confirmed_epoch != Some(self.state.partition_epoch) {
+            self.confirmed_epoch = Some(self.state.partition_epoch);
+            confirmations.push(log.id);
+        }
+    }
+
+    /// Returns the [`ReplicatedLog::intact_offset`] of this replica, or the one that a follower has sent in this epoch.
+    fn intact_offset_of(&self, node: NodeId, log: &ReplicatedLog) -> Offset {
+        match self.followers.get(&node) {
+            Some(follower) => follower.replicated_offset,
+            None => log.intact_offset(),
+        }
+    }
+
+    pub(super) const fn confirmed_epoch(&self) -> Option<u32> {
+        self.confirmed_epoch
+    }
+
+    /// Returns `false` until the catch-up point is stored, and while a replica outside the ISR awaits its removal from
+    /// the candidates.
+    fn may_commit(&self) -> bool {
+        self.retry_catch_up_at.is_none() && self.pending_removal != Some(PendingRemoval::Candidates)
     }
 
     /// Returns the offset of a follower's latest valid fetch, or `None` if `node` is not a follower.
@@ -227,8 +276,8 @@ impl LeaderReplica {
     ) -> Option<MonotonicTime> {
         self.retry_catch_up(log, now);
         let mut offsets = log.partition.log_state();
-        if self.retry_catch_up_at.is_some() {
-            // Nothing may be committed until the catch-up point is stored, so report no further records as durable.
+        if !self.may_commit() {
+            // Keep the protocol from advancing its own high watermark.
             offsets.durable = offsets.high_watermark;
         }
         let output = log.replication.poll(&view(&offsets), now);
@@ -239,7 +288,7 @@ impl LeaderReplica {
             trace::warn(log.partition.path(), || &violation);
         }
         self.violation = violation;
-        if violation.is_none() && output.high_watermark > self.high_watermark {
+        if violation.is_none() && self.may_commit() && output.high_watermark > self.high_watermark {
             self.high_watermark = output.high_watermark;
             log.partition.update_high_watermark(output.high_watermark);
             offsets.high_watermark = log.partition.high_watermark();

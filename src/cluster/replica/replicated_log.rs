@@ -30,6 +30,11 @@ pub(super) struct ReplicatedLog {
 }
 
 impl ReplicatedLog {
+    /// Returns the offset below which this replica has synced all records, or zero while it is known to be corrupt.
+    pub(super) fn intact_offset(&self) -> Offset {
+        if self.partition.needs_repair() { Offset::ZERO } else { self.partition.synced_offset() }
+    }
+
     /// Records that the log was truncated from the state `before` to `end`, to match the leader of `leader_epoch`.
     pub(super) fn record_truncation(&mut self, before: &LogState, end: Offset, leader_epoch: LeaderEpoch) {
         let offsets = end..before.log_end;
@@ -71,7 +76,7 @@ pub(crate) struct PartitionFetch {
     pub(crate) position: FetchPosition,
     /// The follower's log start offset. In a tiered partition, `position` has the start of its local segments.
     pub(crate) log_start: Offset,
-    /// The follower has synced the records below this offset to disk. `position.durable_offset` can be higher, because
+    /// The follower's [`ReplicatedLog::intact_offset`]. `position.durable_offset` can be higher, because
     /// records count as durable once they are written if the topic requires no syncs.
     pub(crate) synced_offset: Offset,
     /// The latest leader epoch in which the follower has *caught up*: the durable part of its log has every record that

@@ -246,6 +246,7 @@ impl ReplicaManager {
             min_isr: topic.min_insync_replicas().min(topic.replication_factor()),
             accepted_loss_epoch: topic.accepted_loss_epoch(index),
             reassignment: partition.reassignment.clone(),
+            pending_removal: partition.pending_removal(topic.min_insync_replicas() as usize),
             is_offline: partition.offline_replicas.contains(&node_id),
             active_nodes: Arc::clone(active_nodes),
             #[cfg(feature = "tiering")]

@@ -9,7 +9,7 @@ use super::registry::Registry;
 use crate::cluster::replica::{ControllerQueues, Divergence, PartitionId, WorkQueue};
 use crate::cluster::replication::{IsrChange, IsrOutcome};
 use crate::error::{Error, ProtocolError, Result};
-use crate::log::metadata::state_machine::{self, ReplicaCondition};
+use crate::log::metadata::state_machine::{self, ReplicaCondition, ReplicaReport};
 use crate::log::runtime::executor::{BoxFuture, Executor};
 #[cfg(feature = "tiering")]
 use crate::types::{LeaderEpoch, Offset};
@@ -41,13 +41,8 @@ pub(crate) trait ControllerChannel: Send + Sync {
         first_offset: Offset,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Reports replicas that may have lost records. Succeeds once this node has applied the resulting metadata.
-    fn report_replicas(
-        &self,
-        node_epoch: u64,
-        partitions: Vec<PartitionId>,
-        condition: ReplicaCondition,
-    ) -> BoxFuture<'_, Result<()>>;
+    /// Reports the condition of replicas. Succeeds once this node has applied the resulting metadata.
+    fn report_replicas(&self, node_epoch: u64, reports: Vec<ReplicaReport>) -> BoxFuture<'_, Result<()>>;
 }
 
 /// Sends the requests of the replicas in the [`ControllerQueues`].
@@ -63,6 +58,7 @@ impl Reporter {
     pub(super) fn start(self) {
         let reporter = Arc::new(self);
         reporter.executor.spawn(Arc::clone(&reporter).send_isr_changes()).detach();
+        reporter.executor.spawn(Arc::clone(&reporter).confirm_removals()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).recover_replicas()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).report_corrupt_leaders()).detach();
         reporter.executor.spawn(Arc::clone(&reporter).report_divergences()).detach();
@@ -83,6 +79,20 @@ impl Reporter {
                     self.executor.sleep(self.retry_backoff).await;
                 }
             }
+        }
+    }
+
+    async fn confirm_removals(self: Arc<Self>) {
+        loop {
+            self.queues.confirmations.ready().await;
+            let mut reports = Vec::new();
+            for (topic_id, partition) in self.queues.confirmations.drain() {
+                let Some(replica) = self.registry.get((topic_id, partition)) else { continue };
+                let Some(partition_epoch) = replica.confirmed_epoch() else { continue };
+                let condition = ReplicaCondition::ConfirmsRemoval { partition_epoch };
+                reports.push(ReplicaReport { topic_id, partition, condition });
+            }
+            self.send_reports(&reports).await;
         }
     }
 
@@ -194,12 +204,20 @@ impl Reporter {
         }
     }
 
-    /// Retries until the controller has accepted the report.
     async fn report(&self, partitions: &[PartitionId], condition: ReplicaCondition) {
-        for chunk in partitions.chunks(MAX_CHANGES_PER_REQUEST) {
+        let mut reports = Vec::with_capacity(partitions.len());
+        for &(topic_id, partition) in partitions {
+            reports.push(ReplicaReport { topic_id, partition, condition });
+        }
+        self.send_reports(&reports).await;
+    }
+
+    /// Retries until the controller has accepted the reports.
+    async fn send_reports(&self, reports: &[ReplicaReport]) {
+        for chunk in reports.chunks(MAX_CHANGES_PER_REQUEST) {
             loop {
                 if let Some(node_epoch) = self.registry.node_epoch()
-                    && self.controller.report_replicas(node_epoch, chunk.to_vec(), condition).await.is_ok()
+                    && self.controller.report_replicas(node_epoch, chunk.to_vec()).await.is_ok()
                 {
                     break;
                 }

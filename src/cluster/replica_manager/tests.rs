@@ -105,6 +105,7 @@ fn assignment(change: impl FnOnce(&mut PartitionState)) -> Assignment {
         min_isr: 2,
         accepted_loss_epoch: None,
         reassignment: None,
+        pending_removal: None,
         is_offline: false,
         #[cfg(feature = "tiering")]
         evicting_tier: None,

@@ -140,10 +140,22 @@ impl Partition {
     pub(crate) fn set_sole_replica(&self, is_sole: bool) {
         let has_changed = self.inner.settings.set_sole_replica(is_sole);
         if has_changed {
-            self.inner.high_watermark.mark_durable(self.durable_offset());
-            self.request_flush();
-            self.inner.published.notify();
+            self.apply_sync_requirement();
         }
+    }
+
+    /// Like [`Self::set_sole_replica`], but requires syncs with every durability setting.
+    pub(crate) fn set_syncs_forced(&self, are_forced: bool) {
+        let has_changed = self.inner.settings.set_syncs_forced(are_forced);
+        if has_changed {
+            self.apply_sync_requirement();
+        }
+    }
+
+    fn apply_sync_requirement(&self) {
+        self.inner.high_watermark.mark_durable(self.durable_offset());
+        self.request_flush();
+        self.inner.published.notify();
     }
 
     /// Returns the offset below which records meet this replica's durability setting: they are synced if syncs are

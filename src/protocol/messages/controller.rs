@@ -147,6 +147,8 @@ structs! {
         is_offline: bool,
         is_corrupt: bool [tag 10001],
         is_unwritable: bool [tag 10020],
+        /// If set, the replica has no problem. It leads, and confirms the removal pending in this partition epoch.
+        confirmed_epoch: Option<u32> [tag 10021],
     }
 
     struct ReportReplicasResponse {

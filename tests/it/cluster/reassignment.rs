@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use taffrail::cluster::ReassignmentPlan;
 use taffrail::cluster::transport::InProcessNetwork;
-use taffrail::config::ClusterConfig;
+use taffrail::config::{ClusterConfig, Durability};
 use taffrail::error::ClusterError;
 use taffrail::storage::{Fault, OperationKind, Storage};
 use taffrail::types::NodeId;
@@ -219,6 +219,71 @@ fn sole_replica_survives_a_power_loss_right_after_its_move() {
     cluster.run_for(5 * SECOND);
     assert_eq!(cluster.values(2, "t", 0).len(), 20);
     assert!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss.is_empty());
+}
+
+/// Like [`cluster_with_records`] with four nodes, for a topic that may have one replica and has no periodic syncs.
+fn cluster_with_unsynced_records(replicas: u32, durability: Durability) -> TestCluster {
+    let cluster = TestCluster::new(4);
+    let config = TopicConfig::new().replication_factor(replicas).min_insync_replicas(1);
+    cluster.create_topic("t", config.durability(durability).flush_interval(60 * MINUTE));
+    write(&cluster, 0, 20);
+    cluster
+}
+
+/// Cuts the power of the nodes in `target` as soon as they have the only replicas, and counts their records.
+#[track_caller]
+fn assert_survives_power_loss(cluster: &TestCluster, target: &[u32], count: usize) {
+    cluster.run_until("the other replicas are removed", || replicas(cluster) == target);
+    for &node in target {
+        cluster.power_loss(node);
+        cluster.restart(node);
+    }
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.values(target[0], "t", 0).len(), count, "{target:?}");
+}
+
+#[test]
+fn survivor_syncs_before_the_replication_factor_is_lowered_to_one() {
+    for survivor in [1, 3] {
+        let cluster = cluster_with_unsynced_records(3, Durability::Auto);
+        cluster.log(0).cluster().unwrap().reassign(&plan(&[survivor])).unwrap();
+        assert_survives_power_loss(&cluster, &[survivor], 20);
+        assert_eq!(cluster.log(0).cluster().unwrap().describe().unwrap().possible_loss, []);
+    }
+}
+
+#[test]
+fn remaining_replicas_sync_before_any_other_is_deleted() {
+    for durability in [Durability::Os, Durability::Auto] {
+        for (replicas, target) in [(1, &[2][..]), (2, &[3, 4]), (3, &[2, 3])] {
+            let cluster = cluster_with_unsynced_records(replicas, durability);
+            cluster.log(0).cluster().unwrap().reassign(&plan(target)).unwrap();
+            assert_survives_power_loss(&cluster, target, 20);
+        }
+    }
+}
+
+#[test]
+fn original_replica_syncs_before_a_cancellation_deletes_an_in_sync_one() {
+    let cluster = cluster_with_unsynced_records(1, Durability::Auto);
+    cluster.stop(3);
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[2, 3])).unwrap();
+    cluster.run_until("node 2 is in sync", || cluster.isr("t", 0) == [1, 2]);
+    write(&cluster, 0, 20);
+    cluster.power_loss(1);
+    cluster.log(0).cluster().unwrap().cancel_reassignments([("t", 0)]).unwrap();
+    cluster.restart(1);
+    assert_survives_power_loss(&cluster, &[1], 40);
+}
+
+#[test]
+fn no_replica_is_deleted_for_a_survivor_that_has_just_lost_its_disk() {
+    let cluster = cluster_with_unsynced_records(3, Durability::Sync);
+    cluster.run_for(SECOND);
+    cluster.wipe(3);
+    cluster.log(0).cluster().unwrap().reassign(&plan(&[3])).unwrap();
+    cluster.restart(3);
+    assert_survives_power_loss(&cluster, &[3], 20);
 }
 
 #[test]

@@ -419,3 +419,80 @@ fn follower_saves_what_it_truncates_after_an_unclean_election() {
     assert_eq!(cluster.isr("t", 0), [1, 2]);
     assert_eq!(saved_segments(&cluster, 1), segment);
 }
+
+/// Waits for a leader among the `running` nodes, and checks that it continues after the numbers below `count`.
+#[track_caller]
+fn assert_clean_election(cluster: &TestCluster, running: &[u32], count: u32) {
+    cluster.run_for(OUTAGE);
+    assert_eq!(cluster.isr("t", 0), running, "{:?}", cluster.state("t", 0));
+    send(cluster, count..count + 1);
+    assert_eq!(cluster.values(running[0], "t", 0), values(0..count + 1));
+    assert_eq!(losses(cluster), []);
+}
+
+#[test]
+#[cfg(feature = "raft")]
+fn two_of_three_killed_voters_elect_a_leader() {
+    for running in [[1, 2], [1, 3], [2, 3]] {
+        let cluster = TestCluster::builder(3).voters([1, 2, 3]).start();
+        cluster.create_topic("t", TopicConfig::new());
+        send(&cluster, 0..5);
+        for count in [5, 6] {
+            (1..=3).for_each(|node| cluster.kill(node));
+            for node in running {
+                cluster.restart(node);
+            }
+            assert_clean_election(&cluster, &running, count);
+        }
+    }
+}
+
+#[test]
+fn min_isr_killed_replicas_elect_a_leader_whether_they_are_fenced_or_register_first() {
+    for (replicas, min_isr) in [(3, 2), (2, 1), (5, 3)] {
+        for downtime in [Duration::ZERO, OUTAGE] {
+            let cluster = TestCluster::new(replicas);
+            cluster.create_topic("t", TopicConfig::new().replication_factor(replicas).min_insync_replicas(min_isr));
+            send(&cluster, 0..5);
+            // The session of node 1 expires first.
+            cluster.kill(1);
+            cluster.run_for(3 * SECOND);
+            (2..=replicas).for_each(|node| cluster.kill(node));
+            cluster.run_for(downtime);
+            let running: Vec<_> = (1..=min_isr).collect();
+            for &node in &running {
+                cluster.restart(node);
+            }
+            assert_clean_election(&cluster, &running, 5);
+        }
+    }
+}
+
+#[test]
+fn nothing_is_committed_without_a_replica_that_is_still_a_candidate() {
+    let cluster = start(TopicConfig::new());
+    send(&cluster, 0..5);
+    cluster.kill(3);
+    append(&cluster, 1, "5");
+    cluster.run_until("node 3 is fenced", || cluster.isr("t", 0) == [1, 2]);
+    cluster.block(1, 0);
+    cluster.run_for(SECOND);
+    assert_eq!(cluster.log(1).partition_states("t").unwrap()[0].isr.len(), 2);
+    let leader = cluster.log(1).raw_partition("t", 0).unwrap();
+    assert_eq!((leader.high_watermark(), cluster.state("t", 0).eligible_leaders.len()), (Offset(5), 1));
+    cluster.heal();
+    cluster.run_until("the record is committed", || leader.high_watermark() == Offset(6));
+    assert_eq!(cluster.state("t", 0).eligible_leaders, []);
+}
+
+#[test]
+fn last_in_sync_replica_syncs_before_the_others_stop_being_candidates() {
+    let cluster = start(TopicConfig::new().replication_factor(2).min_insync_replicas(1).flush_interval(100 * OUTAGE));
+    send(&cluster, 0..5);
+    cluster.block(2, 1);
+    append(&cluster, 1, "5");
+    cluster.run_until("node 1 is the only candidate", || {
+        cluster.isr("t", 0) == [1] && cluster.state("t", 0).eligible_leaders.is_empty()
+    });
+    assert!(cluster.log(1).raw_partition("t", 0).unwrap().synced_offset() >= Offset(5));
+}

@@ -175,7 +175,9 @@ impl Handler {
     async fn report_replicas(self, request: ReportReplicasRequest) -> Result<ReportReplicasResponse> {
         let mut reports = Vec::with_capacity(request.replicas.len());
         for replica in &request.replicas {
-            let condition = if replica.is_offline {
+            let condition = if let Some(partition_epoch) = replica.confirmed_epoch {
+                ReplicaCondition::ConfirmsRemoval { partition_epoch }
+            } else if replica.is_offline {
                 ReplicaCondition::Offline
             } else if replica.is_corrupt {
                 ReplicaCondition::Corrupt

@@ -269,7 +269,7 @@ impl IsrRejection {
     }
 }
 
-/// A replica that may have lost data.
+/// A change in the condition of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReplicaReport {
     pub(crate) topic_id: TopicId,
@@ -277,8 +277,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) condition: ReplicaCondition,
 }
 
-/// The problem with a reported replica. Every condition except `Corrupt` and `Unwritable` removes the replica from the
-/// ISR and from the eligible leader replicas.
+/// The condition of a reported replica. `Offline` and `Incomplete` remove the replica from the ISR and from the
+/// eligible leader replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicaCondition {
     /// The replica is unusable. It can neither lead nor join the ISR until it is reported as `Incomplete`, or its node
@@ -292,6 +292,8 @@ pub(crate) enum ReplicaCondition {
     /// The replica has lost nothing, but cannot store more records. It leaves the ISR, unless the ISR would then be
     /// below its minimum size.
     Unwritable,
+    /// The replica leads, and confirms the removal that is pending in this partition epoch.
+    ConfirmsRemoval { partition_epoch: u32 },
 }
 
 /// The state that a node reports in a heartbeat.

@@ -78,6 +78,10 @@ fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> 
     check_isr_change(changes.image, sender, partition, request)?;
     let state = changes.change(request.topic_id, request.partition, &|change| {
         change.set_isr(&|replica| is_proposed(request, *replica));
+        // The request shows that the leader is running. A leader that is left alone may also have to sync first.
+        if request.isr.len() > 1 {
+            change.remove_candidates(&|_| true);
+        }
         // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
         // are rejected.
         change.bump_partition_epoch();
@@ -141,7 +145,7 @@ fn find_ineligible_member(image: &MetadataImage, partition: &PartitionImage, req
     None
 }
 
-/// Handles a node's reports of replicas that may have lost data. [`ReplicaCondition`] describes the effect of each.
+/// Handles a node's reports about its replicas. [`ReplicaCondition`] describes the effect of each.
 pub(super) fn report_replicas(
     image: &MetadataImage,
     node: NodeId,
@@ -163,6 +167,7 @@ pub(super) fn report_replicas(
 
 fn apply_condition(change: &mut PartitionChange<'_>, node: NodeId, condition: ReplicaCondition) {
     match condition {
+        ReplicaCondition::ConfirmsRemoval { partition_epoch } => change.confirm_removal(node, partition_epoch),
         ReplicaCondition::Corrupt => change.hand_over_leadership(node),
         ReplicaCondition::Unwritable => change.remove_unwritable(node),
         ReplicaCondition::Offline | ReplicaCondition::Incomplete => {
@@ -197,8 +202,8 @@ pub(super) fn elect_preferred_leaders(
 
 /// Adapts a topic's partitions to a new minimum ISR size.
 ///
-/// Lowering the minimum clears the eligible leader replicas (ELR, KIP-966) of each partition whose high watermark can
-/// now advance.
+/// Lowering the minimum starts the removal of the eligible leader replicas (ELR, KIP-966) of each partition whose ISR
+/// is now large enough.
 ///
 /// Every partition also gets a new partition epoch, which invalidates ISR changes that are based on the old minimum.
 /// Otherwise, a leader that has not seen a raised minimum yet could shrink the ISR below it. The controller would put

@@ -76,7 +76,8 @@ pub(super) fn register(
     let mut events = vec![Event::NodeRegistered { registration, epoch: node_epoch }];
     let partition_events = change_partitions(image, &active_nodes, &|topic, change| {
         change.set_offline(node, /* is_offline */ false);
-        let may_have_lost_records = previous_run.may_have_lost_unsynced_writes && !topic.always_synced;
+        let may_have_lost_records =
+            previous_run.may_have_lost_unsynced_writes && !topic.sync_history.covers(change.current());
         // Both calls remove the replica from the ISR and the eligible leaders. `mark_suspect` also records that there
         // is a concrete sign of data loss, which matters if an election has to compare logs.
         if has_other_directory || may_have_lost_records {
@@ -196,7 +197,13 @@ fn set_status(image: &MetadataImage, nodes: &[NodeId], status: NodeStatus) -> Ve
     for &node in nodes {
         events.push(Event::NodeStatusChanged { node, status });
     }
-    // `change_partitions` itself adapts the ISRs and leaders to `active_nodes`, so the closure has nothing to do.
-    events.extend(change_partitions(image, &active_nodes, &|_, _| {}));
+    // `change_partitions` itself adapts the ISRs and leaders to `active_nodes`.
+    events.extend(change_partitions(image, &active_nodes, &|_, change| {
+        if status == NodeStatus::ShutDown {
+            for &node in nodes {
+                change.shut_down(node);
+            }
+        }
+    }));
     events
 }

@@ -77,6 +77,8 @@ pub(crate) use loss_report::LossReport;
 pub(crate) use names::check_topic_id;
 pub(crate) use names::{check_allowed_topic_name, check_cluster_id, is_internal};
 pub(crate) use node::{NodeImage, NodeStatus};
+#[cfg(feature = "cluster")]
+pub(crate) use partition::PendingRemoval;
 pub(crate) use partition::{PartitionImage, Reassignment};
 pub(crate) use planner::{Targets, plan_drain, plan_rebalance, plan_replication_factor};
 #[cfg(feature = "wire")]

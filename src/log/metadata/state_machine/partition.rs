@@ -1,9 +1,11 @@
 //! The metadata of a replicated partition, and the rules for changing its ISR and electing its leader.
 //!
 //! Every member of the ISR and of the eligible leader replicas (ELR, KIP-966) has all committed records. A replica that
-//! leaves the ISR enters the ELR only if the remaining ISR is smaller than `min.insync.replicas`. No record can then be
-//! committed without that replica: the leader waits for the replica until it learns of the ISR change, and from then on
-//! the ISR is too small to advance the high watermark.
+//! leaves the ISR enters the ELR, and no record is committed without it while it is there: the leader waits for the
+//! replica until it learns of the ISR change, and from then on does not advance the high watermark.
+//!
+//! The controller notices failures late and one at a time, so the replicas that it still counts on may be gone too. It
+//! therefore gives up no copy of the records until the leader has confirmed the others (see [`PendingRemoval`]).
 //!
 //! A member of the ISR or the ELR that may have lost data, as in a crash, becomes an *untrusted* replica. It is
 //! also *suspect* if there are signs of an actual loss, such as a new directory. If no member of the ISR or the ELR is
@@ -14,7 +16,8 @@
 //! - The ISR, the ELR and the offline replicas are disjoint subsets of the replicas, in assignment order.
 //! - The leader is in the ISR. There is no leader only if the ISR is empty.
 //! - The untrusted replicas are in neither the ISR nor the ELR. The suspect replicas are a subset of them.
-//! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum.
+//! - There are no eligible or untrusted replicas unless the ISR is smaller than the minimum, or their removal is
+//!   pending.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -49,6 +52,17 @@ pub(crate) struct Reassignment {
     pub(crate) added: SortedMap<NodeId, u64>,
     /// The limit on the bytes per second that the leader's node sends to new replicas, if any.
     pub(crate) throttle: Option<NonZeroU64>,
+}
+
+/// A removal that waits for the confirmation of the partition's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PendingRemoval {
+    /// The ISR has its minimum size without the eligible and untrusted replicas. The leader confirms once the committed
+    /// records are durable in its own log, and commits no others until those replicas have stopped being candidates.
+    Candidates,
+    /// A reassignment is ready to delete the replicas outside its target. This starts a leader epoch, in which the
+    /// target replicas sync every record. The leader confirms once those in the ISR have synced the earlier epochs.
+    Replicas,
 }
 
 impl PartitionImage {
@@ -122,6 +136,48 @@ impl PartitionImage {
         self.state.isr.len() < self.assigned_replicas().len()
     }
 
+    /// Returns the removal that the leader has to confirm next, if any.
+    pub(crate) fn pending_removal(&self, min_isr: usize) -> Option<PendingRemoval> {
+        let has_other_candidates = !self.state.eligible_leaders.is_empty() || !self.untrusted_replicas.is_empty();
+        if self.state.leader.is_none() {
+            None
+        } else if has_other_candidates && self.state.isr.len() >= min_isr {
+            Some(PendingRemoval::Candidates)
+        } else if self.is_reassignment_ready(min_isr) {
+            Some(PendingRemoval::Replicas)
+        } else {
+            None
+        }
+    }
+
+    /// Returns `true` if the new replicas of a reassignment are in sync, and enough others would remain.
+    fn is_reassignment_ready(&self, min_isr: usize) -> bool {
+        let Some(reassignment) = &self.reassignment else { return false };
+        let target = &reassignment.target;
+        let mut new_replicas = target.iter().filter(|node| reassignment.added.contains_key(node));
+        if !new_replicas.all(|node| self.state.isr.contains(node)) {
+            return false;
+        }
+        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
+        let originally_in_sync = self.count_in_sync(self.assigned_replicas());
+        if self.count_in_sync(target) < originally_in_sync.min(target.len()) {
+            return false;
+        }
+        self.can_keep_only(target, min_isr)
+    }
+
+    /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
+    /// none of the removed replicas is electable.
+    fn can_keep_only(&self, kept: &[NodeId], min_isr: usize) -> bool {
+        let state = &self.state;
+        let kept_in_sync = state.isr.iter().filter(|node| kept.contains(node)).count();
+        if kept_in_sync >= min_isr {
+            return true;
+        }
+        let mut removed = state.replicas.iter().filter(|node| !kept.contains(node));
+        !removed.any(|node| self.is_electable(*node))
+    }
+
     /// Returns the replicas that satisfy `predicate`, in assignment order.
     fn filter_replicas(&self, predicate: &dyn Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let mut replicas = Vec::new();
@@ -164,21 +220,50 @@ impl<'a> PartitionChange<'a> {
         Self { current, next: current.clone(), min_isr: min_isr as usize, active_nodes }
     }
 
+    pub(super) const fn current(&self) -> &PartitionImage {
+        self.current
+    }
+
     /// Replaces the ISR, and updates the ELR and the untrusted replicas to match.
     pub(super) fn set_isr(&mut self, is_member: &dyn Fn(&NodeId) -> bool) {
         let isr = self.next.filter_replicas(is_member);
-        if isr.len() >= self.min_isr {
-            // Records can be committed without the other replicas, so none of them stays electable.
-            self.next.state.eligible_leaders.clear();
-            self.next.untrusted_replicas.clear();
-            self.next.suspect_replicas.clear();
-        } else {
-            self.next.state.eligible_leaders =
-                self.next.filter_replicas(&|node| self.next.is_trusted(*node) && !isr.contains(node));
-            self.next.untrusted_replicas.retain(|node| !isr.contains(node));
-            self.next.suspect_replicas.retain(|node| !isr.contains(node));
-        }
+
+        self.next.state.eligible_leaders =
+            self.next.filter_replicas(&|node| self.next.is_trusted(*node) && !isr.contains(node));
+        self.next.untrusted_replicas.retain(|node| !isr.contains(node));
+        self.next.suspect_replicas.retain(|node| !isr.contains(node));
         self.next.state.isr = isr;
+    }
+
+    /// Stops treating the selected replicas outside the ISR as candidates, if records can be committed without them.
+    pub(super) fn remove_candidates(&mut self, is_selected: &dyn Fn(&NodeId) -> bool) {
+        if self.next.state.isr.len() >= self.min_isr {
+            self.next.state.eligible_leaders.retain(|node| !is_selected(node));
+            self.next.untrusted_replicas.retain(|node| !is_selected(node));
+            self.next.suspect_replicas.retain(|node| !is_selected(node));
+        }
+    }
+
+    /// Removes the replica of a node that is shutting down. The leader need not confirm this, because the node may take
+    /// the quorum with it. A reassignment needs the quorum anyway, and could delete a replica that is no candidate.
+    pub(super) fn shut_down(&mut self, node: NodeId) {
+        self.update_leader();
+        if self.next.reassignment.is_none() {
+            self.remove_candidates(&|candidate| *candidate == node);
+        }
+    }
+
+    /// Carries out the pending removal, unless the partition has changed since `leader` confirmed it.
+    pub(super) fn confirm_removal(&mut self, leader: NodeId, partition_epoch: u32) {
+        let state = &self.current.state;
+        if state.leader != Some(leader) || state.partition_epoch != partition_epoch {
+            return;
+        }
+        match self.current.pending_removal(self.min_isr) {
+            Some(PendingRemoval::Candidates) => self.remove_candidates(&|_| true),
+            Some(PendingRemoval::Replicas) => self.complete_reassignment(),
+            None => {}
+        }
     }
 
     /// Starts a reassignment, or changes the running one. `version` is that of the next metadata image.
@@ -202,54 +287,37 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Restores the original replicas. Returns `false` and changes nothing if removing the added replicas is unsafe.
-    pub(super) fn cancel_reassignment(&mut self) -> bool {
+    pub(super) fn cancel_reassignment(&mut self, version: u64) -> bool {
         let original = self.current.assigned_replicas();
-        if !self.can_keep_only(original) {
+        if !self.current.can_keep_only(original, self.min_isr) {
             return false;
         }
-        self.next.reassignment = None;
-        self.set_replicas(original.to_vec());
+        if self.current.candidates().iter().all(|node| original.contains(node)) {
+            self.next.reassignment = None;
+            self.set_replicas(original.to_vec());
+        } else {
+            // An added replica may have the only intact copy, so this is a move like any other.
+            self.reassign(original, /* throttle */ None, version);
+        }
         true
     }
 
-    /// Switches to the target replicas and their preferred leader, once the added replicas in the target are in sync
-    /// and the other replicas can be removed safely.
+    /// Completes a reassignment that is ready and deletes no replica.
     fn try_complete_reassignment(&mut self) {
-        let Some(reassignment) = self.next.reassignment.clone() else { return };
-        let mut is_ready = self.can_complete(&reassignment);
+        let keeps_all = self.next.target_replicas().len() == self.next.state.replicas.len();
+        let mut is_ready = keeps_all && self.next.is_reassignment_ready(self.min_isr);
         mutants::inject!(CLUSTER_REPLICA_DROPPED_EARLY, is_ready = true);
         if is_ready {
-            self.next.reassignment = None;
-            self.set_replicas(reassignment.target.clone());
-            self.elect_preferred();
-            self.update_leader();
+            self.complete_reassignment();
         }
     }
 
-    fn can_complete(&self, reassignment: &Reassignment) -> bool {
-        let target = &reassignment.target;
-        let mut new_replicas = target.iter().filter(|node| reassignment.added.contains_key(node));
-        if !new_replicas.all(|node| self.next.state.isr.contains(node)) {
-            return false;
-        }
-        // As in Kafka, a lower replication factor must not remove an in-sync replica and keep one that lags.
-        let originally_in_sync = self.next.count_in_sync(self.next.assigned_replicas());
-        if self.next.count_in_sync(target) < originally_in_sync.min(target.len()) {
-            return false;
-        }
-        self.can_keep_only(target)
-    }
-
-    /// Returns `true` if it is safe to remove the replicas outside `kept`: either `min_isr` in-sync replicas remain, or
-    /// none of the removed replicas is electable.
-    fn can_keep_only(&self, kept: &[NodeId]) -> bool {
-        let state = &self.next.state;
-        let kept_in_sync = state.isr.iter().filter(|node| kept.contains(node)).count();
-        if kept_in_sync >= self.min_isr {
-            return true;
-        }
-        let mut removed = state.replicas.iter().filter(|node| !kept.contains(node));
-        !removed.any(|node| self.next.is_electable(*node))
+    /// Switches to the target replicas and their preferred leader.
+    fn complete_reassignment(&mut self) {
+        let Some(reassignment) = self.next.reassignment.take() else { return };
+        self.set_replicas(reassignment.target.clone());
+        self.elect_preferred();
+        self.update_leader();
     }
 
     /// Replaces the replicas. Any change bumps the leader epoch, so each leader epoch has a fixed set of replicas.
@@ -372,7 +440,9 @@ impl<'a> PartitionChange<'a> {
     pub(super) fn finish(mut self) -> PartitionImage {
         self.update_leader();
         self.try_complete_reassignment();
-        if self.next.state.leader != self.current.state.leader {
+        let starts_deletion =
+            self.next.pending_removal(self.min_isr) == Some(PendingRemoval::Replicas) && self.next != *self.current;
+        if starts_deletion || self.next.state.leader != self.current.state.leader {
             self.bump_leader_epoch();
         }
         if self.next != *self.current {

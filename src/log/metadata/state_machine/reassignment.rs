@@ -1,8 +1,9 @@
 //! Handles the commands that reassign partitions (KIP-455), cordon nodes and unregister them. A *cordoned* node
 //! receives no new replicas.
 //!
-//! A reassignment first adds the new replicas. As soon as all of them are in the ISR, it removes the old replicas. Its
-//! whole state is part of the partition's metadata, so it continues after a controller failover.
+//! A reassignment first adds the new replicas. It removes the old ones once all new ones are in the ISR, and the leader
+//! has confirmed that the remaining replicas have synced their logs. Its whole state is part of the partition's
+//! metadata, so it continues after a controller failover.
 
 use std::num::NonZeroU64;
 
@@ -25,15 +26,16 @@ pub(super) fn alter(
     let active_nodes = image.active_nodes();
     let mut topics: SortedMap<TopicId, Vec<(u32, PartitionImage)>> = SortedMap::new();
     let mut added_bytes = 0;
+    let next_version = image.version().saturating_add(1);
     for (name, target) in targets {
         let (topic, current) = find_partition(image, name)?;
         let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
         if let Some(target) = target {
             check_target(image, topic, current, target)
                 .map_err(|reason| invalid(format!("cannot reassign {name}: {reason}")))?;
-            change.reassign(target, throttle, image.version().saturating_add(1));
+            change.reassign(target, throttle, next_version);
         } else {
-            let is_cancelled = change.cancel_reassignment();
+            let is_cancelled = change.cancel_reassignment(next_version);
             if !is_cancelled {
                 return Err(invalid(format!(
                     "cannot cancel the reassignment of {name}: too few of its original replicas are in sync; \

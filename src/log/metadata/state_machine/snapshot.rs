@@ -15,7 +15,7 @@
 //! A cluster writes version 2, which has more fields:
 //!
 //! ```text
-//!  after each topic   1  always synced (0 or 1)
+//!  after each topic   1  always synced (0 or 1), or 2 if only in partitions with one replica
 //!                     .. a `partition` for each of the topic's partitions
 //!  at the end         16 metadata log id
 //!                     4  node count; for each, in id order: registration, 8 node epoch, 1 status,
@@ -41,6 +41,7 @@ use super::codec::{
     self, decode_node_status, put_config, put_partition, put_registration, read_cluster_id, read_config,
     read_partition, read_partition_count, read_producer_id, read_registration, read_topic_id, read_topic_name,
 };
+use super::image::SyncHistory;
 use super::{Event, MetadataImage, MetadataPosition, NodeImage, PendingDeletion, SettingChange, TopicImage};
 use crate::storage::checkpoint::{ParseError, framed};
 use crate::types::{ProducerId, TopicId};
@@ -205,7 +206,11 @@ fn put_topic(topic: &TopicImage, into: &mut Vec<u8>) {
 
 fn put_cluster_topic(topic: &TopicImage, into: &mut Vec<u8>) {
     put_topic(topic, into);
-    into.push(u8::from(topic.always_synced));
+    into.push(match topic.sync_history {
+        SyncHistory::Unsynced => 0,
+        SyncHistory::AlwaysSynced => 1,
+        SyncHistory::SyncedIfSole => 2,
+    });
     for partition in &topic.partitions {
         put_partition(partition, into);
     }
@@ -238,7 +243,12 @@ fn read_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
 
 fn read_cluster_topic(reader: &mut FieldReader<'_>) -> DecodeResult<TopicImage> {
     let mut topic = read_topic(reader)?;
-    topic.always_synced = reader.flag("the always synced flag")?;
+    topic.sync_history = match reader.u8("the sync history")? {
+        0 => SyncHistory::Unsynced,
+        1 => SyncHistory::AlwaysSynced,
+        2 => SyncHistory::SyncedIfSole,
+        other => return Err(format!("unknown sync history {other}")),
+    };
     for _ in 0..topic.config.partitions {
         topic.partitions.push(read_partition(reader)?);
     }

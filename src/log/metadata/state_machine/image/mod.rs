@@ -66,9 +66,7 @@ pub(crate) struct TopicImage {
     pub(crate) imported: bool,
     /// The state of each partition. Empty in a standalone log.
     pub(crate) partitions: Vec<PartitionImage>,
-    /// Whether the topic's replicas have always synced records to disk before committing them. If so, a replica that
-    /// loses its unsynced writes still has all committed records. Always `false` in a standalone log.
-    pub(super) always_synced: bool,
+    pub(super) sync_history: SyncHistory,
     /// The loss reports of the partitions that may have lost committed records, by partition index.
     loss_reports: SortedMap<u32, LossReport>,
     /// The id under which the records are uploaded. It is assigned shortly after remote storage is enabled.
@@ -77,6 +75,35 @@ pub(crate) struct TopicImage {
     /// Derived from `tier` and the rest of the image.
     #[cfg(feature = "tiering")]
     pub(super) partition_tiering: Option<crate::config::PartitionTiering>,
+}
+
+/// The weakest rule by which a topic's replicas have ever synced records before committing them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SyncHistory {
+    /// Any committed record may be unsynced. This is also the value in a standalone log.
+    Unsynced,
+    /// A partition's only replica has synced them all, because it does so before the others are deleted.
+    SyncedIfSole,
+    AlwaysSynced,
+}
+
+impl SyncHistory {
+    const fn of(durability: Durability, replica_count: usize) -> Self {
+        match durability {
+            Durability::Os => Self::Unsynced,
+            Durability::Auto if replica_count > 1 => Self::SyncedIfSole,
+            Durability::Auto | Durability::Sync => Self::AlwaysSynced,
+        }
+    }
+
+    /// Returns `true` if a replica of `partition` that loses its unsynced writes still has all committed records.
+    pub(super) const fn covers(self, partition: &PartitionImage) -> bool {
+        match self {
+            Self::Unsynced => false,
+            Self::SyncedIfSole => partition.state.replicas.len() == 1,
+            Self::AlwaysSynced => true,
+        }
+    }
 }
 
 impl TopicImage {
@@ -88,7 +115,7 @@ impl TopicImage {
             config,
             imported,
             partitions: Vec::new(),
-            always_synced: false,
+            sync_history: SyncHistory::Unsynced,
             loss_reports: SortedMap::new(),
             #[cfg(feature = "tiering")]
             tier: None,
@@ -145,20 +172,16 @@ impl TopicImage {
         partition.state.isr.len() < self.min_insync_replicas() as usize
     }
 
-    fn syncs_before_commit(&self) -> bool {
-        let durability = self.config.effective_durability();
-        durability == Durability::Sync || (durability == Durability::Auto && self.replication_factor() == 1)
+    fn configured_syncs(&self) -> SyncHistory {
+        SyncHistory::of(self.config.effective_durability(), self.replication_factor() as usize)
     }
 
     /// Replaces the partition at `index`, or appends it if `index` is the next unused one. Ignores any other index.
     fn set_partition(&mut self, index: u32, partition: PartitionImage) {
         // `Durability::Auto` stops syncing as soon as a reassignment to more than one replica starts. The replication
         // factor changes only when that reassignment is complete, so check the target replicas instead.
-        let keeps_syncing =
-            partition.target_replicas().len() == 1 || self.config.effective_durability() == Durability::Sync;
-        if !keeps_syncing {
-            self.always_synced = false;
-        }
+        let syncs = SyncHistory::of(self.config.effective_durability(), partition.target_replicas().len());
+        self.sync_history = self.sync_history.min(syncs);
         if let Some(existing) = self.partitions.get_mut(index as usize) {
             *existing = partition;
         } else if index as usize == self.partitions.len() && index < self.config.partitions {
@@ -418,16 +441,16 @@ impl MetadataImage {
             Event::Formatted { cluster_id } => self.cluster_id = Some(cluster_id.clone()),
             Event::TopicCreated { name, id, config, imported } => {
                 let mut topic = TopicImage::new(name.clone(), *id, config.clone(), *imported);
-                topic.always_synced = self.is_cluster() && topic.syncs_before_commit();
+                if self.is_cluster() {
+                    topic.sync_history = topic.configured_syncs();
+                }
                 self.insert(topic);
             }
             Event::PartitionsAdded { id, total } => self.update(*id, |topic| topic.config.partitions = *total),
             Event::ConfigChanged { id, config } => self.update(*id, |topic| {
                 topic.set_config(config.clone());
                 topic.imported = false;
-                if !topic.syncs_before_commit() {
-                    topic.always_synced = false;
-                }
+                topic.sync_history = topic.sync_history.min(topic.configured_syncs());
             }),
             Event::TopicDeleted { id } => self.delete(*id),
             Event::DeletionCompleted { id } => {
@@ -475,7 +498,7 @@ impl MetadataImage {
         self.pending_deletions.clear();
         for topic in self.topics.values_mut().map(Arc::make_mut) {
             topic.set_config(topic.config.clone().replication_factor(1).min_insync_replicas(1));
-            topic.always_synced = topic.syncs_before_commit();
+            topic.sync_history = topic.configured_syncs();
         }
     }
 

@@ -224,6 +224,14 @@ impl Cluster {
         self.run(Command::ElectByLogs { comparisons: vec![comparison], accepts_loss: false }).unwrap();
     }
 
+    /// Lets the leader confirm the pending removal.
+    pub(super) fn confirm_removal(&mut self) {
+        let PartitionState { leader, partition_epoch, .. } = self.partition().state;
+        if let Some(leader) = leader {
+            self.report(leader.0, ReplicaCondition::ConfirmsRemoval { partition_epoch });
+        }
+    }
+
     pub(super) fn report(&mut self, node: u32, condition: ReplicaCondition) {
         let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, condition }];
         let reply =

@@ -88,6 +88,8 @@ fn delayed_isr_change_cannot_add_a_replica_that_lost_data() {
 fn offline_partition() -> Cluster {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.fence(&[3]);
+    cluster.assert_leader_isr_elr(Some(1), &[1, 2], &[3]);
+    cluster.confirm_removal();
     cluster.assert_leader_isr_elr(Some(1), &[1, 2], &[]);
     cluster.fence(&[2]);
     cluster.assert_leader_isr_elr(Some(1), &[1], &[2]);
@@ -199,12 +201,14 @@ fn lower_min_isr_clears_eligible_leaders_once_records_can_commit() {
     cluster.set_isr(&[1]);
     cluster.assert_leader_isr_elr(Some(1), &[1], &[2, 3]);
     cluster.configure(TopicConfig::new().min_insync_replicas(1)).unwrap();
+    cluster.confirm_removal();
     cluster.assert_leader_isr_elr(Some(1), &[1], &[]);
 
     let mut cluster = offline_partition();
     cluster.configure(TopicConfig::new().min_insync_replicas(1)).unwrap();
     cluster.assert_leader_isr_elr(None, &[], &[1, 2]);
     cluster.heartbeat(2);
+    cluster.confirm_removal();
     cluster.assert_leader_isr_elr(Some(2), &[2], &[]);
 }
 

@@ -13,8 +13,8 @@ const NODES: u32 = 4;
 struct Model {
     cluster: Cluster,
     random: Random,
-    /// The partition state and the minimum ISR size that each node last saw.
-    views: SortedMap<u32, (PartitionState, u32)>,
+    /// The partition and the minimum ISR size that each node last saw.
+    views: SortedMap<u32, (PartitionImage, u32)>,
     /// The replicas that have every committed record.
     complete_replicas: SortedSet<u32>,
 }
@@ -35,8 +35,8 @@ impl Model {
     fn step(&mut self) {
         let node = u32::try_from(self.random.below(NODES.into())).unwrap() + 1;
         let leader = self.cluster.partition().last_known_leader.0;
-        let view = (self.cluster.partition().state.clone(), self.cluster.topic().min_insync_replicas());
-        match self.random.below(32) {
+        let view = (self.cluster.partition().clone(), self.cluster.topic().min_insync_replicas());
+        match self.random.below(36) {
             0 => self.cluster.fence(&[node]),
             1 => self.cluster.shut_down(node),
             2 | 3 => self.cluster.restart(node),
@@ -64,6 +64,7 @@ impl Model {
                 self.cluster.restart_after_crash(node);
             }
             29..=31 => self.compare_logs(),
+            32.. => self.cluster.confirm_removal(),
             _ => self.change_isr(leader, node),
         }
     }
@@ -107,11 +108,13 @@ impl Model {
     /// reply updates the leader's view of the partition state, but not of the minimum ISR size.
     fn change_isr(&mut self, leader: u32, follower: u32) {
         let Some((view, _)) = self.views.get_mut(&leader) else { return };
-        let isr: Vec<_> = (1..=NODES).filter(|node| view.isr.contains(&NodeId(*node)) != (*node == follower)).collect();
-        let PartitionState { leader_epoch, partition_epoch, .. } = *view;
+        let isr: Vec<_> =
+            (1..=NODES).filter(|node| view.state.isr.contains(&NodeId(*node)) != (*node == follower)).collect();
+        let PartitionState { leader_epoch, partition_epoch, .. } = view.state;
         let change = IsrChange { leader_epoch, partition_epoch, ..self.cluster.proposal(&isr) };
-        if let Ok(state) = self.cluster.alter(leader, change) {
-            *view = state;
+        let result = self.cluster.alter(leader, change);
+        if result.is_ok() {
+            *view = self.cluster.partition().clone();
             self.complete_replicas.insert(follower);
             // The ISR now fetches from this leader, so former leaders can no longer commit records. Forget their views.
             self.views.retain(|node, _| *node == leader);
@@ -121,8 +124,10 @@ impl Model {
     /// Lets every node that considers itself the leader commit a record. Only the members of the ISR in that node's
     /// view receive the record.
     fn commit(&mut self) {
-        for (node, (view, min_isr)) in &self.views {
-            if view.leader == Some(NodeId(*node)) && view.isr.len() >= *min_isr as usize {
+        for (node, (partition, min_isr)) in &self.views {
+            let view = &partition.state;
+            let has_other_candidates = partition.candidates() != view.isr;
+            if view.leader == Some(NodeId(*node)) && !has_other_candidates && view.isr.len() >= *min_isr as usize {
                 self.complete_replicas.retain(|replica| view.isr.contains(&NodeId(*replica)));
             }
         }
