@@ -181,7 +181,7 @@ impl Cluster {
     /// - [`ClusterError::WaitTimedOut`] if `timeout` passes first.
     /// - [`ClusterError::DuplicateNodeId`] if another node stays registered with this node's id for two session
     ///   timeouts.
-    /// - [`DataError::InconsistentClusterId`] if the controller belongs to another cluster.
+    /// - [`DataError::InconsistentClusterId`] if the voters belong to another cluster.
     /// - [`Error::InvalidLogDir`] if the voters were formatted again after this node first joined.
     /// - [`Error::Closed`] if the log is closed.
     pub fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {

@@ -45,6 +45,18 @@ impl ControllerConnection {
         &self.locator
     }
 
+    /// Tells the router which metadata log this node follows, if that is known. Call this whenever the feed has grown.
+    pub(super) fn update_identity(&self) {
+        if let Some(log_id) = self.locator.log_id() {
+            self.router.join_cluster(log_id);
+        }
+    }
+
+    /// See [`ControllerLocator::check_voters`].
+    pub(super) fn check_voters(&self) -> Result<()> {
+        self.locator.check_voters(&self.router)
+    }
+
     /// Keeps track of the active controller until the future is dropped.
     pub(super) async fn track_controller(self: Arc<Self>) {
         self.locator.run(&self.executor, &self.router).await;

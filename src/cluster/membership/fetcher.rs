@@ -97,6 +97,7 @@ impl MetadataFetcher {
             }
             self.feed.append(&entries).map_err(|(_, reason)| self.decoding_error(reason))?;
         }
+        connection.update_identity();
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use super::connection::{ControllerConnection, check_error_field, invalid_respons
 use super::publisher::MetadataPublisher;
 use crate::clock::MonotonicTime;
 use crate::cluster::disk_monitor::DiskMonitor;
-use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
+use crate::error::{ClusterError, Error, ProtocolError, Result};
 use crate::log::manager::log_manager::LogManager;
 use crate::log::metadata::state_machine::{PreviousRun, Registration};
 use crate::log::runtime::environment::Environment;
@@ -180,10 +180,7 @@ impl Lifecycle {
             let wanted_fence = self.wants_fence();
             let result = self.heartbeat(node_epoch, sent_at.after(config.session_timeout / 2)).await;
             match &result {
-                Err(
-                    Error::Protocol(ProtocolError::StaleNodeEpoch { .. })
-                    | Error::Data(DataError::InconsistentClusterId { .. }),
-                ) => return,
+                Err(Error::Protocol(ProtocolError::StaleNodeEpoch { .. })) => return,
                 Err(error) if was_reachable => {
                     trace::warn(self.env.directory(), || format!("heartbeat failed: {error}"));
                 }

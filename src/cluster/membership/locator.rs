@@ -18,7 +18,7 @@ use super::node_state::NodeState;
 use crate::clock::MonotonicTime;
 use crate::cluster::rpc::router::Router;
 use crate::config::ClusterConfig;
-use crate::error::{ClusterError, Error};
+use crate::error::{ClusterError, Error, Result};
 use crate::log::metadata::feed::MetadataFeed;
 use crate::log::metadata::quorum::MAX_VOTERS;
 use crate::log::runtime::environment::Environment;
@@ -311,10 +311,38 @@ impl ControllerLocator {
     /// Stops the node if the other nodes are connected to another process with its id.
     fn fail_if_duplicate(&self, router: &Router) {
         if router.transport().is_duplicate() {
-            let error = Error::Cluster(ClusterError::DuplicateNodeId { node: self.env.node_id() });
-            trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
-            self.env.fail(error);
+            self.fail(Error::Cluster(ClusterError::DuplicateNodeId { node: self.env.node_id() }));
         }
+    }
+
+    /// Fails if nodes of other clusters have answered for so many voters that the rest are no majority.
+    pub(super) fn check_voters(&self, router: &Router) -> Result<()> {
+        let voters = self.voters();
+        let mut foreign_count = 0;
+        for &voter in &voters {
+            let Err(error) = router.check_same_cluster(voter) else { continue };
+            foreign_count += 1;
+            if 2 * foreign_count >= voters.len() {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops a new node whose voters are foreign, because its configuration is wrong. A node that has joined its
+    /// cluster waits for the real voters to return.
+    fn report_foreign_voters(&self, router: &Router) {
+        let Err(error) = self.check_voters(router) else { return };
+        if self.log_id().is_none() {
+            self.fail(error);
+        } else {
+            self.env.background_errors().report("find the controller", &error);
+        }
+    }
+
+    fn fail(&self, error: Error) {
+        trace::error(self.env.directory(), || format!("this node cannot be part of the cluster: {error}"));
+        self.env.fail(error);
     }
 
     /// Marks a controller on another node as unavailable once it has not responded for an election timeout.
@@ -338,6 +366,7 @@ impl ControllerLocator {
     async fn search(&self, executor: &Executor, router: &Router) {
         let timeout = self.config.election_timeout;
         for round in 0_usize.. {
+            self.report_foreign_voters(router);
             self.fail_if_duplicate(router);
             self.report_metrics();
             let deadline = executor.now().after(timeout);

@@ -167,6 +167,10 @@ impl ClusterMember {
         disk.start(executor, config.max_replica_lag);
         let feed = Arc::clone(&voter_storage.feed);
         let locator = ControllerLocator::new(Arc::clone(env), config.clone(), Arc::clone(&feed), router, &state);
+        match locator.log_id() {
+            Some(log_id) => router.join_cluster(log_id),
+            None => router.transport().learn_cluster(&config.id, None),
+        }
         let connection = Arc::new(ControllerConnection::new(config, Arc::clone(executor), Arc::clone(router), locator));
         let host = QuorumHost::start(
             Arc::clone(env),
@@ -251,7 +255,6 @@ impl ClusterMember {
         };
         let lifecycle = self.lifecycle.run(directory.state.log_id, directory.previous_run());
         let error = race(race(succession.run(), fetcher.run()), race(lifecycle, publish)).await;
-        // `error` may be another one, because a survivor's rejection also makes a request fail.
         if succession.must_retire() {
             succession.retire().await;
         }
@@ -366,6 +369,9 @@ impl ClusterMember {
     pub(crate) fn wait_for_nodes(&self, count: usize, timeout: Duration) -> Result<()> {
         let deadline = self.env.clock().monotonic().after(timeout);
         let result = self.scheduler.block_on(self.wait_for_active_nodes(count, deadline))?;
+        if result.is_err() {
+            self.connection.check_voters()?;
+        }
         result.map_err(|_| Error::Cluster(ClusterError::WaitTimedOut { condition: self.describe_missing_nodes(count) }))
     }
 

@@ -338,6 +338,7 @@ impl QuorumHost {
     /// Copies the controller's status to where other tasks can read it: to `self.state`, and to the locator, which
     /// tracks the active controller for this node.
     fn publish_state(&self, controller: &mut QuorumController) {
+        self.connection.update_identity();
         let status = controller.check_status();
         let log_id = controller.image().log_id();
         let node_id = self.env.node_id();

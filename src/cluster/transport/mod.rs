@@ -4,6 +4,7 @@
 //! [`InProcessNetwork`] connects nodes that run in the same process, and the `tcp` feature provides `TcpTransport`.
 
 mod frame;
+mod identity;
 mod in_process;
 #[cfg(feature = "tcp")]
 mod tcp;
@@ -15,6 +16,7 @@ use std::time::Duration;
 use crate::types::NodeId;
 
 pub use frame::Frame;
+pub(crate) use identity::ClusterIdentity;
 pub use in_process::{InProcessNetwork, InProcessTransport};
 #[cfg(feature = "tls")]
 pub use tcp::TlsConfig;
@@ -122,6 +124,14 @@ pub trait Transport: Send + Sync + fmt::Debug + 'static {
     /// back into the [`Log`](crate::Log).
     fn learn_addresses(&self, _addresses: &[(NodeId, String)]) {}
 
+    /// Receives the identity of the node's cluster when the node starts, and again if it joins the cluster later.
+    /// `log_id` distinguishes clusters with the same `cluster_id`, and is `None` until the node has joined.
+    ///
+    /// Nodes reject the frames of other clusters themselves, so the default implementation does nothing. A transport
+    /// that [detects duplicates](Self::is_duplicate) must not mistake a node of another cluster for one. The
+    /// implementation must not block, or call back into the [`Log`](crate::Log).
+    fn learn_cluster(&self, _cluster_id: &str, _log_id: Option<[u8; 16]>) {}
+
     /// Returns `true` if the transport has given up because another process is connected to the cluster with this
     /// node's id. The node then stops with [`DuplicateNodeId`](crate::error::ClusterError::DuplicateNodeId). The
     /// default is `false`.
@@ -149,6 +159,10 @@ impl<T: Transport + ?Sized> Transport for Arc<T> {
 
     fn learn_addresses(&self, addresses: &[(NodeId, String)]) {
         (**self).learn_addresses(addresses);
+    }
+
+    fn learn_cluster(&self, cluster_id: &str, log_id: Option<[u8; 16]>) {
+        (**self).learn_cluster(cluster_id, log_id);
     }
 
     fn is_duplicate(&self) -> bool {

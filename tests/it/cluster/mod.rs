@@ -5,6 +5,7 @@ mod conversion;
 mod failing_disks;
 mod fetching;
 mod follower_fetch;
+mod foreign_nodes;
 mod groups;
 mod lag;
 mod leader_balance;

@@ -10,6 +10,7 @@
 //! u64  incarnation of the caller: a random id that changes each time it starts
 //! u64  correlation id
 //! u32  length of the cluster id, then the cluster id
+//! 16   id of the sender's metadata log, if the second highest bit of the kind is set
 //! ```
 //!
 //! A caller starts with its highest version, and a reply has the version of its call. A rejection has the sender's
@@ -28,7 +29,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use crc_fast::{CrcAlgorithm, Digest};
 
-use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
+use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::protocol::{Encoded, Request};
 
 /// The protocol versions that this build supports. `.ci/run upgrade` also makes builds with other ranges.
@@ -55,6 +56,8 @@ const EXPIRED: u8 = 8;
 const NEW_SESSION: u8 = 9;
 /// The bit of `kind` that marks a call that transfers records.
 const BULK_FLAG: u8 = 0x80;
+/// The bit of `kind` that marks a sender that has joined its cluster.
+const LOG_ID_FLAG: u8 = 0x40;
 
 /// The contents of a frame.
 #[derive(Clone, Debug)]
@@ -159,20 +162,20 @@ pub(super) fn response_len(response: &RawResponse) -> usize {
 #[derive(Debug)]
 pub(super) enum Decoded {
     Envelope(Envelope),
-    /// The sender has another protocol version or cluster id.
+    /// The sender has another protocol version, or is foreign.
     Incompatible(CallId),
-    /// The sender found this node's call incompatible with its own version or cluster id.
+    /// The sender found this node's call incompatible with its own version or cluster.
     Rejection {
         call: CallId,
-        cluster_id: String,
+        cluster: ClusterIdentity,
         former_log_ids: Vec<[u8; 16]>,
     },
 }
 
 impl Envelope {
-    pub(super) fn encode(self, cluster_id: &str) -> Frame {
+    pub(super) fn encode(self, cluster: &ClusterIdentity) -> Frame {
         let flags = if self.call.is_bulk { BULK_FLAG } else { 0 };
-        let mut header = start_header(self.kind() | flags, self.call, cluster_id);
+        let mut header = start_header(self.kind() | flags, self.call, cluster);
         header.put_u64(self.call.session);
         let mut chunks = Vec::new();
         match self.body {
@@ -219,22 +222,25 @@ impl Envelope {
 }
 
 /// Encodes the reply to an [incompatible](Decoded::Incompatible) frame.
-pub(super) fn encode_rejection(call: CallId, cluster_id: &str, former_log_ids: &[[u8; 16]]) -> Frame {
+pub(super) fn encode_rejection(call: CallId, cluster: &ClusterIdentity, former_log_ids: &[[u8; 16]]) -> Frame {
     let version = call.version.clamp(*VERSIONS.start(), *VERSIONS.end());
-    let mut header = start_header(REJECTION, CallId { version, ..call }, cluster_id);
+    let mut header = start_header(REJECTION, CallId { version, ..call }, cluster);
     header.put_slice(former_log_ids.as_flattened());
     seal(header, Vec::new())
 }
 
-fn start_header(kind: u8, call: CallId, cluster_id: &str) -> Vec<u8> {
+fn start_header(kind: u8, call: CallId, cluster: &ClusterIdentity) -> Vec<u8> {
     let mut header = Vec::with_capacity(160);
     // A placeholder for the checksum, which `seal` fills in.
     header.put_u32(0);
     header.put_u16(call.version);
-    header.put_u8(kind);
+    header.put_u8(if cluster.log_id.is_some() { kind | LOG_ID_FLAG } else { kind });
     header.put_u64(call.incarnation);
     header.put_u64(call.correlation_id);
-    put_bytes(&mut header, cluster_id.as_bytes());
+    put_bytes(&mut header, cluster.cluster_id.as_bytes());
+    if let Some(log_id) = &cluster.log_id {
+        header.put_slice(log_id);
+    }
     header
 }
 
@@ -265,8 +271,8 @@ fn checksum(first: &[u8], rest: &[Bytes]) -> u32 {
     digest.finalize() as u32
 }
 
-/// Decodes a frame that a node of the cluster `own_cluster_id` received. Returns `None` if it is malformed.
-pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
+/// Decodes a frame that a node of `own_cluster` received. Returns `None` if it is malformed.
+pub(super) fn decode(frame: Frame, own_cluster: &ClusterIdentity) -> Option<Decoded> {
     let mut reader = FrameReader { remaining: frame.len(), chunks: frame.into_chunks().into() };
     if reader.remaining > MAX_FRAME_BYTES {
         return None;
@@ -281,7 +287,10 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
     let incarnation = reader.u64()?;
     let correlation_id = reader.u64()?;
     let mut call = CallId { version, incarnation, correlation_id, session: NO_SESSION, is_bulk };
-    let cluster_id = reader.bytes(MAX_CLUSTER_ID_BYTES)?;
+    let cluster_id = String::from_utf8(reader.bytes(MAX_CLUSTER_ID_BYTES)?).ok()?;
+    let log_id = if kind & LOG_ID_FLAG == 0 { None } else { Some(reader.array()?) };
+    let cluster = ClusterIdentity { cluster_id, log_id };
+    let kind = kind & !LOG_ID_FLAG;
     if kind == REJECTION {
         let mut former_log_ids = Vec::new();
         while former_log_ids.len() < MAX_FORMER_LOG_IDS
@@ -289,9 +298,9 @@ pub(super) fn decode(frame: Frame, own_cluster_id: &str) -> Option<Decoded> {
         {
             former_log_ids.push(log_id);
         }
-        return Some(Decoded::Rejection { call, cluster_id: String::from_utf8(cluster_id).ok()?, former_log_ids });
+        return Some(Decoded::Rejection { call, cluster, former_log_ids });
     }
-    if !VERSIONS.contains(&version) || cluster_id != own_cluster_id.as_bytes() {
+    if !VERSIONS.contains(&version) || own_cluster.is_foreign(&cluster) {
         return Some(Decoded::Incompatible(call));
     }
     call.session = reader.u64()?;

@@ -6,13 +6,14 @@ use super::envelope::{Body, Decoded, decode, seal};
 use super::inbound::{Action, Inbound};
 use super::outbound::Outbound;
 use crate::clock::MonotonicTime;
-use crate::cluster::transport::Frame;
+use crate::cluster::transport::{ClusterIdentity, Frame};
 use crate::types::NodeId;
 
 /// Processes `bytes` as a sequence of length-prefixed frames, each with and without a valid checksum added. Checks
 /// that accepted frames round-trip, and that no call runs twice.
 pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
     let from = NodeId(1);
+    let cluster = ClusterIdentity { cluster_id: String::new(), log_id: Some([0; 16]) };
     let now = MonotonicTime::default();
     let mut inbound = Inbound::new(0);
     let mut outbound = Outbound::new(0);
@@ -21,11 +22,12 @@ pub(crate) fn fuzz_frames(mut bytes: &[u8]) {
         let (contents, rest) = rest.split_at(rest.len().min(usize::from(*len)));
         bytes = rest;
         // Arbitrary bytes are rarely a valid frame. This only checks that decoding them does not panic.
-        let _ = decode(Frame::from(contents.to_vec()), "");
+        let _ = decode(Frame::from(contents.to_vec()), &cluster);
         // Use small chunks of an odd size, so that fields span chunk boundaries.
         let frame = seal(vec![0; 4], contents.chunks(7).map(Bytes::copy_from_slice).collect());
-        let Some(Decoded::Envelope(envelope)) = decode(frame.clone(), "") else { continue };
-        assert_eq!(envelope.clone().encode("").to_bytes(), frame.to_bytes());
+        let Some(Decoded::Envelope(envelope)) = decode(frame.clone(), &cluster) else { continue };
+        let senders = [&cluster, &ClusterIdentity::default()];
+        assert!(senders.iter().any(|sender| envelope.clone().encode(sender).to_bytes() == frame.to_bytes()));
         let call = envelope.call;
         match envelope.body {
             Body::Reply(reply) => {

@@ -8,6 +8,7 @@
 //!   ordered relative to other handlers. Concurrent calls may be reordered.
 //! - [`ClusterError::RequestTimedOut`] means that the outcome is unknown. It is returned before the deadline if the
 //!   response can no longer arrive, for example because the peer has restarted.
+//! - A node of another cluster runs no call and ends none. To the caller, the peer seems to be down.
 //!
 //! # Protocol
 //!
@@ -34,7 +35,7 @@ mod typed;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use self::envelope::{
@@ -44,8 +45,8 @@ use self::inbound::{Action, Inbound, Permit};
 use self::outbound::{Outbound, Outcome};
 use self::typed::EncodeResponse;
 use crate::clock::MonotonicTime;
-use crate::cluster::transport::{Frame, Transport};
-use crate::error::{ClusterError, DataError, Error, ProtocolError, Result};
+use crate::cluster::transport::{ClusterIdentity, Frame, Transport};
+use crate::error::{ClusterError, DataError, Error, LogDirProblem, ProtocolError, Result};
 use crate::log::leader::{Leader, LeaderCall};
 use crate::log::manager::local_topics::LocalTopics;
 use crate::log::runtime::backoff::Backoff;
@@ -71,6 +72,9 @@ pub(crate) struct Router {
     env: Arc<Environment>,
     executor: Arc<Executor>,
     transport: Arc<dyn Transport>,
+    /// The identity in this node's frames until `joined_cluster` is set.
+    initial_cluster: ClusterIdentity,
+    joined_cluster: OnceLock<ClusterIdentity>,
     /// A random id for this run of the node. It distinguishes its calls from those made before a restart.
     incarnation: u64,
     /// The handlers by API key and version.
@@ -109,11 +113,14 @@ type Handling = BoxFuture<'static, Result<Encoded>>;
 impl Router {
     pub(crate) fn new(env: Arc<Environment>, executor: Arc<Executor>, transport: Arc<dyn Transport>) -> Arc<Self> {
         let incarnation = new_incarnation(&env);
+        let cluster_id = env.cluster().map(|cluster| cluster.id.clone()).unwrap_or_default();
         let router = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             env,
             executor,
             transport,
+            initial_cluster: ClusterIdentity { cluster_id, log_id: None },
+            joined_cluster: OnceLock::new(),
             incarnation,
             handlers: Mutex::default(),
             control_apis: Mutex::default(),
@@ -189,6 +196,29 @@ impl Router {
         &self.transport
     }
 
+    /// Rejects the nodes that follow another metadata log from now on. Only the first call has an effect.
+    pub(crate) fn join_cluster(&self, log_id: [u8; 16]) {
+        let cluster_id = &self.initial_cluster.cluster_id;
+        let is_first =
+            self.joined_cluster.set(ClusterIdentity { cluster_id: cluster_id.clone(), log_id: Some(log_id) }).is_ok();
+        if is_first {
+            self.transport.learn_cluster(cluster_id, Some(log_id));
+        }
+    }
+
+    /// Fails if the latest answer from `node` has shown that it belongs to another cluster.
+    pub(crate) fn check_same_cluster(&self, node: NodeId) -> Result<()> {
+        let Some(foreign) = self.with_peer(node, |peer| peer.foreign_cluster.clone()) else { return Ok(()) };
+        let path = self.env.directory().to_owned();
+        let own_id = &self.cluster().cluster_id;
+        if foreign.cluster_id == *own_id {
+            return Err(Error::InvalidLogDir { path, reason: LogDirProblem::MetadataLogReplaced });
+        }
+        let found = format!("cluster {own_id}");
+        let expected = format!("cluster {} (from node {node})", foreign.cluster_id);
+        Err(Error::Data(DataError::InconsistentClusterId { path, found, expected }))
+    }
+
     /// Makes rejections tell the nodes that still follow one of these logs that their cluster was superseded.
     pub(crate) fn supersede(&self, former_log_ids: Vec<[u8; 16]>) {
         *self.former_log_ids.lock() = former_log_ids;
@@ -202,7 +232,7 @@ impl Router {
     }
 
     fn reject(&self, to: NodeId, call: CallId) {
-        let rejection = envelope::encode_rejection(call, self.cluster_id(), &self.former_log_ids.lock());
+        let rejection = envelope::encode_rejection(call, self.cluster(), &self.former_log_ids.lock());
         self.transport.send(to, rejection);
     }
 
@@ -226,7 +256,7 @@ impl Router {
         self.malformed_frames.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of received frames with another cluster id, or an unknown protocol version or API.
+    /// Returns the number of received frames from another cluster, or with an unknown protocol version or API.
     pub(crate) fn rejected_frames(&self) -> u64 {
         self.rejected_frames.load(Ordering::Relaxed)
     }
@@ -271,15 +301,7 @@ impl Router {
                 self.env.check_open()?;
                 Err(Error::Cluster(ClusterError::RequestTimedOut { node: to }))
             }
-            // The nodes have a protocol version in common, so the cluster ids must differ.
-            Outcome::Rejected { version, cluster_id } if VERSIONS.contains(&version) => {
-                Err(Error::Data(DataError::InconsistentClusterId {
-                    path: self.env.directory().to_owned(),
-                    found: format!("cluster {}", self.cluster_id()),
-                    expected: format!("cluster {cluster_id} (from node {to})"),
-                }))
-            }
-            Outcome::Rejected { version, .. } => {
+            Outcome::Rejected { version } => {
                 // Most callers are background tasks that retry without reporting anything.
                 let error = unsupported_version(to, version);
                 self.env.background_errors().report("reach another node", &error);
@@ -320,19 +342,19 @@ impl Router {
     }
 
     fn on_frame(&self, from: NodeId, frame: Frame) {
-        match envelope::decode(frame, self.cluster_id()) {
+        match envelope::decode(frame, self.cluster()) {
             Some(Decoded::Envelope(Envelope { call, body: Body::Query(query) })) => self.on_query(from, call, query),
             Some(Decoded::Envelope(Envelope { call, body: Body::Reply(reply) })) => self.on_reply(from, call, reply),
             Some(Decoded::Incompatible(call)) => {
                 self.rejected_frames.fetch_add(1, Ordering::Relaxed);
                 self.reject(from, call);
             }
-            Some(Decoded::Rejection { call, cluster_id, former_log_ids }) => {
+            Some(Decoded::Rejection { call, cluster, former_log_ids }) => {
                 if !former_log_ids.is_empty() {
                     *self.superseded_log_ids.lock() = former_log_ids;
                     self.superseded.notify();
                 }
-                self.on_rejection(from, call, cluster_id);
+                self.on_rejection(from, call, cluster);
             }
             None => {
                 self.malformed_frames.fetch_add(1, Ordering::Relaxed);
@@ -340,17 +362,21 @@ impl Router {
         }
     }
 
-    fn on_rejection(&self, from: NodeId, call: CallId, cluster_id: String) {
+    fn on_rejection(&self, from: NodeId, call: CallId, cluster: ClusterIdentity) {
         if call.incarnation != self.incarnation {
             return;
         }
         let mut outbound = self.outbound.lock();
         let Some(peer) = outbound.get_mut(&from) else { return };
-        if VERSIONS.contains(&call.version) && cluster_id == self.cluster_id() {
+        if self.cluster().is_foreign(&cluster) {
+            peer.foreign_cluster = Some(cluster);
+            return;
+        }
+        if VERSIONS.contains(&call.version) {
             peer.set_version(call.version);
             return;
         }
-        let outcome = Outcome::Rejected { version: call.version, cluster_id };
+        let outcome = Outcome::Rejected { version: call.version };
         if let Some(waker) = peer.finish(call.correlation_id, outcome) {
             waker.wake();
         }
@@ -448,14 +474,11 @@ impl Router {
     }
 
     fn send(&self, to: NodeId, envelope: Envelope) {
-        self.transport.send(to, envelope.encode(self.cluster_id()));
+        self.transport.send(to, envelope.encode(self.cluster()));
     }
 
-    fn cluster_id(&self) -> &str {
-        match self.env.cluster() {
-            Some(cluster) => &cluster.id,
-            None => "",
-        }
+    fn cluster(&self) -> &ClusterIdentity {
+        self.joined_cluster.get().unwrap_or(&self.initial_cluster)
     }
 
     /// Counts a message that could not be decoded, and returns `error`.

@@ -9,6 +9,7 @@ use super::envelope::{
     Body, CallId, Envelope, MAX_WINDOW_LEN, NO_SESSION, Query, RawRequest, RawResponse, Reply, VERSIONS, Window,
 };
 use crate::clock::MonotonicTime;
+use crate::cluster::transport::ClusterIdentity;
 use crate::protocol::is_bulk;
 use crate::util::collections::SortedMap;
 
@@ -26,6 +27,8 @@ pub(super) struct Outbound {
     session: u64,
     next_id: u64,
     calls: SortedMap<u64, Call>,
+    /// Set if the latest answer came from a node of another cluster.
+    pub(super) foreign_cluster: Option<ClusterIdentity>,
 }
 
 struct Call {
@@ -44,10 +47,9 @@ pub(super) enum Outcome {
     Response(RawResponse),
     /// The request may have run, but its response will not arrive.
     Unknown,
-    /// The peer has another protocol version or cluster id.
+    /// The peer has another protocol version.
     Rejected {
         version: u16,
-        cluster_id: String,
     },
 }
 
@@ -60,7 +62,14 @@ pub(super) struct Effects {
 
 impl Outbound {
     pub(super) const fn new(incarnation: u64) -> Self {
-        Self { incarnation, version: *VERSIONS.end(), session: NO_SESSION, next_id: 0, calls: SortedMap::new() }
+        Self {
+            incarnation,
+            version: *VERSIONS.end(),
+            session: NO_SESSION,
+            next_id: 0,
+            calls: SortedMap::new(),
+            foreign_cluster: None,
+        }
     }
 
     /// Switches to another protocol version. The outstanding calls continue as if their frames had been lost.
@@ -116,6 +125,7 @@ impl Outbound {
         if call.incarnation != self.incarnation || call.session != self.session {
             return effects;
         }
+        self.foreign_cluster = None;
         match reply {
             Reply::Response(response) => {
                 if let Some(waker) = self.finish(id, Outcome::Response(response)) {

@@ -96,6 +96,16 @@ impl Connection {
         Ok(FrameReader(BufReader::with_capacity(READ_BUFFER_BYTES, self)))
     }
 
+    /// Writes `frames` as the end of the handshake, within its deadline and without keep-alive messages.
+    pub(super) fn write_last_frames(self, frames: &[Frame]) -> io::Result<()> {
+        FrameWriter(self).write(frames)
+    }
+
+    /// Returns a reader for the peer's [`Self::write_last_frames`].
+    pub(super) fn into_last_frames(self) -> FrameReader {
+        FrameReader(BufReader::new(self))
+    }
+
     pub(super) fn read_bytes<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.read_exact(&mut bytes)?;

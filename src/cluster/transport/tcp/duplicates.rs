@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::clock::MonotonicTime;
+use crate::cluster::transport::ClusterIdentity;
 
 /// The number of connection timeouts for which every process waits. The connections of a machine that has lost power
 /// end within one.
@@ -43,6 +44,52 @@ impl DuplicateDetector {
         let limit = peer_timeout.saturating_mul(MIN_TIMEOUTS).saturating_add(extra);
         if latest.since(first) > limit {
             self.is_duplicate.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// What a node concludes if two processes connect with the same id, and neither is known to be foreign.
+pub(super) enum Conflict {
+    Duplicate,
+    /// The processes may belong to different clusters, so the second must wait, but not give up.
+    Undecided,
+    /// Only the second process has shown that it belongs to this cluster.
+    SecondIsMember,
+}
+
+impl Conflict {
+    pub(super) fn of(
+        own: Option<&ClusterIdentity>,
+        first: Option<&ClusterIdentity>,
+        second: Option<&ClusterIdentity>,
+    ) -> Self {
+        let [own, first, second] = [own, first, second].map(Known::of);
+        if first.max(second) > own {
+            Self::Undecided
+        } else if second > first {
+            Self::SecondIsMember
+        } else if second == Known::Nothing && own > Known::Nothing {
+            Self::Undecided
+        } else {
+            Self::Duplicate
+        }
+    }
+}
+
+/// How much a transport knows about its cluster. It can check only that much of a peer's identity.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Known {
+    Nothing,
+    ClusterId,
+    LogId,
+}
+
+impl Known {
+    const fn of(cluster: Option<&ClusterIdentity>) -> Self {
+        match cluster {
+            None => Self::Nothing,
+            Some(ClusterIdentity { log_id: None, .. }) => Self::ClusterId,
+            Some(_) => Self::LogId,
         }
     }
 }

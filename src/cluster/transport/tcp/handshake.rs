@@ -6,14 +6,21 @@
 //! u8   version, currently 1                u32  connection timeout in milliseconds
 //! u8   priority: 0 control, 1 bulk         u8   length of the reason for a rejection; 0 if accepted
 //! u32  id of the connecting node           the reason, in UTF-8
-//! u32  id of the accepting node
+//! u32  id of the accepting node            u8   only in a rejection: its kind
 //! u32  connection timeout in milliseconds
 //! u64  random id of the connecting transport
 //! u8   length of its advertised address, or 0
 //! the address, in UTF-8
+//! u8   length of the cluster id
+//! the cluster id
+//! 16   id of the metadata log, or zeros
 //! ```
 //!
-//! The last three fields of the request are present if the highest bit of the priority is set.
+//! The transport's id and address are present if the highest bit of the priority is set, and the fields of the cluster
+//! if the next bit is.
+//!
+//! A node that is rejected as foreign sends its waiting control frames before it disconnects. The other node acts on
+//! none of their requests, but this is how nodes learn of a wrong cluster id or a superseded cluster.
 //!
 //! Integers are big-endian. A bulk connection carries the frames that transfer records, and a control connection all
 //! others. The nodes exchange their timeouts so that both send keep-alive messages often enough for the shorter
@@ -22,16 +29,16 @@
 use std::io::{self, IoSlice, Read};
 use std::time::Duration;
 
-use super::connection::{Connection, FrameWriter};
+use super::connection::Connection;
 use super::queue::Priority;
 use super::settings::Settings;
+use crate::cluster::transport::ClusterIdentity;
 use crate::types::NodeId;
 
 const MAGIC: [u8; 4] = *b"TFRL";
 const VERSION: u8 = 1;
 const HAS_ORIGIN: u8 = 0x80;
-/// The start of the reason with which a second process with the same node id is rejected.
-pub(super) const DUPLICATE_REASON: &str = "another process is connected as";
+const HAS_CLUSTER: u8 = 0x40;
 
 /// A valid request from an authenticated node.
 pub(super) struct Request {
@@ -39,6 +46,8 @@ pub(super) struct Request {
     pub(super) priority: Priority,
     pub(super) timeout: Duration,
     pub(super) origin: Origin,
+    /// `None` until a log is opened with the sender's transport.
+    pub(super) cluster: Option<ClusterIdentity>,
 }
 
 /// The transport that has sent a request.
@@ -48,15 +57,44 @@ pub(super) struct Origin {
     pub(super) address: Option<String>,
 }
 
-pub(super) enum Response {
-    Accepted(Box<FrameWriter>),
-    Rejected { reason: String, peer_timeout: Duration },
+pub(super) struct Response {
+    pub(super) peer_timeout: Duration,
+    pub(super) rejection: Option<Rejection>,
+}
+
+/// The reason why a connection was not established.
+pub(super) struct Rejection {
+    pub(super) kind: RejectionKind,
+    pub(super) reason: String,
+}
+
+/// The discriminants are sent in the response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RejectionKind {
+    Other = 0,
+    /// Another process of the same cluster is connected with the sender's node id.
+    Duplicate = 1,
+    /// The two nodes belong to different clusters.
+    Foreign = 2,
+}
+
+impl Rejection {
+    pub(super) const fn other(reason: String) -> Self {
+        Self { kind: RejectionKind::Other, reason }
+    }
+}
+
+impl From<io::Error> for Rejection {
+    fn from(error: io::Error) -> Self {
+        Self::other(error.to_string())
+    }
 }
 
 /// Sends the request and waits for the response.
 pub(super) fn initiate(
-    mut connection: Connection,
+    connection: &mut Connection,
     settings: &Settings,
+    cluster: Option<&ClusterIdentity>,
     to: NodeId,
     priority: Priority,
 ) -> io::Result<Response> {
@@ -66,29 +104,46 @@ pub(super) fn initiate(
     let incarnation = settings.incarnation.to_be_bytes();
     let address = settings.advertised_address.as_deref().unwrap_or_default();
     let address_len = u8::try_from(address.len()).map_err(io::Error::other)?;
+    let mut flags = priority as u8 | HAS_ORIGIN;
+    let mut cluster_fields = Vec::new();
+    if let Some(ClusterIdentity { cluster_id, log_id }) = cluster {
+        flags |= HAS_CLUSTER;
+        cluster_fields.push(u8::try_from(cluster_id.len()).map_err(io::Error::other)?);
+        cluster_fields.extend_from_slice(cluster_id.as_bytes());
+        cluster_fields.extend_from_slice(&log_id.unwrap_or_default());
+    }
     connection.write_slices(&mut [
         IoSlice::new(&MAGIC),
-        IoSlice::new(&[VERSION, priority as u8 | HAS_ORIGIN]),
+        IoSlice::new(&[VERSION, flags]),
         IoSlice::new(&from),
         IoSlice::new(&to),
         IoSlice::new(&timeout),
         IoSlice::new(&incarnation),
         IoSlice::new(&[address_len]),
         IoSlice::new(address.as_bytes()),
+        IoSlice::new(&cluster_fields),
     ])?;
 
-    read_magic(&mut connection)?;
-    let peer_timeout = read_timeout(&mut connection)?;
-    match read_text(&mut connection)? {
-        Some(reason) => Ok(Response::Rejected { reason, peer_timeout }),
-        None => Ok(Response::Accepted(Box::new(connection.into_writer(peer_timeout)?))),
-    }
+    read_magic(connection)?;
+    let peer_timeout = read_timeout(connection)?;
+    let rejection = read_rejection(connection)?;
+    Ok(Response { peer_timeout, rejection })
+}
+
+fn read_rejection(connection: &mut Connection) -> io::Result<Option<Rejection>> {
+    let Some(reason) = read_text(connection)? else { return Ok(None) };
+    let kind = match connection.read_bytes()? {
+        [1] => RejectionKind::Duplicate,
+        [2] => RejectionKind::Foreign,
+        _ => RejectionKind::Other,
+    };
+    Ok(Some(Rejection { kind, reason }))
 }
 
 pub(super) fn read_request(connection: &mut Connection, settings: &Settings) -> io::Result<Request> {
     read_magic(connection)?;
     let [version, flags] = connection.read_bytes()?;
-    let priority = flags & !HAS_ORIGIN;
+    let priority = flags & !(HAS_ORIGIN | HAS_CLUSTER);
     if version != VERSION {
         return Err(io::Error::other(format!("unsupported transport version {version}: expected {VERSION}")));
     }
@@ -99,19 +154,26 @@ pub(super) fn read_request(connection: &mut Connection, settings: &Settings) -> 
     let to = NodeId(u32::from_be_bytes(connection.read_bytes()?));
     let timeout = read_timeout(connection)?;
     let origin = if flags & HAS_ORIGIN == 0 { Origin::default() } else { read_origin(connection)? };
+    let cluster = if flags & HAS_CLUSTER == 0 { None } else { Some(read_cluster(connection)?) };
     #[cfg(feature = "tls")]
     connection.authenticate(from)?;
     if to != settings.node {
         let actual = settings.node;
         return Err(io::Error::other(format!("node {from} reached node {actual} at its address for node {to}")));
     }
-    Ok(Request { from, priority, timeout, origin })
+    Ok(Request { from, priority, timeout, origin, cluster })
 }
 
 fn read_origin(connection: &mut Connection) -> io::Result<Origin> {
     let incarnation = u64::from_be_bytes(connection.read_bytes()?);
     let address = read_text(connection)?;
     Ok(Origin { incarnation, address })
+}
+
+fn read_cluster(connection: &mut Connection) -> io::Result<ClusterIdentity> {
+    let cluster_id = read_text(connection)?.unwrap_or_default();
+    let log_id = Some(connection.read_bytes()?).filter(|id| *id != [0; 16]);
+    Ok(ClusterIdentity { cluster_id, log_id })
 }
 
 /// Reads a length and that much text, which is made safe for logging. Returns `None` if the text is empty.
@@ -125,9 +187,14 @@ fn read_text(connection: &mut Connection) -> io::Result<Option<String>> {
     Ok(Some(String::from_utf8_lossy(&bytes).replace(char::is_control, " ")))
 }
 
-/// Sends the response, which accepts the connection if `error` is `None`, and otherwise rejects it.
-pub(super) fn respond(connection: &mut Connection, settings: &Settings, error: Option<&io::Error>) -> io::Result<()> {
-    let reason = error.map(ToString::to_string).unwrap_or_default();
+/// Sends the response, which accepts the connection unless there is a `rejection`.
+pub(super) fn respond(
+    connection: &mut Connection,
+    settings: &Settings,
+    rejection: Option<&Rejection>,
+) -> io::Result<()> {
+    let reason = rejection.map_or("", |rejection| &rejection.reason);
+    let kind = rejection.map(|rejection| rejection.kind as u8);
     let len = u8::try_from(reason.len()).unwrap_or(u8::MAX);
     let reason = &reason.as_bytes()[..len.into()];
     let timeout = encode_timeout(settings);
@@ -136,6 +203,7 @@ pub(super) fn respond(connection: &mut Connection, settings: &Settings, error: O
         IoSlice::new(&timeout),
         IoSlice::new(&[len]),
         IoSlice::new(reason),
+        IoSlice::new(kind.as_slice()),
     ])
 }
 

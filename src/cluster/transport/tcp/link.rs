@@ -7,11 +7,11 @@ use std::{io, thread};
 
 use super::connection::{Connection, FrameWriter};
 use super::duplicates::DuplicateDetector;
-use super::handshake::{self, DUPLICATE_REASON, Response};
+use super::handshake::{self, Rejection, RejectionKind, Response};
 use super::queue::{FrameQueue, Priority};
 use super::settings::{Settings, with_context};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
-use crate::cluster::transport::Frame;
+use crate::cluster::transport::{ClusterIdentity, Frame};
 use crate::types::NodeId;
 use crate::util::random::Random;
 use crate::util::sync::{Condvar, Mutex, MutexGuard, wait_for};
@@ -25,6 +25,7 @@ pub(super) struct Link(Arc<Shared>);
 
 struct Shared {
     settings: Arc<Settings>,
+    cluster: Option<ClusterIdentity>,
     to: NodeId,
     /// The addresses to try, in order.
     addresses: Vec<String>,
@@ -61,13 +62,15 @@ impl State {
 impl Link {
     pub(super) fn start(
         settings: Arc<Settings>,
+        cluster: Option<ClusterIdentity>,
         to: NodeId,
         addresses: Vec<String>,
         priority: Priority,
         duplicates: Arc<DuplicateDetector>,
     ) -> io::Result<Self> {
         let state = Mutex::new(State { error: Some("still connecting".to_owned()), ..State::default() });
-        let shared = Arc::new(Shared { settings, to, addresses, duplicates, priority, state, changed: Condvar::new() });
+        let shared =
+            Arc::new(Shared { settings, cluster, to, addresses, duplicates, priority, state, changed: Condvar::new() });
         let link = Self(Arc::clone(&shared));
         // The thread is never joined, because resolving a name and connecting cannot be interrupted.
         thread::Builder::new()
@@ -164,6 +167,7 @@ impl Shared {
     /// Tries each address that the peer's host names resolve to. If all fail, the error lists the reason for each.
     fn connect(&self) -> io::Result<FrameWriter> {
         let mut errors = Vec::new();
+        let mut is_duplicate = false;
         for name in &self.addresses {
             let resolved = match name.to_socket_addrs() {
                 Ok(resolved) => resolved,
@@ -175,19 +179,22 @@ impl Shared {
             for address in resolved {
                 match self.connect_to(address) {
                     Ok(writer) => return Ok(writer),
-                    Err(error) if self.state.lock().is_closed => return Err(error),
-                    Err(error) => errors.push(format!("connecting to {address} failed: {error}")),
+                    Err(rejection) if self.state.lock().is_closed => return Err(io::Error::other(rejection.reason)),
+                    Err(Rejection { kind, reason }) => {
+                        is_duplicate |= kind == RejectionKind::Duplicate;
+                        errors.push(format!("connecting to {address} failed: {reason}"));
+                    }
                 }
             }
         }
-        if !errors.iter().any(|error| error.contains(DUPLICATE_REASON)) {
+        if !is_duplicate {
             self.state.lock().duplicate_since = None;
         }
         errors.sort();
         Err(io::Error::other(errors.join("; ")))
     }
 
-    fn connect_to(&self, address: SocketAddr) -> io::Result<FrameWriter> {
+    fn connect_to(&self, address: SocketAddr) -> Result<FrameWriter, Rejection> {
         self.settings.check_security(address)?;
         let socket = Arc::new(TcpStream::connect_timeout(&address, self.settings.connection_timeout)?);
         // If the peer's address is local and nothing listens on it, the system can pick the same port as the source
@@ -195,26 +202,32 @@ impl Shared {
         let is_own_socket = socket.local_addr()? == address;
         let mut state = self.state.lock();
         if is_own_socket || state.is_closed {
-            return Err(io::ErrorKind::ConnectionRefused.into());
+            return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
         }
         state.socket = Some(Arc::clone(&socket));
         drop(state);
-        let connection = Connection::new(socket, &self.settings, Some(self.to))?;
+        let mut connection = Connection::new(socket, &self.settings, Some(self.to))?;
         let sent_at = SystemClock.monotonic();
-        match handshake::initiate(connection, &self.settings, self.to, self.priority)? {
-            Response::Accepted(writer) => {
-                self.state.lock().duplicate_since = None;
-                self.duplicates.record_acceptance(sent_at);
-                Ok(*writer)
+        let Response { peer_timeout, rejection } =
+            handshake::initiate(&mut connection, &self.settings, self.cluster.as_ref(), self.to, self.priority)?;
+        let Some(Rejection { kind, reason }) = rejection else {
+            self.state.lock().duplicate_since = None;
+            self.duplicates.record_acceptance(sent_at);
+            return Ok(connection.into_writer(peer_timeout)?);
+        };
+        match (kind, self.priority) {
+            (RejectionKind::Duplicate, _) => {
+                let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
+                self.duplicates.record_rejections(since, sent_at, peer_timeout);
             }
-            Response::Rejected { reason, peer_timeout } => {
-                if reason.starts_with(DUPLICATE_REASON) {
-                    let since = *self.state.lock().duplicate_since.get_or_insert(SystemClock.monotonic());
-                    self.duplicates.record_rejections(since, sent_at, peer_timeout);
-                }
-                Err(io::Error::other(format!("the peer rejected the connection: {reason}")))
+            (RejectionKind::Foreign, Priority::Control) => {
+                let frames = self.state.lock().queue.pop_many(WRITE_BYTES);
+                // The reason for the rejection matters more than lost frames.
+                let _ = connection.write_last_frames(&frames);
             }
+            _ => {}
         }
+        Err(Rejection { kind, reason: format!("the peer rejected the connection: {reason}") })
     }
 
     fn write_until_closed(&self, mut writer: FrameWriter) -> io::Result<()> {
@@ -225,7 +238,7 @@ impl Shared {
                 return Ok(());
             }
             if self.duplicates.is_duplicate() {
-                return Err(io::Error::other(format!("{DUPLICATE_REASON} node {}", self.settings.node)));
+                return Err(io::Error::other(format!("another process is connected as node {}", self.settings.node)));
             }
             let frames = state.queue.pop_many(WRITE_BYTES);
             state.is_writing = true;

@@ -11,11 +11,12 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 
 use super::connection::Connection;
-use super::handshake::{self, Request};
+use super::handshake::{self, Rejection, RejectionKind, Request};
 use super::inbox::Inbox;
 use super::peers::Peers;
 use super::settings::{Settings, with_context};
 use crate::clock::{Clock, MonotonicTime, SystemClock};
+use crate::cluster::transport::Frame;
 use crate::util::sync::Mutex;
 use crate::util::trace;
 
@@ -186,21 +187,27 @@ impl Shared {
     /// Reads the handshake request, and either registers the connection or sends the reason for rejecting it.
     fn admit(&self, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<(Connection, Request)> {
         let mut connection = Connection::new(Arc::clone(&socket), &self.settings, None)?;
-        match self.register(&mut connection, connection_id, socket) {
-            Ok(request) => Ok((connection, request)),
-            Err(error) => {
-                // The reason for the rejection matters more than a failure to send it.
-                let _ = handshake::respond(&mut connection, &self.settings, Some(&error));
-                Err(error)
+        let request = match handshake::read_request(&mut connection, &self.settings) {
+            Ok(request) => request,
+            Err(error) => return Err(self.reject(&mut connection, &error.into())),
+        };
+        let Err(rejection) = self.peers.attach(&request, connection_id, socket) else {
+            return Ok((connection, request));
+        };
+        let error = self.reject(&mut connection, &rejection);
+        if rejection.kind == RejectionKind::Foreign {
+            let mut reader = connection.into_last_frames();
+            while let Ok(frame) = reader.read() {
+                self.deliver(&request, frame);
             }
         }
+        Err(error)
     }
 
-    /// Reads the handshake request, and registers `socket` as a connection from the peer that the request names.
-    fn register(&self, connection: &mut Connection, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<Request> {
-        let request = handshake::read_request(connection, &self.settings)?;
-        self.peers.attach(&request, connection_id, socket)?;
-        Ok(request)
+    fn reject(&self, connection: &mut Connection, rejection: &Rejection) -> io::Error {
+        // The reason for the rejection matters more than a failure to send it.
+        let _ = handshake::respond(connection, &self.settings, Some(rejection));
+        io::Error::other(rejection.reason.clone())
     }
 
     fn read_frames(&self, mut connection: Connection, request: &Request) -> io::Result<Infallible> {
@@ -208,10 +215,14 @@ impl Shared {
         let mut reader = connection.into_reader(request.timeout)?;
         loop {
             let frame = reader.read()?;
-            let is_queued = self.inbox.push(request.from, request.priority, frame);
-            if !is_queued {
-                self.peers.count_dropped_frame(request.from);
-            }
+            self.deliver(request, frame);
+        }
+    }
+
+    fn deliver(&self, request: &Request, frame: Frame) {
+        let is_queued = self.inbox.push(request.from, request.priority, frame);
+        if !is_queued {
+            self.peers.count_dropped_frame(request.from);
         }
     }
 

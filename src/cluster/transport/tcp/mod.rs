@@ -35,7 +35,7 @@ use self::listener::Listener;
 use self::peers::Peers;
 use self::queue::Priority;
 use self::settings::{Settings, with_context};
-use super::{Frame, Transport};
+use super::{ClusterIdentity, Frame, Transport};
 use crate::types::NodeId;
 use crate::util::collections::SortedMap;
 use crate::util::random::Random;
@@ -132,6 +132,10 @@ impl Transport for TcpTransport {
 
     fn learn_addresses(&self, addresses: &[(NodeId, String)]) {
         self.peers.learn(addresses);
+    }
+
+    fn learn_cluster(&self, cluster_id: &str, log_id: Option<[u8; 16]>) {
+        self.peers.set_cluster(ClusterIdentity { cluster_id: cluster_id.to_owned(), log_id });
     }
 
     /// Returns `true` once a peer has preferred another process with this node's id for two connection timeouts.

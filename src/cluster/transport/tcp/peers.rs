@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::duplicates::DuplicateDetector;
-use super::handshake::{DUPLICATE_REASON, Request};
+use super::duplicates::{Conflict, DuplicateDetector};
+use super::handshake::{Rejection, RejectionKind, Request};
 use super::link::Link;
 use super::queue::Priority;
 use super::settings::Settings;
 use super::status::PeerStatus;
 use crate::clock::{Clock, SystemClock};
-use crate::cluster::transport::{Frame, MAX_FRAME_BYTES};
+use crate::cluster::transport::{ClusterIdentity, Frame, MAX_FRAME_BYTES};
 use crate::types::NodeId;
 use crate::util::collections::{SortedMap, SortedSet};
 use crate::util::sync::RwLock;
@@ -35,6 +35,8 @@ pub(super) struct Peers {
 
 #[derive(Default)]
 struct State {
+    /// `None` until a log is opened with this transport.
+    cluster: Option<ClusterIdentity>,
     peers: SortedMap<NodeId, Peer>,
     /// The nodes that may not connect, even if they are among the allowed ones.
     removed: SortedSet<NodeId>,
@@ -75,6 +77,7 @@ impl Addresses {
 }
 
 struct Incoming {
+    cluster: Option<ClusterIdentity>,
     incarnation: u64,
     /// Increases in the order in which connections are accepted.
     connection_id: u64,
@@ -123,11 +126,39 @@ impl Peers {
             }
             let addresses = Addresses { learned: Some(address.clone()), ..state.addresses(*node) };
             if let Err(error) = self.set_addresses(&mut state, *node, addresses) {
-                trace::connection(self.settings.node, Some(&error.to_string()), || {
-                    format!("Connection to node {node}")
-                });
+                self.log_failure(*node, &error);
             }
         }
+    }
+
+    /// Disconnects the peers that turn out to be foreign, and connects to all peers again, so that they can do the same.
+    pub(super) fn set_cluster(&self, cluster: ClusterIdentity) {
+        let mut state = self.state.write();
+        for (&node, peer) in state.peers.iter_mut() {
+            peer.disconnect_if_foreign(&cluster);
+            match self.start_links(Some(&cluster), node, &peer.addresses.candidates()) {
+                Ok(outgoing) => peer.outgoing = outgoing,
+                Err(error) => self.log_failure(node, &error),
+            }
+        }
+        state.cluster = Some(cluster);
+    }
+
+    fn log_failure(&self, node: NodeId, error: &io::Error) {
+        trace::connection(self.settings.node, Some(&error.to_string()), || format!("Connection to node {node}"));
+    }
+
+    fn start_links(
+        &self,
+        cluster: Option<&ClusterIdentity>,
+        node: NodeId,
+        addresses: &[String],
+    ) -> io::Result<[Link; 2]> {
+        let start = |priority| {
+            let settings = Arc::clone(&self.settings);
+            Link::start(settings, cluster.cloned(), node, addresses.to_vec(), priority, Arc::clone(&self.duplicates))
+        };
+        Ok([start(Priority::Control)?, start(Priority::Bulk)?])
     }
 
     /// Returns `true` if `node` is a peer, or may become one.
@@ -153,10 +184,7 @@ impl Peers {
         for address in &candidates {
             self.settings.check_peer_address(node, address)?;
         }
-        let start = |priority| {
-            Link::start(Arc::clone(&self.settings), node, candidates.clone(), priority, Arc::clone(&self.duplicates))
-        };
-        let outgoing = [start(Priority::Control)?, start(Priority::Bulk)?];
+        let outgoing = self.start_links(state.cluster.as_ref(), node, &candidates)?;
         if let Some(peer) = state.peers.get_mut(&node) {
             peer.addresses = addresses;
             peer.outgoing = outgoing;
@@ -201,33 +229,42 @@ impl Peers {
     }
 
     /// Registers an incoming connection, and closes the one that it replaces.
-    pub(super) fn attach(&self, request: &Request, connection_id: u64, socket: Arc<TcpStream>) -> io::Result<()> {
-        let mut state = self.state.write();
+    pub(super) fn attach(
+        &self,
+        request: &Request,
+        connection_id: u64,
+        socket: Arc<TcpStream>,
+    ) -> Result<(), Rejection> {
+        let state = &mut *self.state.write();
         let node = self.settings.node;
         let Request { from, priority, ref origin, .. } = *request;
         if state.is_closed || self.is_duplicate() {
-            return Err(io::Error::other(format!("node {node} is shutting down")));
+            return Err(Rejection::other(format!("node {node} is shutting down")));
         }
-        if let Some(peer) = state.peers.get(&from) {
-            peer.check_same_process(request)?;
+        if let Some(peer) = state.peers.get_mut(&from) {
+            check_cluster(state.cluster.as_ref(), request)?;
+            peer.check_same_process(state.cluster.as_ref(), request)?;
         }
-        if origin.address.is_some() && self.is_allowed(&state, from) {
+        if origin.address.is_some() && self.is_allowed(state, from) {
             let addresses = Addresses { announced: origin.address.clone(), ..state.addresses(from) };
-            self.set_addresses(&mut state, from, addresses)?;
+            self.set_addresses(state, from, addresses)?;
         }
         let Some(peer) = state.peers.get_mut(&from) else {
-            return Err(io::Error::other(format!(
+            return Err(Rejection::other(format!(
                 "node {from} is not a peer of node {node}; add it to the peers, or allow it and advertise its address"
             )));
         };
+        // A new peer is added even if it is foreign, so that it can be told that its cluster id is wrong.
+        check_cluster(state.cluster.as_ref(), request)?;
         let incoming = &mut peer.incoming[priority as usize];
         // Keep the newest connection. If this node stalls, the peer times out and reconnects. The listener later
         // accepts the peer's abandoned connections together with its current one, and their handshakes can finish in
         // any order.
         if incoming.as_ref().is_ok_and(|current| current.connection_id > connection_id) {
-            return Err(io::Error::other(format!("node {from} has a newer connection")));
+            return Err(Rejection::other(format!("node {from} has a newer connection")));
         }
-        *incoming = Ok(Incoming { incarnation: origin.incarnation, connection_id, socket });
+        *incoming =
+            Ok(Incoming { cluster: request.cluster.clone(), incarnation: origin.incarnation, connection_id, socket });
         peer.outgoing[priority as usize].skip_backoff();
         Ok(())
     }
@@ -273,15 +310,37 @@ impl Peer {
         self.incoming.iter().any(Result::is_ok)
     }
 
-    /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
-    /// connections.
-    fn check_same_process(&self, request: &Request) -> io::Result<()> {
-        for current in self.incoming.iter().flatten() {
-            if current.incarnation != request.origin.incarnation {
-                let node = request.from;
-                let host = current.socket.peer_addr()?.ip();
-                return Err(io::Error::other(format!("{DUPLICATE_REASON} node {node}, from {host}")));
+    fn disconnect_if_foreign(&mut self, own: &ClusterIdentity) {
+        for incoming in &mut self.incoming {
+            if let Ok(Incoming { cluster: Some(cluster), .. }) = incoming
+                && own.is_foreign(cluster)
+            {
+                *incoming = Err("the peer belongs to another cluster".to_owned());
+                self.addresses.announced = None;
             }
+        }
+    }
+
+    /// Fails if another process is connected as this peer. Two processes would otherwise keep replacing each other's
+    /// connections. A process that may be foreign is disconnected instead, if the new one is not.
+    fn check_same_process(&mut self, own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
+        for incoming in &mut self.incoming {
+            let Ok(current) = incoming else { continue };
+            if current.incarnation == request.origin.incarnation {
+                continue;
+            }
+            let kind = match Conflict::of(own, current.cluster.as_ref(), request.cluster.as_ref()) {
+                Conflict::Duplicate => RejectionKind::Duplicate,
+                Conflict::Undecided => RejectionKind::Other,
+                Conflict::SecondIsMember => {
+                    *incoming = Err("the process had not joined the cluster".to_owned());
+                    continue;
+                }
+            };
+            let node = request.from;
+            let host = current.socket.peer_addr()?.ip();
+            let reason = format!("another process is connected as node {node}, from {host}");
+            return Err(Rejection { kind, reason });
         }
         Ok(())
     }
@@ -295,4 +354,16 @@ impl Peer {
             dropped_frames: self.dropped_frames.load(Ordering::Relaxed),
         }
     }
+}
+
+fn check_cluster(own: Option<&ClusterIdentity>, request: &Request) -> Result<(), Rejection> {
+    let (Some(own), Some(other)) = (own, &request.cluster) else { return Ok(()) };
+    if !own.is_foreign(other) {
+        return Ok(());
+    }
+    let reason = format!(
+        "node {} of cluster {} has reached another cluster, with the id {}",
+        request.from, other.cluster_id, own.cluster_id
+    );
+    Err(Rejection { kind: RejectionKind::Foreign, reason })
 }

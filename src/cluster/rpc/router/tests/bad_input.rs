@@ -15,7 +15,12 @@ fn edit(frame: &Frame, change: impl FnOnce(&mut Vec<u8>)) -> Frame {
 fn another_cluster_id_is_rejected() {
     let mut pair = Pair::new();
     pair.restart(CALLEE, "other");
-    let error = pair.finish(&pair.call(CALLEE, echo(1, 0))).unwrap_err();
+    let call = pair.call(CALLEE, echo(1, 0));
+    for _ in 0..2 {
+        pair.deliver(pair.take_frames());
+    }
+    assert!(call.try_take().is_none());
+    let error = pair.routers[&CALLER].check_same_cluster(CALLEE).unwrap_err();
     assert_eq!(error.to_string(), "/log belongs to cluster test, not to cluster other (from node 1)");
     assert_eq!(pair.routers[&CALLEE].rejected_frames(), 1);
     assert!(pair.started.lock().is_empty() && pair.take_frames().is_empty());
