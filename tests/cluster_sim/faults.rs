@@ -411,7 +411,7 @@ impl FaultInjector {
 }
 
 /// Starts a node that is not running.
-fn start(world: &World, node: u32) {
+pub(crate) fn start(world: &World, node: u32) {
     let cluster = &world.cluster;
     let storage = cluster.storage(node);
     if storage.contents(format!("{DIRECTORY}/journal-0.taffrail")).is_some() {

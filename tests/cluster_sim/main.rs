@@ -19,7 +19,7 @@
 //!
 //! - Actors: `producers`, `transactions`, `readers`, `groups`, `admin`, `reassignments` and `voters`.
 //! - Faults: `faults`, `corruption` and `rollback`. `protection` keeps them from destroying the last copy of a
-//!   record. `scenarios` adds directed rollbacks, also beyond that limit.
+//!   record. `scenarios` adds directed faults, also beyond that limit. `outage` restarts only a majority at the end.
 //! - Checks: `observer` and `replicas` build one `committed_log` per partition and compare all replicas with it.
 //!   `history` compares the committed logs with the clients' results, like Jepsen's Kafka workload. `quorum_observer`
 //!   and `metadata` check the metadata quorum. `model` holds all this state.
@@ -45,6 +45,7 @@ mod model;
 #[cfg(feature = "tracing")]
 mod node_events;
 mod observer;
+mod outage;
 mod plan;
 mod producers;
 mod protection;
@@ -120,6 +121,10 @@ const RARE_EVENTS: &[&str] = &[
     "rollbacks",
     "rollbacks of two replicas",
     "rollbacks of a sole voter",
+    "restarts of only a majority",
+    "power losses at the end of a move",
+    "power losses with several unsynced metadata batches",
+    "nodes of another cluster",
     "elections by comparing logs",
     #[cfg(feature = "raft")]
     "rolled-back voters",

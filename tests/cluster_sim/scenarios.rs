@@ -1,16 +1,19 @@
-//! Rollbacks that the main simulation seldom or never reaches. Each runs on a small cluster of its own, in which node 0
+//! Faults that the main simulation seldom or never reaches. Each runs on a small cluster of its own, in which node 0
 //! is the only voter.
 //!
 //! The main model assumes that nothing committed is ever lost, so it cannot follow a cluster that has more faults than
 //! it tolerates. In such a cluster, the nodes that still have the records must keep them.
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use taffrail::cluster::ReassignmentPlan;
 use taffrail::config::Durability;
 use taffrail::error::LogDirProblem;
-use taffrail::storage::{Fault, MemoryStorage, OperationKind};
-use taffrail::{Error, Record, TopicConfig};
+use taffrail::storage::{Fault, MemoryStorage, Operation, OperationKind};
+use taffrail::{ClusterConfig, Error, NodeId, Record, TopicConfig};
 
 use crate::model::SharedModel;
 use crate::plan::{EVENTS, Plan, millis};
@@ -23,10 +26,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Runs one of the scenarios for some seeds.
 pub(crate) fn run(plan: Plan, model: &SharedModel) {
     let mut rng = Rng::seeded(plan.seed);
-    let (event, scenario): (_, fn(&TestCluster, &mut Rng)) = match rng.below(8) {
+    let (event, scenario): (_, fn(&TestCluster, &mut Rng)) = match rng.below(16) {
         0 => ("rollbacks of two replicas", roll_back_two_replicas),
         1 => ("rollbacks of a sole voter", roll_back_sole_voter),
         2 => ("rollbacks of one replica during an outage", roll_back_one_replica),
+        3 => ("power losses at the end of a move", lose_power_after_moves),
+        4 => ("power losses with several unsynced metadata batches", lose_power_during_metadata_sync),
+        5 => ("nodes of another cluster", replace_with_foreign_node),
         _ => return,
     };
     model.lock().trace.count(event);
@@ -160,6 +166,110 @@ fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
         assert!(has_refused, "node {node} follows a rolled-back voter: {result:?}");
     }
     assert!([1, 2, 3].map(segments) == before, "lost records: a node has changed its log for a rolled-back voter");
+}
+
+/// Moves the partition to random nodes. Whenever that removes a replica, the remaining ones lose power at once. The main
+/// simulation spares the last copies of a record.
+fn lose_power_after_moves(cluster: &TestCluster, rng: &mut Rng) {
+    let log = cluster.log(0);
+
+    for acknowledged in [5, 10, 15] {
+        // A higher replication factor raises the minimum again.
+        let config = log.describe_topic(EVENTS).unwrap().config;
+        log.set_topic_config(EVENTS, config.min_insync_replicas(1).flush_interval(100 * SETTLE_TIME)).unwrap();
+        send(cluster, acknowledged - 5..acknowledged);
+        let original = cluster.state(EVENTS, 0).replicas;
+        let nodes = shuffled_nodes(rng).map(NodeId);
+        let target = &nodes[..rng.pick(&[1, 1, 2, 3])];
+        let moves = ReassignmentPlan::new().assign((EVENTS, 0), target.iter().copied());
+        log.cluster().unwrap().reassign(&moves).unwrap();
+        cluster.run_until("the move is complete", || cluster.state(EVENTS, 0).replicas == target);
+        if original.iter().all(|node| target.contains(node)) {
+            continue;
+        }
+        for node in target {
+            cluster.power_loss(node.0);
+            cluster.restart(node.0);
+        }
+        cluster.run_for(SETTLE_TIME);
+        let expected: Vec<_> = (0..acknowledged).map(value).collect();
+        assert_eq!(cluster.values(target[0].0, EVENTS, 0), expected, "lost records: after a move to {target:?}");
+    }
+}
+
+/// A simulated sync takes no time, so the controller normally syncs each command before the next one arrives. Here,
+/// registrations queue up while the controller recovers from a failed write.
+fn lose_power_during_metadata_sync(cluster: &TestCluster, rng: &mut Rng) {
+    send(cluster, 0..1);
+    let storage = cluster.storage(0);
+    storage.fail_when(|operation| is_on_metadata_segment(operation).then_some(Fault::Io));
+    (1..=3).for_each(|node| cluster.restart(node));
+    cluster.run_for(millis(100));
+    storage.clear_faults();
+    let has_stopped = stop_before_sync_of_several_batches(&storage);
+    cluster.run_until("several metadata batches are unsynced", || has_stopped.load(Ordering::Relaxed));
+    for _ in 0..8 {
+        cluster.restore(0, storage.crash(rng.next_seed()));
+        cluster.restart(0);
+    }
+    cluster.run_for(SETTLE_TIME);
+    send(cluster, 1..2);
+    assert_eq!(cluster.values(cluster.leader(EVENTS, 0), EVENTS, 0), [value(0), value(1)]);
+}
+
+/// Makes the disk refuse all changes from the first sync that would cover several metadata writes. The returned flag is
+/// set at that time.
+fn stop_before_sync_of_several_batches(storage: &MemoryStorage) -> Arc<AtomicBool> {
+    let has_stopped = Arc::new(AtomicBool::new(false));
+    let result = Arc::clone(&has_stopped);
+    let unsynced_writes = AtomicU32::new(0);
+    storage.fail_when(move |operation| {
+        if is_on_metadata_segment(operation) && operation.kind == OperationKind::Write {
+            unsynced_writes.fetch_add(1, Ordering::Relaxed);
+        }
+        if is_on_metadata_segment(operation) && operation.kind == OperationKind::Sync {
+            let count = unsynced_writes.swap(0, Ordering::Relaxed);
+            has_stopped.fetch_or(count > 2, Ordering::Relaxed);
+        }
+        has_stopped.load(Ordering::Relaxed).then_some(Fault::PermissionDenied)
+    });
+    result
+}
+
+fn is_on_metadata_segment(operation: &Operation) -> bool {
+    let path = &operation.path;
+    path.starts_with("/log/__taffrail_metadata-0") && path.extension().is_some_and(|extension| extension == "log")
+}
+
+/// Runs a node of another cluster in the place of a random node for a while. The cluster ids may be equal.
+fn replace_with_foreign_node(cluster: &TestCluster, rng: &mut Rng) {
+    send(cluster, 0..3);
+    let config = ClusterConfig::new(rng.pick(&["test", "other"]), [NodeId(0)]);
+    let foreign = TestCluster::builder(3).seed(rng.next_seed()).config(|_| config.clone()).start();
+    foreign.create_topic(EVENTS, TopicConfig::new());
+    let replaced = rng.pick(&[0, 0, 1, 2, 3]);
+    let own_disk = cluster.storage(replaced).snapshot();
+    let is_newly_formatted = replaced == 0 && rng.one_in(2);
+    let disk = if is_newly_formatted { foreign.formatted_storage(0) } else { foreign.storage(replaced).snapshot() };
+    cluster.restore(replaced, disk);
+    cluster.try_restart(replaced, config).unwrap();
+    if rng.one_in(2) {
+        cluster.restart((replaced + 1) % 4);
+    }
+    cluster.run_for(SETTLE_TIME);
+
+    cluster.restore(replaced, own_disk);
+    cluster.restart(replaced);
+    cluster.run_for(SETTLE_TIME);
+    for node in 0..=3 {
+        let result = cluster.log(node).check_open();
+        assert!(result.is_ok(), "a foreign node {replaced} has stopped node {node}: {result:?}");
+    }
+    send(cluster, 3..6);
+    let expected: Vec<_> = (0..6).map(value).collect();
+    for node in 1..=3 {
+        assert_eq!(cluster.values(node, EVENTS, 0), expected, "node {node}");
+    }
 }
 
 /// Copies the disk of a running node, or stops the node for the copy.

@@ -32,7 +32,7 @@ use crate::tier::{
 use crate::transactions::TransactionActor;
 use crate::voters::VoterAdmin;
 use crate::world::{Actor, World};
-use crate::{groups, observer, quorum_observer, scenarios, transactions};
+use crate::{groups, observer, outage, quorum_observer, scenarios, transactions};
 
 /// The time within which everything must recover after the faults.
 const RECOVERY_TIME: Duration = Duration::from_secs(12);
@@ -103,6 +103,7 @@ pub(crate) fn run(plan: Plan, model: &SharedModel) {
         world.log(format_args!("the files of node {node} have the hash {:x}", hasher.finish()));
     }
     drop(actors);
+    outage::restart_majority(&world);
     scenarios::run(plan, model);
     #[cfg(feature = "tiering")]
     if let Some(tier) = plan.tier {
