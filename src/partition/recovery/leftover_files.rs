@@ -212,6 +212,8 @@ fn complete_interrupted_swap(
     swaps.rename_logs(dir)?;
     dir.sync_directory()?;
     for index in swaps.indexes() {
+        // After a failed attempt, a reader of the old segment may have rebuilt its index, and still have it open.
+        dir.remove(index.name.trim_end_matches(".swap"))?;
         remove_swap_suffix(dir, index.name)?;
     }
     Ok(true)
