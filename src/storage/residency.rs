@@ -2,7 +2,7 @@
 //!
 //! Accessing any other page makes the kernel read or allocate it, and a failure of that raises `SIGBUS`. Asking the
 //! kernel costs as much as a small read, but hardly more for many pages than for one. Each query therefore covers a
-//! whole *chunk* of pages, and its answer is reused until the coarse clock advances, which takes at most 10 ms.
+//! whole *chunk* of pages, and its result is reused until the coarse clock advances, which takes at most 10 ms.
 
 use std::io;
 use std::ops::Range;
@@ -11,18 +11,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::clock::coarse_monotonic;
 
 const CHUNK_PAGES: usize = 256;
-/// The bits of an answer that hold a number of pages. The others hold a time in nanoseconds.
+/// The bits of a result that hold a number of pages. The others hold a time in nanoseconds.
 const COUNT_MASK: u64 = 2 * CHUNK_PAGES as u64 - 1;
 
 #[derive(Debug)]
 pub(super) struct Residency {
     /// For each chunk, the time of the last query, and how many pages at the chunk's start were resident.
-    answers: Box<[AtomicU64]>,
+    results: Box<[AtomicU64]>,
 }
 
 impl Residency {
     pub(super) fn new(map_pages: usize) -> Self {
-        Self { answers: (0..map_pages.div_ceil(CHUNK_PAGES)).map(|_| AtomicU64::new(0)).collect() }
+        Self { results: (0..map_pages.div_ceil(CHUNK_PAGES)).map(|_| AtomicU64::new(0)).collect() }
     }
 
     /// Returns whether all `pages` are known to be resident. The first `file_pages` of the map are within the file.
@@ -39,14 +39,14 @@ impl Residency {
         for chunk in pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES) {
             let first_page = chunk * CHUNK_PAGES;
             let needed = pages.start.saturating_sub(first_page)..(pages.end - first_page).min(CHUNK_PAGES);
-            let answer = self.answers[chunk].load(Ordering::Relaxed);
-            if answer & !COUNT_MASK == now && answer & COUNT_MASK >= needed.end as u64 {
+            let result = self.results[chunk].load(Ordering::Relaxed);
+            if result & !COUNT_MASK == now && result & COUNT_MASK >= needed.end as u64 {
                 continue;
             }
             let mut states = [0; CHUNK_PAGES];
             let page_count = file_pages.saturating_sub(first_page).min(CHUNK_PAGES);
             let Ok(()) = query(first_page, &mut states[..page_count]) else { return false };
-            self.answers[chunk].store(now | leading_resident(&states) as u64, Ordering::Relaxed);
+            self.results[chunk].store(now | leading_resident(&states) as u64, Ordering::Relaxed);
             let needed_states = &states[needed];
             if leading_resident(needed_states) < needed_states.len() {
                 return false;

@@ -181,13 +181,15 @@ fn assert_overlapping_call_fails(first: fn(&Partition) -> Result<()>, second: fn
     (0..3).for_each(|_| wal::append_unsynced(&partition, 1, "v"));
 
     let (sender, outcome) = mpsc::channel();
-    let (hooks, other_handle) = (storage.clone(), partition.clone());
+    let hooks = storage.clone();
+    let other_handle = partition.clone();
     storage.set_hook(HookPoint::BeforeSync, move |path| {
         if path.extension() != Some("log".as_ref()) {
             return Ok(());
         }
         hooks.clear_hooks();
-        let (handle, sender) = (other_handle.clone(), sender.clone());
+        let handle = other_handle.clone();
+        let sender = sender.clone();
         thread::spawn(move || sender.send(second(&handle)));
         // This only gives a call that does not wait the time to finish. The correct outcome does not depend on it.
         thread::sleep(Duration::from_millis(100));
