@@ -335,6 +335,7 @@ fn rewritten_bytes_are_covered_by_the_next_sync() {
     storage.fail_at(storage.operation_count(), Fault::SyncFailure);
     let Err(Error::FlushIncomplete { cause }) = segment.sync() else { panic!("the sync should be incomplete") };
     assert!(matches!(*cause, Error::Io { operation: "sync", .. }));
+    let mut segment = Segment::reopen_for_recovery(segment.reader()).unwrap();
     segment.rewrite(1000).unwrap();
     segment.sync().unwrap();
     assert_eq!(storage.crash(1).contents("/00000000000000000000.log").unwrap(), batches.concat());
