@@ -80,7 +80,7 @@ fn alter_isr(changes: &mut Changes<'_>, sender: NodeId, request: &IsrChange) -> 
         change.set_isr(&|replica| is_proposed(request, *replica));
         // The request shows that the leader is running. A leader that is left alone may also have to sync first.
         if request.isr.len() > 1 {
-            change.remove_candidates(&|_| true);
+            change.remove_candidates();
         }
         // Bump the partition epoch even if the ISR is unchanged, so that delayed requests with the old partition epoch
         // are rejected.

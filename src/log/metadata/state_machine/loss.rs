@@ -54,7 +54,7 @@ pub(super) fn report_divergence(
     let mut change = PartitionChange::new(current, topic.min_insync_replicas(), &active_nodes);
     // Remove the follower from the ISR.
     change.set_isr(&|node| *node != follower && current.state.isr.contains(node));
-    change.remove_candidates(&|node| *node == follower);
+    change.remove_candidates();
 
     // `None` is less than any epoch.
     let has_unacknowledged_divergence = report.detected_epoch > report.acknowledged_epoch;

@@ -235,21 +235,21 @@ impl<'a> PartitionChange<'a> {
         self.next.state.isr = isr;
     }
 
-    /// Stops treating the selected replicas outside the ISR as candidates, if records can be committed without them.
-    pub(super) fn remove_candidates(&mut self, is_selected: &dyn Fn(&NodeId) -> bool) {
+    /// Stops treating the replicas outside the ISR as candidates, if records can be committed without them.
+    pub(super) fn remove_candidates(&mut self) {
         if self.next.state.isr.len() >= self.min_isr {
-            self.next.state.eligible_leaders.retain(|node| !is_selected(node));
-            self.next.untrusted_replicas.retain(|node| !is_selected(node));
-            self.next.suspect_replicas.retain(|node| !is_selected(node));
+            self.next.state.eligible_leaders.clear();
+            self.next.untrusted_replicas.clear();
+            self.next.suspect_replicas.clear();
         }
     }
 
-    /// Removes the replica of a node that is shutting down. The leader need not confirm this, because the node may take
-    /// the quorum with it. A reassignment needs the quorum anyway, and could delete a replica that is no candidate.
+    /// Lets the ISR continue without a node that is shutting down. The leader need not confirm this, because the node
+    /// may take the quorum with it. A reassignment is the exception, since it can delete former candidates.
     pub(super) fn shut_down(&mut self, node: NodeId) {
-        self.update_leader();
-        if self.next.reassignment.is_none() {
-            self.remove_candidates(&|candidate| *candidate == node);
+        if self.current.state.isr.contains(&node) && self.current.reassignment.is_none() {
+            self.update_leader();
+            self.remove_candidates();
         }
     }
 
@@ -260,7 +260,7 @@ impl<'a> PartitionChange<'a> {
             return;
         }
         match self.current.pending_removal(self.min_isr) {
-            Some(PendingRemoval::Candidates) => self.remove_candidates(&|_| true),
+            Some(PendingRemoval::Candidates) => self.remove_candidates(),
             Some(PendingRemoval::Replicas) => self.complete_reassignment(),
             None => {}
         }
