@@ -168,8 +168,8 @@ fn roll_back_sole_voter(cluster: &TestCluster, rng: &mut Rng) {
     assert!([1, 2, 3].map(segments) == before, "lost records: a node has changed its log for a rolled-back voter");
 }
 
-/// Moves the partition to random nodes. Whenever that removes a replica, the remaining ones lose power at once. The main
-/// simulation spares the last copies of a record.
+/// Moves the partition to random nodes. Whenever that removes a replica, the remaining ones lose power at once. The
+/// main simulation spares the last copies of a record.
 fn lose_power_after_moves(cluster: &TestCluster, rng: &mut Rng) {
     let log = cluster.log(0);
 

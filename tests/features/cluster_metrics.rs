@@ -95,6 +95,7 @@ fn metrics_follow_failures_and_elections() {
         values.assert(&[("partitions 0 offline", 0), ("partitions 0 possible_loss", 1)]);
 
         cluster.log(0).cluster().unwrap().set_replication_factor("t", 1).unwrap();
+        settle();
         values.assert(&[("partitions 0 reassigning", 0)]);
         cluster.log(0).cluster().unwrap().set_replication_factor("t", 2).unwrap();
         values.assert(&[("partitions 0 reassigning", 1), ("partitions 0 under_replicated", 0)]);

@@ -315,7 +315,7 @@ impl ControllerLocator {
         }
     }
 
-    /// Fails if nodes of other clusters have answered for so many voters that the rest are no majority.
+    /// Fails if nodes of other clusters have responded for so many voters that the rest are no majority.
     pub(super) fn check_voters(&self, router: &Router) -> Result<()> {
         let voters = self.voters();
         let mut foreign_count = 0;

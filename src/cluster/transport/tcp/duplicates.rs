@@ -48,7 +48,7 @@ impl DuplicateDetector {
     }
 }
 
-/// What a node concludes if two processes connect with the same id, and neither is known to be foreign.
+/// The outcome if two processes connect with the same id, and neither is known to be foreign.
 pub(super) enum Conflict {
     Duplicate,
     /// The processes may belong to different clusters, so the second must wait, but not give up.
@@ -76,7 +76,7 @@ impl Conflict {
     }
 }
 
-/// How much a transport knows about its cluster. It can check only that much of a peer's identity.
+/// The part of its cluster's identity that a transport knows, and can therefore check in a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Known {
     Nothing,

@@ -131,7 +131,7 @@ impl Peers {
         }
     }
 
-    /// Disconnects the peers that turn out to be foreign, and connects to all peers again, so that they can do the same.
+    /// Disconnects the peers that turn out to be foreign, and reconnects to all peers, so that they can do the same.
     pub(super) fn set_cluster(&self, cluster: ClusterIdentity) {
         let mut state = self.state.write();
         for (&node, peer) in state.peers.iter_mut() {
