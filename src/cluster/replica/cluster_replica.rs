@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use super::assignment::Assignment;
 use super::follower::Follower;
 use super::leader::{LeaderReplica, SessionLink};
 use super::replicated_log::{Divergence, PartitionFetch, PartitionResponse, ReplicatedLog, view};
@@ -35,9 +36,9 @@ use super::write_health::WriteHealth;
 #[cfg(feature = "tiering")]
 use super::{tier::TierAccess, tier_claim::TierClaim};
 use crate::clock::MonotonicTime;
-use crate::cluster::replication::{ActiveNodes, FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
+use crate::cluster::replication::{FetchDecision, IsrChange, IsrOutcome, PartitionMetadata, Replication};
 use crate::error::{ClusterError, Error, ProtocolError, Result};
-use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
+use crate::log::metadata::state_machine::PendingRemoval;
 use crate::log::replica::{Replica, ReplicaRole};
 use crate::log::runtime::executor::{Executor, LazyTimer, current_waker};
 use crate::log::runtime::next_deadline::earlier;
@@ -45,8 +46,8 @@ use crate::log::runtime::next_deadline::earlier;
 use crate::log::tier::catalog_gate::CatalogGate;
 use crate::partition::{AppendTicket, Partition, ReadLimit, ReadOptions, ScrubCursor, ScrubStep};
 #[cfg(feature = "tiering")]
-use crate::tiering::{bucket::RestartPoint, format::PartitionPrefix};
-use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset, PartitionState};
+use crate::tiering::bucket::RestartPoint;
+use crate::types::{IsolationLevel, LeaderEpoch, NodeId, Offset};
 use crate::util::sort::sort_by_key;
 use crate::util::sync::{Mutex, Notify};
 use crate::util::trace;
@@ -92,37 +93,6 @@ pub(crate) struct ControllerQueues {
     /// Unclean leaders that must claim their manifest before they lead.
     #[cfg(feature = "tiering")]
     pub(crate) tier_claims: WorkQueue,
-}
-
-/// The metadata that determines a replica's role.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Assignment {
-    /// The id of this node.
-    pub(crate) node_id: NodeId,
-    pub(crate) state: PartitionState,
-    pub(crate) min_isr: u32,
-    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
-    /// may truncate committed records.
-    pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
-    pub(crate) reassignment: Option<Arc<Reassignment>>,
-    pub(crate) pending_removal: Option<PendingRemoval>,
-    /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
-    pub(crate) is_offline: bool,
-    /// The node epochs of the nodes that are neither fenced nor shutting down.
-    pub(crate) active_nodes: Arc<ActiveNodes>,
-    /// Set if records can leave the disks for the object store, which means that the topic is tiered and not compacted.
-    #[cfg(feature = "tiering")]
-    pub(crate) evicting_tier: Option<PartitionPrefix>,
-}
-
-impl Assignment {
-    /// Returns the replicas that remain once any running reassignment is complete.
-    pub(super) fn target_replicas(&self) -> &[NodeId] {
-        match &self.reassignment {
-            Some(reassignment) => &reassignment.target,
-            None => &self.state.replicas,
-        }
-    }
 }
 
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::Assignment;
+use super::assignment::Assignment;
 use super::replicated_log::{PartitionFetch, PartitionResponse, ReplicatedLog, view};
 #[cfg(feature = "tiering")]
 use super::tier::LeaderTier;

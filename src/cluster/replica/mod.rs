@@ -1,5 +1,6 @@
 //! The role of a local replica in replication.
 
+mod assignment;
 mod cluster_replica;
 mod follower;
 mod leader;
@@ -13,7 +14,8 @@ mod tier_follower;
 mod work_queue;
 mod write_health;
 
-pub(crate) use cluster_replica::{Assignment, ClusterReplica, ControllerQueues};
+pub(crate) use assignment::Assignment;
+pub(crate) use cluster_replica::{ClusterReplica, ControllerQueues};
 pub(crate) use leader::SessionLink;
 pub(crate) use replicated_log::{Divergence, PartitionFetch, PartitionResponse};
 #[cfg(feature = "tiering")]

@@ -1,0 +1,40 @@
+//! [`Assignment`], the part of the cluster metadata that concerns one replica.
+
+use std::sync::Arc;
+
+use crate::cluster::replication::ActiveNodes;
+use crate::log::metadata::state_machine::{PendingRemoval, Reassignment};
+#[cfg(feature = "tiering")]
+use crate::tiering::format::PartitionPrefix;
+use crate::types::{LeaderEpoch, NodeId, PartitionState};
+
+/// The metadata that determines a replica's role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Assignment {
+    /// The id of this node.
+    pub(crate) node_id: NodeId,
+    pub(crate) state: PartitionState,
+    pub(crate) min_isr: u32,
+    /// The leader epoch of the latest unclean election or acknowledged loss. A follower that has not caught up since
+    /// may truncate committed records.
+    pub(crate) accepted_loss_epoch: Option<LeaderEpoch>,
+    pub(crate) reassignment: Option<Arc<Reassignment>>,
+    pub(crate) pending_removal: Option<PendingRemoval>,
+    /// Whether the controller lists this replica as offline, which keeps it out of the ISR.
+    pub(crate) is_offline: bool,
+    /// The node epochs of the nodes that are neither fenced nor shutting down.
+    pub(crate) active_nodes: Arc<ActiveNodes>,
+    /// Set if records can leave the disks for the object store, which means that the topic is tiered and not compacted.
+    #[cfg(feature = "tiering")]
+    pub(crate) evicting_tier: Option<PartitionPrefix>,
+}
+
+impl Assignment {
+    /// Returns the replicas that remain once any running reassignment is complete.
+    pub(super) fn target_replicas(&self) -> &[NodeId] {
+        match &self.reassignment {
+            Some(reassignment) => &reassignment.target,
+            None => &self.state.replicas,
+        }
+    }
+}
