@@ -227,9 +227,10 @@ impl Cluster {
     /// Lets the leader confirm the pending removal.
     pub(super) fn confirm_removal(&mut self) {
         let PartitionState { leader, partition_epoch, .. } = self.partition().state;
-        if let Some(leader) = leader {
-            self.report(leader.0, ReplicaCondition::ConfirmsRemoval { partition_epoch });
-        }
+        let Some(node) = leader else { return };
+        let condition = ReplicaCondition::ConfirmsRemoval { partition_epoch };
+        let reports = vec![ReplicaReport { topic_id: id(1), partition: 0, condition }];
+        self.run(Command::ReportReplicas { node, node_epoch: self.node(node.0).epoch, reports }).unwrap();
     }
 
     pub(super) fn report(&mut self, node: u32, condition: ReplicaCondition) {

@@ -47,7 +47,7 @@ fn duplicate_node_id_is_rejected_while_the_session_is_live() {
 fn restart_triggers_an_election_before_the_session_expires() {
     let mut cluster = Cluster::with_topic(TopicConfig::new());
     cluster.restart(1);
-    cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[]);
+    cluster.assert_leader_isr_elr(Some(2), &[2, 3], &[1]);
     assert_eq!(cluster.partition().state.leader_epoch, LeaderEpoch(1));
 
     let mut cluster = Cluster::with_topic(TopicConfig::new().replication_factor(1));
