@@ -202,12 +202,20 @@ fn lose_power_after_moves(cluster: &TestCluster, rng: &mut Rng) {
 fn lose_power_during_metadata_sync(cluster: &TestCluster, rng: &mut Rng) {
     send(cluster, 0..1);
     let storage = cluster.storage(0);
-    storage.fail_when(|operation| is_on_metadata_segment(operation).then_some(Fault::Io));
-    (1..=3).for_each(|node| cluster.restart(node));
-    cluster.run_for(millis(100));
-    storage.clear_faults();
-    let has_stopped = stop_before_sync_of_several_batches(&storage);
-    cluster.run_until("several metadata batches are unsynced", || has_stopped.load(Ordering::Relaxed));
+    // The registrations can miss each other while their nodes back off.
+    for attempt in 0.. {
+        assert!(attempt < 20, "the controller never syncs several batches at once");
+        storage.fail_when(|operation| is_on_metadata_segment(operation).then_some(Fault::Io));
+        (1..=3).for_each(|node| cluster.restart(node));
+        cluster.run_for(millis(rng.between(20, 200)));
+        storage.clear_faults();
+        let has_stopped = stop_before_sync_of_several_batches(&storage);
+        cluster.run_for(millis(500));
+        if has_stopped.load(Ordering::Relaxed) {
+            break;
+        }
+        storage.clear_faults();
+    }
     for _ in 0..8 {
         cluster.restore(0, storage.crash(rng.next_seed()));
         cluster.restart(0);
