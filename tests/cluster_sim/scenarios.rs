@@ -185,6 +185,7 @@ fn lose_power_after_moves(cluster: &TestCluster, rng: &mut Rng) {
         log.cluster().unwrap().reassign(&moves).unwrap();
         cluster.run_until("the move is complete", || cluster.state(EVENTS, 0).replicas == target);
         if original.iter().all(|node| target.contains(node)) {
+            log.cluster().unwrap().wait_for_reassignments(SETTLE_TIME).unwrap();
             continue;
         }
         for node in target {
