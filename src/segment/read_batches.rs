@@ -441,7 +441,9 @@ pub(super) fn read_batches_strict(
         let start = batches.size_bytes();
         let rest = bytes.get(start..).unwrap_or_default();
         let limit_reached = !batches.is_empty() && batches.decompressed_bytes() >= MAX_DECOMPRESSED_BYTES_PER_READ;
-        if rest.is_empty() || limit_reached {
+        // Only preallocated space can follow the last offset of a sealed segment.
+        let is_complete = bounds.next_base_offset == Some(expected.offset) && rest.iter().all(|byte| *byte == 0);
+        if rest.is_empty() || limit_reached || is_complete {
             return Ok(batches);
         }
         let batch_position = position + start as u64;

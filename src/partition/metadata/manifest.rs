@@ -61,6 +61,8 @@ const MERGED_SEGMENT_SIZE: u64 = 1;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
     pub(crate) synced_offset: Offset,
+    /// Whether the first frame is invalid although the second is not.
+    lacks_synced_offset: bool,
     boot_id: String,
     /// The base offset and size of each segment, in ascending order. A size of 0 allows the file to have any size.
     segments: Vec<(Offset, u64)>,
@@ -95,13 +97,20 @@ impl Manifest {
         let first = framed::unframe(&bytes, VERSION).unwrap_or_default();
         let second = framed::unframe(&rest, VERSION).unwrap_or_default();
         let synced_offset = read_offset(&mut FieldReader::new(&first)).unwrap_or_default();
-        Ok(Self { synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
+        let lacks_synced_offset = first.is_empty() && !second.is_empty();
+        Ok(Self { synced_offset, lacks_synced_offset, ..Self::decode_segments(&second).unwrap_or_default() })
     }
 
     /// Returns `true` if the operating system has kept running since the file was written, so that even unsynced writes
     /// have survived.
     pub(crate) fn is_from_current_boot(&self, storage: &dyn Storage) -> bool {
         !self.boot_id.is_empty() && self.boot_id == boot_id(storage)
+    }
+
+    /// Returns whether the synced offset is the one that the writer last recorded.
+    #[cfg(feature = "tools")]
+    pub(crate) fn has_latest_synced_offset(&self, storage: &dyn Storage) -> bool {
+        !self.lacks_synced_offset && self.is_from_current_boot(storage)
     }
 
     /// Returns the offset below which segments existed before the last reboot, or `None` if the manifest is not from
@@ -270,7 +279,6 @@ impl ManifestWriter {
         replaced: &[Arc<SegmentReader>],
         synced: Offset,
     ) -> Result<()> {
-        self.remove_cached_timestamps()?;
         let mut manifest = self.new_manifest(segments, synced);
         for segment in replaced {
             if let Ok(index) = manifest.segments.binary_search_by_key(&segment.base_offset(), |(base, _)| *base) {
@@ -278,10 +286,21 @@ impl ManifestWriter {
                 *size = 0;
             }
         }
-        let mut synced_offset = self.synced_offset.lock();
-        *synced_offset = synced;
+        self.replace_durably(&manifest)
+    }
 
-        let result = self.write_and_sync(&manifest);
+    /// Like [`Self::retract`], for a recovery that has found the log to end at `end`. The file keeps the boot id of
+    /// `stored`, because its synced offset stays outdated until the recovery is complete.
+    pub(crate) fn retract_lost(&self, stored: &Manifest, segments: Vec<(Offset, u64)>, end: Offset) -> Result<()> {
+        let manifest = self.new_manifest(segments, stored.synced_offset.min(end));
+        self.replace_durably(&Manifest { boot_id: stored.boot_id.clone(), ..manifest })
+    }
+
+    fn replace_durably(&self, manifest: &Manifest) -> Result<()> {
+        self.remove_cached_timestamps()?;
+        let mut synced_offset = self.synced_offset.lock();
+        *synced_offset = manifest.synced_offset;
+        let result = self.write_and_sync(manifest);
         drop(synced_offset);
         if result.is_ok() { sync_directory(&*self.storage, &self.directory) } else { self.invalidate() }
     }

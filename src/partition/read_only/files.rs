@@ -236,7 +236,10 @@ impl PartitionFiles {
 
             // Report the corruption, unless it lies entirely before the offsets that the caller wants.
             let next_valid_offset = scan.skip_corruption().map_err(io_error)?;
-            let offsets = next_offset..next_valid_offset.unwrap_or(required_end.max(next_offset.plus(1)));
+            // Unreadable bytes below the log start offset can hide records above it.
+            let first_lost =
+                if reason == Corruption::Unreadable { next_offset.max(self.local_log_start) } else { next_offset };
+            let offsets = next_offset..next_valid_offset.unwrap_or(required_end.max(first_lost.plus(1)));
             if offsets.end > from {
                 return Err(Error::Corrupt { path: path.clone(), position, offsets, reason });
             }

@@ -319,7 +319,7 @@ impl PartitionSource {
         expected: &ExpectedLog,
     ) -> Option<Offset> {
         match self.visibility {
-            Visibility::Synced if manifest.is_from_current_boot(&*self.log.storage) => Some(expected.synced_end),
+            Visibility::Synced if manifest.has_latest_synced_offset(&*self.log.storage) => Some(expected.synced_end),
             Visibility::Written | Visibility::Synced => None,
             Visibility::Replicated(known) => {
                 Some(known).max(checkpoints.high_watermark).max(checkpoints.cleaned_offset)

@@ -107,7 +107,11 @@ impl<'a> IntegrityCheck<'a> {
             let Some(segment) = state.segments.iter().find(|segment| segment.base_offset() == offsets.start) else {
                 continue;
             };
-            tracker.add(&missing_range(segment, state.log_start, offsets.end)?);
+            let range = missing_range(segment, state.log_start, offsets.end)?;
+            // A segment that still reaches its end was compacted after the manifest was written.
+            if !range.offsets.is_empty() {
+                tracker.add(&range);
+            }
         }
         state.replay_from = tracker.findings().replay_from;
         Ok(())
@@ -189,7 +193,7 @@ impl<'a> IntegrityCheck<'a> {
         let has_all_writes = report.clean_shutdown || (self.writes == UnsyncedWrites::Survived && report.is_intact());
         if !has_all_writes && let Some(writer) = &self.dir.manifest {
             // The manifest may list data that is gone. Durably stop expecting that data before the log grows again.
-            writer.retract(state.segment_sizes(), &[], self.manifest.synced_offset.min(state.end))?;
+            writer.retract_lost(&self.manifest, state.segment_sizes(), state.end)?;
         }
         Ok(())
     }

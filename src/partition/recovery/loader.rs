@@ -444,7 +444,7 @@ impl LogLoader<'_> {
         };
         let entries = self.read_valid_epochs()?;
         let imported = stored_flags.is_none() && !is_unwritten;
-        let rebuild_epochs = imported || entries.is_none();
+        let rebuild_epochs = imported || entries.as_ref().is_none_or(Vec::is_empty);
         let epochs = LeaderEpochCache::from_entries(entries.unwrap_or_default()).unwrap_or_default();
         let mut segments = Vec::with_capacity(segment_files.len());
         for (base, len) in segment_files {

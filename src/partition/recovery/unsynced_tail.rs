@@ -83,6 +83,10 @@ fn is_torn(
 /// batch is corrupt. Another process may be appending.
 #[cfg(feature = "tools")]
 pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> io::Result<bool> {
+    // The log is synced up to its start offset, so the batches that follow still count.
+    if scan.next_offset() < expected.log_start {
+        return Ok(false);
+    }
     match expected.crash_damage_at(scan.next_offset()) {
         CrashDamage::None => Ok(false),
         CrashDamage::InterruptedWrite => was_being_written(scan),

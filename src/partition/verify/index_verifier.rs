@@ -84,6 +84,8 @@ impl IndexVerifier {
                 continue;
             }
             let parsed = match read_all(storage, &log.with_extension(kind.extension()), MAX_INDEX_BYTES) {
+                // A kill has interrupted a write. The log rebuilds such an index when it needs it, like a missing one.
+                Ok(Some(bytes)) if kind != IndexKind::Transaction && bytes.len() % kind.entry_bytes() != 0 => Ok(()),
                 Ok(Some(bytes)) => verifier.parse(kind, base, &bytes),
                 Ok(None) => Ok(()),
                 Err(Error::CorruptFile { reason, .. }) => Err(reason),

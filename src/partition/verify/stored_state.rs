@@ -170,7 +170,7 @@ impl StoredState {
         let logs = files(&entries, ".log");
         let is_metadata_log = name.topic.starts_with("__taffrail_");
         let mut expected = ExpectedLog::new(&Evidence {
-            files: &logs,
+            files: &with_swap_files(&logs, &entries),
             manifest: &manifest,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
@@ -268,11 +268,11 @@ impl StoredState {
         }
     }
 
-    /// Reports the invalid producer snapshots. After a crash, those from the recovery point onwards may be unsynced,
-    /// and are not checked.
+    /// Reports the invalid producer snapshots, except those that a crash may have torn. Recovery writes snapshots at
+    /// any offset, and the writer from the recovery point onwards.
     fn check_snapshots(&mut self, storage: &dyn Storage, directory: &Path, entries: &[DirEntry]) -> Result<()> {
         for (offset, _) in files(entries, ".snapshot") {
-            if !self.is_clean && offset >= self.recovery_point {
+            if offset < self.boot_start || (!self.is_clean && offset >= self.recovery_point) {
                 continue;
             }
             let path = SegmentFileName::new(offset, ".snapshot").path_in(directory);
@@ -298,6 +298,17 @@ fn files(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
         }
     }
     files
+}
+
+/// Adds the `.log.swap` files among `entries` whose original segment is already gone from `logs`.
+fn with_swap_files(logs: &[(Offset, u64)], entries: &[DirEntry]) -> Vec<(Offset, u64)> {
+    let mut all = logs.to_vec();
+    for (base, len) in files(entries, ".log.swap") {
+        if let Err(index) = all.binary_search_by_key(&base, |(other, _)| *other) {
+            all.insert(index, (base, len));
+        }
+    }
+    all
 }
 
 /// Reads the partition's flags as recovery does. An invalid file is added to `problems`, even if it can be corrected.

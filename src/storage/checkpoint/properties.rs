@@ -17,7 +17,7 @@ use std::path::Path;
 
 use super::super::Storage;
 use super::{ParseResult, malformed, parse_number, read_all, write_atomically};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::types::NodeId;
 use crate::util::trace;
 
@@ -55,7 +55,14 @@ pub(crate) fn write(
 /// Like [`read`], but verifies the checksum if there is one, and returns `None` if the file is corrupt. This is for a
 /// caller that can recreate the file.
 pub(crate) fn read_if_intact(storage: &dyn Storage, path: &Path) -> Result<Option<MetaProperties>> {
-    let Some(bytes) = read_all(storage, path, MAX_FILE_BYTES)? else { return Ok(None) };
+    let contents = match read_all(storage, path, MAX_FILE_BYTES) {
+        Err(error @ Error::CorruptFile { .. }) => {
+            trace::warn(path, || format!("ignoring the file: {error}"));
+            None
+        }
+        result => result?,
+    };
+    let Some(bytes) = contents else { return Ok(None) };
     let is_intact = is_checksum_valid(&bytes);
     match parse(&bytes) {
         Ok(properties) if is_intact => Ok(Some(properties)),

@@ -258,6 +258,10 @@ impl<'a> Source<'a> {
         let is_in_sync = self.is_in_sync(topic, partition);
         let is_present = match topic_id {
             Some(id) if id != topic.id => false,
+            // A crash can interrupt the creation of a partition, which is then empty.
+            _ if self.node_id.is_none() => source.with_files(|files| {
+                Ok(!files.segments.is_empty() || files.check_first_segment(files.local_log_start).is_ok())
+            })?,
             _ => source.with_files(|files| Ok(!files.segments.is_empty()))?,
         };
         if is_in_sync && is_present {

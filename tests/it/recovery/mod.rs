@@ -14,6 +14,7 @@ mod journal;
 mod metadata_corruption;
 mod missing_files;
 mod mixed_files;
+mod observers;
 mod page_cache;
 mod path_conflicts;
 mod power_loss;

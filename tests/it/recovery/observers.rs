@@ -1,0 +1,181 @@
+//! Cases in which opening, verifying, reading and exporting a log must agree. `tests/damage` generates many more.
+
+use std::path::Path;
+
+use taffrail::storage::{MemoryStorage, Storage as _};
+use taffrail::tools::KafkaExport;
+use taffrail::tools::verify::{RepairMode, Verifier};
+use taffrail::{CleanupPolicy, Log, LogBuilder, Offset, ReadOptions, Record, TopicConfig};
+
+use crate::support::bad_blocks::BadBlocks;
+use crate::support::damage::{Damage, assert_verifies, reboot};
+use crate::support::kafka::FORMATTED_BROKER;
+
+const SEGMENT: &str = "/log/t-0/00000000000000000000.log";
+const SEGMENT_LIST: &str = "/log/t-0/segments.taffrail";
+
+fn builder(storage: &MemoryStorage) -> LogBuilder {
+    Log::builder("/log").storage(storage.shared()).background_threads(false).disk_reserve_bytes(4096).seed(1)
+}
+
+fn empty_log(policy: CleanupPolicy) -> (MemoryStorage, Log) {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new().cleanup_policy(policy)).unwrap();
+    (storage, log)
+}
+
+fn send_three(log: &Log) {
+    let producer = log.producer().open().unwrap();
+    for _ in 0..3 {
+        producer.send("t", Record::new("value").key("key")).unwrap().wait().unwrap();
+    }
+}
+
+fn log_with_sealed_segment(policy: CleanupPolicy) -> (MemoryStorage, Log) {
+    let (storage, log) = empty_log(policy);
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+    (storage, log)
+}
+
+/// Returns a log with synced records at the offsets `start..3`, after a power loss has undone its stored synced offset.
+fn log_after_power_loss(start: u64) -> MemoryStorage {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let outdated = storage.contents(SEGMENT_LIST).unwrap();
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(start))).unwrap();
+    let storage = reboot(&storage);
+    storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+    storage.set_contents("/log/recovery-point-offset-checkpoint", &[]).unwrap();
+    storage
+}
+
+fn count_read_only(builder: LogBuilder) -> taffrail::Result<usize> {
+    Ok(builder.open_read_only()?.partition(("t", 0))?.read(ReadOptions::new())?.records().count())
+}
+
+/// Calls `check` with the storage that a kill leaves at each operation of `action`.
+fn kill_everywhere(start: &MemoryStorage, action: impl Fn(&MemoryStorage), check: impl Fn(&MemoryStorage)) {
+    let rehearsal = start.snapshot();
+    rehearsal.record_history();
+    action(&rehearsal);
+    for operation in rehearsal.history() {
+        if operation.kind.is_mutating() && operation.path.starts_with("/log/t-0") {
+            let storage = start.snapshot();
+            storage.kill_at(operation.number);
+            action(&storage);
+            check(&storage.kill());
+        }
+    }
+}
+
+#[test]
+fn corrupt_synced_offset_hides_no_records_from_a_read_only_log() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    send_three(&log);
+    let storage = storage.kill();
+    Damage::Flip(0).apply(&storage, SEGMENT_LIST);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 3);
+}
+
+#[test]
+fn interrupted_recovery_hides_no_records_from_a_read_only_log() {
+    let recover = |storage: &MemoryStorage| drop(builder(storage).open());
+    kill_everywhere(&log_after_power_loss(0), recover, |storage| {
+        assert_eq!(count_read_only(builder(storage)).unwrap(), 3);
+    });
+}
+
+#[test]
+fn corrupt_batch_below_the_log_start_does_not_end_the_log() {
+    let storage = log_after_power_loss(1);
+    Damage::Flip(0).apply(&storage, SEGMENT);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 2);
+}
+
+#[test]
+fn unreadable_block_around_the_log_start_is_reported() {
+    let storage = log_after_power_loss(1);
+    let disk = BadBlocks::new(storage.shared());
+    disk.add(SEGMENT, 0..4096);
+    count_read_only(builder(&storage).storage(disk.shared())).unwrap_err();
+}
+
+#[test]
+fn unreadable_meta_properties_are_rebuilt() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    log.close().unwrap();
+    let disk = BadBlocks::new(storage.shared());
+    disk.add("/log/meta.properties", 0..4096);
+    assert_eq!(Verifier::new("/log").storage(disk.shared()).repair(RepairMode::DryRun).unwrap().repaired.len(), 1);
+    builder(&storage).storage(disk.shared()).open().unwrap();
+}
+
+#[test]
+fn emptied_epoch_checkpoint_does_not_lower_the_epoch() {
+    let (storage, _log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    let storage = storage.kill();
+    let log = builder(&storage).open().unwrap();
+    send_three(&log);
+    let epoch = log.partition(("t", 0)).unwrap().leader_epoch();
+    let storage = storage.kill();
+    Damage::Empty.apply(&storage, "/log/t-0/leader-epoch-checkpoint");
+    assert!(builder(&storage).open().unwrap().partition(("t", 0)).unwrap().leader_epoch() > epoch);
+}
+
+#[test]
+fn interrupted_compaction_verifies() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    log.close().unwrap();
+    let compact = |storage: &MemoryStorage| drop(builder(storage).open().and_then(|log| log.compact(("t", 0))));
+    kill_everywhere(&storage, compact, |storage| assert_verifies(storage, "/log", "after a kill"));
+}
+
+#[test]
+fn interrupted_creation_of_a_topic_can_be_exported() {
+    let storage = MemoryStorage::new(1);
+    builder(&storage).open().unwrap().close().unwrap();
+    for (name, bytes) in FORMATTED_BROKER {
+        storage.set_contents(Path::new("/broker").join(name), bytes).unwrap();
+    }
+    let create = |storage: &MemoryStorage| drop(builder(storage).open().unwrap().create_topic("t", TopicConfig::new()));
+    kill_everywhere(&storage, create, |storage| {
+        KafkaExport::new("/log", "/broker").storage(storage.shared()).run().unwrap();
+    });
+}
+
+#[test]
+fn snapshot_that_a_power_loss_may_have_torn_verifies() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    storage.set_contents(Path::new(SEGMENT).with_extension("snapshot"), &[0]).unwrap();
+    assert_verifies(&reboot(&storage), "/log", "after a power loss");
+}
+
+#[test]
+fn index_that_ends_within_an_entry_verifies() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    Damage::Halve.apply(&storage, Path::new(SEGMENT).with_extension("timeindex"));
+    assert_verifies(&storage, "/log", "after an interrupted write");
+}
+
+#[test]
+fn sealed_segment_with_preallocated_space_can_be_compacted() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    log.close().unwrap();
+    storage.open(SEGMENT.as_ref(), 0).unwrap().extend(4096).unwrap();
+    builder(&storage).open().unwrap().compact(("t", 0)).unwrap();
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 1);
+}
+
+#[test]
+fn segment_list_from_before_a_compaction_is_no_loss() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    log.close().unwrap();
+    let outdated = storage.contents(SEGMENT_LIST).unwrap();
+    builder(&storage).open().unwrap().compact(("t", 0)).unwrap();
+    storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+    assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+}
