@@ -1,4 +1,5 @@
-//! Deletes each file of a log in turn. The log must behave exactly as before, or report the loss.
+//! Deletes each file of a backup or an export in turn. It must behave exactly as before, or report the loss.
+//! `tests/damage` does the same for a log.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -128,19 +129,6 @@ fn check_each_file(intact: &MemoryStorage, directory: &str) {
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-}
-
-#[test]
-fn no_file_of_a_closed_log_is_lost_in_silence() {
-    let (storage, log) = filled_log();
-    log.close().unwrap();
-    check_each_file(&storage, "data");
-}
-
-#[test]
-fn no_file_of_a_killed_log_is_lost_in_silence() {
-    let (storage, _log) = filled_log();
-    check_each_file(&storage.kill(), "data");
 }
 
 #[test]

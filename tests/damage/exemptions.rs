@@ -1,0 +1,157 @@
+//! All that the oracle tolerates: the known weaknesses in the guide's page on durability, damage that removes the
+//! evidence of itself, and the limits of a copy without disk space of its own.
+
+use std::path::{Path, PathBuf};
+use std::slice::SliceIndex;
+
+use taffrail::config::CorruptionPolicy;
+use taffrail::{CleanupPolicy, TopicPartition};
+
+use crate::damage::{Change, Damage, base_offset, batch_ranges, is_segment};
+use crate::disk::Blocks;
+use crate::model::{Guarantee, Sent, Variable};
+use crate::observers::{Observer, Report};
+use crate::oracle::Oracle;
+use crate::plan::Stop;
+
+const SEGMENT_LIST: &str = "segments.taffrail";
+const FIRST_FRAME_BYTES: usize = 18;
+
+/// "A batch's checksum does not cover its base offset", so a batch can move within a gap that compaction has left.
+pub(crate) fn may_move(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
+    let Some(damage @ Damage { change: Change::Flipped { position, .. }, .. }) = oracle.damage else { return false };
+    let batches = batch_ranges(&damage.intact[&damage.path]);
+    oracle.model.partitions[name].cleanup == CleanupPolicy::Compact
+        && damage.directory() == name.to_string()
+        && is_segment(&damage.path)
+        && batches.iter().any(|batch| (batch.start..batch.start + 8).contains(position))
+}
+
+/// A log that shares its blocks with a copy needs room to change them, so a full disk may keep it from opening.
+pub(crate) fn needs_room_to_open(blocks: Blocks) -> bool {
+    blocks == Blocks::Shared
+}
+
+/// A sparse copy must open on a full disk, but has no reserve with which to change its topics there.
+pub(crate) fn lacks_reserve(blocks: Blocks) -> bool {
+    blocks == Blocks::Sparse
+}
+
+/// An outdated synced offset is just what a read-only reader finds while a running writer has yet to sync.
+pub(crate) fn may_stop_reading_early(oracle: &Oracle<'_>, directory: &str) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    oracle.stop == Stop::Kill
+        && damage.change == Change::Outdated
+        && damage.directory().starts_with(directory)
+        && damage.file_name() == SEGMENT_LIST
+}
+
+/// Under `Tolerate`, "offsets that were lost from the end are reused, so no read of them fails" once a recovery has
+/// reported the loss. Returns whether the verifier's `report` is about such a loss.
+pub(crate) fn is_tolerated_loss(oracle: &Oracle<'_>, report: &Report) -> bool {
+    oracle.plan.corruption_policy == CorruptionPolicy::Tolerate && report.text.ends_with("was reported earlier")
+}
+
+/// Only its checkpoint records the log start offset durably. After a crash, the list of segments may lack it too.
+pub(crate) fn may_undo_deletion(oracle: &Oracle<'_>) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    damage.file_name() == "log-start-offset-checkpoint" && oracle.stop != Stop::Clean
+}
+
+/// Nothing but a record itself shows that it existed, until the stored synced offset has passed it.
+pub(crate) fn may_lose_record(oracle: &Oracle<'_>, name: &TopicPartition, sent: &Sent) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    let directory = &name.to_string();
+    if oracle.stop != Stop::Clean && resembles_compaction(damage, directory) {
+        return true;
+    }
+    if sent.offset < Some(stored_synced_offset(damage, directory)) {
+        return false;
+    }
+    match oracle.stop {
+        Stop::Clean => false,
+        Stop::Kill => sent.guarantee == Guarantee::Written && resembles_interrupted_write(damage, directory),
+        Stop::PowerLoss => resembles_power_loss(damage, directory),
+    }
+}
+
+/// Like [`may_lose_record`], for an offset commit. The metadata log has no such weakness.
+pub(crate) fn may_lose_variable(oracle: &Oracle<'_>, observer: Observer, variable: &Variable) -> bool {
+    let stops_early = observer == Observer::ReadOnly && may_stop_reading_early(oracle, "__consumer_offsets");
+    matches!(variable, Variable::Offset(_)) && (stops_early || may_lose_tail(oracle, "__consumer_offsets"))
+}
+
+/// Like [`may_lose_record`], for a transaction marker or a decision of the coordinator.
+pub(crate) fn may_lose_outcome(oracle: &Oracle<'_>) -> bool {
+    may_lose_tail(oracle, "__transaction_state")
+        || oracle.plan.topics.iter().any(|topic| may_lose_tail(oracle, &topic.name))
+}
+
+fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    let directory = damage.directory();
+    let affects_topic = directory.is_empty() || directory.starts_with(topic);
+    let is_unnoticeable = match oracle.stop {
+        Stop::Clean => false,
+        Stop::Kill => resembles_compaction(damage, directory),
+        Stop::PowerLoss => resembles_compaction(damage, directory) || resembles_power_loss(damage, directory),
+    };
+    affects_topic && is_unnoticeable
+}
+
+/// A last segment that ends early, or whose last batch is invalid, is just what an earlier kill would have left.
+fn resembles_interrupted_write(damage: &Damage, directory: &str) -> bool {
+    let last_batch_start = batch_ranges(&damage.intact[&damage.path]).last().map_or(0, |batch| batch.start);
+    let affects_only_the_end = match damage.change {
+        Change::Shortened { .. } | Change::Outdated => true,
+        Change::Flipped { position, .. } => position >= last_batch_start,
+        _ => false,
+    };
+    last_segment(damage, directory) == Some(&damage.path) && affects_only_the_end
+}
+
+/// "The list of segments and the synced offset are not synced themselves", and only the synced offset reveals a damaged
+/// journal or a missing `journaled-*.taffrail`. A failed read is always evidence.
+fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
+    let holds_records = match damage.file_name() {
+        name if name.starts_with("journal-") => damage.change != Change::Deleted,
+        name => damage.directory() == directory && (is_segment(&damage.path) || name.starts_with("journaled-")),
+    };
+    holds_records && !matches!(damage.change, Change::Unreadable(_) | Change::DirectoryDeleted)
+}
+
+/// "Only `segments.taffrail` tells a short segment from a compacted one", and a crash can leave it without the size of
+/// a sealed segment.
+fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
+    let is_shorter = matches!(damage.change, Change::Deleted | Change::Shortened { .. } | Change::Outdated);
+    let is_sealed = is_segment(&damage.path) && Some(&damage.path) < last_segment(damage, directory);
+    if damage.directory() != directory || !is_sealed || !is_shorter {
+        return false;
+    }
+    let has_gaps = frame(damage, directory, "history.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1);
+    let entry =
+        [base_offset(&damage.path).to_be_bytes(), (damage.intact[&damage.path].len() as u64).to_be_bytes()].concat();
+    let list = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).unwrap_or_default();
+    has_gaps && !list.windows(entry.len()).any(|window| window == entry)
+}
+
+fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> {
+    damage.intact.keys().rfind(|path| path.starts_with(directory) && is_segment(path))
+}
+
+fn stored_synced_offset(damage: &Damage, directory: &str) -> u64 {
+    frame(damage, directory, SEGMENT_LIST, ..FIRST_FRAME_BYTES)
+        .map_or(0, |field| u64::from_be_bytes(field.try_into().unwrap()))
+}
+
+/// Returns the content that the frame in `range` of a file had before the damage, if it was valid.
+fn frame<'a>(
+    damage: &'a Damage,
+    directory: &str,
+    name: &str,
+    range: impl SliceIndex<[u8], Output = [u8]>,
+) -> Option<&'a [u8]> {
+    let frame = damage.intact.get(&Path::new(directory).join(name))?.get(range)?;
+    let content = frame.get(10..)?;
+    (frame.starts_with(b"TAFF") && frame[4..8] == crc32fast::hash(&frame[8..]).to_be_bytes()).then_some(content)
+}

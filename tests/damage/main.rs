@@ -1,0 +1,100 @@
+//! Generates histories, stops and damage, and checks that every way to read a log tells the truth about it.
+//!
+//! A seed chooses a `plan` of a few rounds, which `world` executes. Each round has these parts:
+//!
+//! 1. `history`: clients use the log. The `model` records what they sent and were told.
+//! 2. `process`: the log is closed, or stops at any storage operation because of a kill or a power loss.
+//! 3. `damage`: a file is damaged, the directory is copied, or the `disk` is filled.
+//! 4. `observers`: the log is verified, read, backed up, exported, opened and repaired. The `oracle` compares each
+//!    result with the model and with the other results. `exemptions` lists all that it tolerates.
+//!
+//! The next round continues on the recovered log. A seed reproduces a run on simulated storage exactly.
+//!
+//! - `SIM_SEEDS=2000` runs that many seeds, starting at `SIM_FIRST` (default 0).
+//! - `SIM_SEED=17` runs only that seed, and prints its trace.
+//! - `SIM_KEEP_GOING=1` continues after a failure, and lists all failures at the end.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+#![expect(clippy::cast_possible_truncation, reason = "generated values are small")]
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod damage;
+mod disk;
+mod exemptions;
+mod history;
+mod machine;
+mod model;
+#[cfg(target_os = "linux")]
+mod mounts;
+mod observers;
+mod oracle;
+mod plan;
+mod process;
+mod space;
+mod values;
+mod voter;
+mod world;
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use disk::{Disk, SimulatedDisk};
+use plan::Plan;
+use support::env_count;
+use world::World;
+
+fn seeds() -> Range<u64> {
+    let first = env_count("SIM_FIRST", 0);
+    match env_count("SIM_SEED", u64::MAX) {
+        u64::MAX => first..first + env_count("SIM_SEEDS", 20),
+        seed => seed..seed + 1,
+    }
+}
+
+/// Prints a line if only one seed was requested.
+fn trace(line: std::fmt::Arguments<'_>) {
+    if std::env::var_os("SIM_SEED").is_some() {
+        println!("{line}");
+    }
+}
+
+/// Executes a plan. Returns the violation on one line, if there is one.
+fn run(plan: Plan, disk: Box<dyn Disk>) -> Result<(), String> {
+    let mut world = World::new(plan, disk);
+    let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) else { return Ok(()) };
+    let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+    Err(format!("{} [{}]", message.unwrap_or_default().replace('\n', " "), world.summary()))
+}
+
+fn check_seeds(check: impl Fn(u64) -> Result<(), String>) {
+    let mut failures = Vec::new();
+    for seed in seeds() {
+        let Err(violation) = check(seed) else { continue };
+        failures.push(format!("seed {seed} fails: {violation}"));
+        if env_count("SIM_KEEP_GOING", 0) == 0 {
+            break;
+        }
+    }
+    assert!(failures.is_empty(), "{} seeds failed; SIM_SEED repeats one:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn observers_tell_the_truth_on_simulated_storage() {
+    check_seeds(|seed| run(Plan::new(seed), Box::new(SimulatedDisk::new(seed))));
+}
+
+#[test]
+fn same_seed_produces_same_files() {
+    let files_after = |seed| {
+        let mut world = World::new(Plan::new(seed), Box::new(SimulatedDisk::new(seed)));
+        world.run();
+        world.files()
+    };
+    if std::env::var_os("SIM_SEED").is_none() {
+        for seed in 0..4 {
+            assert!(files_after(seed) == files_after(seed), "seed {seed} is not deterministic");
+        }
+    }
+}

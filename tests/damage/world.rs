@@ -1,0 +1,363 @@
+//! Executes the rounds of a plan, and acts as the operator.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use fastrand::Rng;
+use taffrail::Log;
+
+use crate::damage::Damage;
+use crate::disk::{Blocks, Disk, Files};
+use crate::history::History;
+use crate::machine::Machine;
+use crate::model::{Model, Outcome};
+use crate::observers::{Observer, Observers, Report, Subject, View};
+use crate::oracle::Oracle;
+use crate::plan::{Incident, Plan, Round, Stop, Workload, one_in};
+use crate::{exemptions, space, trace};
+
+/// A log's directory, and what has happened to it.
+struct Instance {
+    directory: PathBuf,
+    model: Model,
+    /// How the log last stopped.
+    stop: Stop,
+    /// The damage that has not been repaired yet.
+    damage: Option<Damage>,
+}
+
+pub(crate) struct World {
+    machine: Machine,
+    rng: Rng,
+    current: Instance,
+    /// The closed copies of the log, on which its further use must have no effect.
+    copies: Vec<Instance>,
+    /// The files at some time during the last history.
+    earlier_files: Files,
+    /// The least independent kind of copy that has been made.
+    blocks: Blocks,
+    events: Vec<String>,
+}
+
+impl World {
+    pub(crate) fn new(plan: Plan, disk: Box<dyn Disk>) -> Self {
+        trace(format_args!("{plan:?}"));
+        let rng = Rng::with_seed(!plan.seed);
+        let model = Model::new(&plan);
+        let events = vec![format!("{:?}", plan.workload)];
+        let machine = Machine::new(plan, disk);
+        let current = Instance { directory: machine.path("log"), model, stop: Stop::Clean, damage: None };
+        Self { machine, rng, current, copies: Vec::new(), earlier_files: Files::new(), blocks: Blocks::Own, events }
+    }
+
+    pub(crate) fn summary(&self) -> String {
+        self.events.join("; ")
+    }
+
+    pub(crate) fn files(&self) -> Files {
+        self.machine.disk.files(&self.current.directory)
+    }
+
+    pub(crate) fn run(&mut self) {
+        let mut log = self.create();
+        let mut first_backup = None;
+        for round in self.machine.plan.rounds.clone() {
+            if let Some(backup) = &first_backup {
+                log.close().unwrap();
+                log = self.restore(backup);
+            }
+            self.use_and_stop(log, round);
+            let Some(recovered) = self.recover_from(round.incident) else { return };
+            log = recovered;
+            if self.machine.plan.workload == Workload::Replays && first_backup.is_none() {
+                let backup = self.new_instance("backup");
+                log.backup(&backup.directory).unwrap();
+                first_backup = Some(backup);
+            }
+        }
+        self.note("expiry");
+        space::check_files_expire(&self.machine, log, &self.current.directory);
+        while let Some(copy) = self.copies.pop() {
+            self.note("back to the copy");
+            self.current = copy;
+            self.recover_from(Incident::None);
+        }
+    }
+
+    fn note(&mut self, event: impl Display) {
+        trace(format_args!("== {event}"));
+        self.events.push(event.to_string());
+    }
+
+    fn observers(&self) -> Observers<'_> {
+        Observers { machine: &self.machine, directory: &self.current.directory, model: &self.current.model }
+    }
+
+    fn oracle(&self) -> Oracle<'_> {
+        let Instance { model, stop, damage, .. } = &self.current;
+        Oracle { plan: &self.machine.plan, model, stop: *stop, damage: damage.as_ref() }
+    }
+
+    fn history<'a>(&'a mut self, log: &'a Log) -> History<'a> {
+        History::new(&self.machine, log, &self.current.directory, &mut self.current.model, self.rng.u64(..))
+    }
+
+    /// Returns an instance for a directory that is about to become a copy of the current one.
+    fn new_instance(&self, prefix: &str) -> Instance {
+        let directory = self.machine.new_path(prefix);
+        Instance { directory, model: self.current.model.clone(), stop: self.current.stop, damage: None }
+    }
+
+    fn create(&mut self) -> Log {
+        let directory = self.current.directory.clone();
+        let mut log = self.machine.create(&directory);
+        if let Workload::ShortRuns(limit) = self.machine.plan.workload {
+            log.close().unwrap();
+            space::check_short_runs(&mut self.machine, &directory, limit, &mut self.rng);
+            log = self.machine.open(&directory).unwrap();
+        }
+        self.configure_topics(&log);
+        match self.machine.plan.workload {
+            Workload::HugeRecord => self.history(&log).send_huge_record(),
+            Workload::HugeMetadata => self.history(&log).create_huge_metadata(),
+            _ => {}
+        }
+        log
+    }
+
+    fn configure_topics(&self, log: &Log) {
+        for topic in &self.machine.plan.topics {
+            if log.list_topics().contains(&topic.name) {
+                log.set_topic_config(&topic.name, topic.config()).expect("a topic should accept its settings");
+            } else {
+                log.create_topic(&topic.name, topic.config()).expect("a topic should be created");
+            }
+        }
+        self.machine.pass_time(log, Duration::from_millis(100));
+    }
+
+    fn restore(&mut self, backup: &Instance) -> Log {
+        self.note("restore");
+        self.current = Instance { model: backup.model.clone(), ..self.new_instance("restored") };
+        self.machine.builder(&backup.directory).open_read_only().unwrap().restore(&self.current.directory).unwrap();
+        self.open().0.unwrap()
+    }
+
+    fn use_and_stop(&mut self, log: Log, round: Round) {
+        self.note("use");
+        let Self { machine, current, rng, .. } = self;
+        let mut history = History::new(machine, &log, &current.directory, &mut current.model, round.history_seed);
+        history.take_steps(6);
+        if round.incident == Incident::DamagedFile {
+            self.earlier_files = machine.disk.files(&current.directory);
+        }
+        history.take_steps(6);
+        if round.stop != Stop::Clean {
+            machine.process.stop_soon(rng);
+            history.take_steps(4);
+            let may_stop_while_closing = one_in(rng, 3);
+            if !may_stop_while_closing {
+                machine.process.stop();
+            }
+        }
+        drop(history);
+        if machine.plan.is_cluster() {
+            // Let the high watermark pass the records that only the leader has acknowledged.
+            machine.pass_time(&log, Duration::from_millis(100));
+        }
+        let closed = log.close();
+        assert!(closed.is_ok() || machine.process.has_stopped(), "the log does not close: {closed:?}");
+        self.note(format_args!("{:?}", round.stop));
+        self.current.stop = round.stop;
+        self.restart(round.stop);
+    }
+
+    fn restart(&mut self, stop: Stop) {
+        self.machine.restart(stop, &mut self.rng);
+        self.current.model.record_stop(stop);
+    }
+
+    /// Lets `incident` happen to the stopped log, and checks all observers. Returns the log once it is usable again, or
+    /// `None` if that would take another replica.
+    fn recover_from(&mut self, incident: Incident) -> Option<Log> {
+        match incident {
+            Incident::None | Incident::FullDisk => {}
+            Incident::DamagedFile => {
+                let damage =
+                    Damage::inflict(&self.machine, &self.current.directory, &self.earlier_files, &mut self.rng);
+                self.note(&damage);
+                self.current.damage = Some(damage);
+            }
+            Incident::Copy => self.use_copy(Incident::None),
+            Incident::CopyAndFullDisk => self.use_copy(Incident::FullDisk),
+        }
+        for (path, bytes) in std::env::var_os("SIM_SEED").map(|_| self.files()).unwrap_or_default() {
+            trace(format_args!("  file {}: {} bytes", path.display(), bytes.len()));
+        }
+        if one_in(&mut self.rng, 5) {
+            self.interrupt_recovery();
+        }
+        let stopped_views = self.observe_stopped();
+        let needs_repair = stopped_views[0].reports.iter().any(|report| report.subject != Subject::UnreplayedJournal);
+        if needs_repair && !self.machine.plan.is_cluster() && one_in(&mut self.rng, 3) {
+            return Some(self.repair(Vec::new()));
+        }
+        if incident == Incident::FullDisk {
+            self.fill_disk();
+        }
+        let (log, view) = self.open();
+        for stopped in &stopped_views {
+            self.oracle().check_agreement(stopped, &view);
+        }
+        if self.current.damage.is_some() {
+            return self.remedy(log, view);
+        }
+        let log = log.unwrap();
+        self.current.model.record_view(&view);
+        if self.machine.is_full() {
+            if !exemptions::lacks_reserve(self.blocks) {
+                space::check_runbook(&self.machine, &log, &mut self.current.model);
+            }
+            self.machine.free_disk();
+            self.machine.pass_time(&log, Duration::from_secs(2));
+        }
+        Some(log)
+    }
+
+    fn fill_disk(&mut self) {
+        self.note("full disk");
+        self.machine.fill_disk();
+        if exemptions::needs_room_to_open(self.blocks) {
+            if let Err(error) = self.machine.open(&self.current.directory) {
+                assert!(error.is_disk_full(), "a linked log does not open: {error}");
+            }
+            self.machine.free_disk();
+        }
+    }
+
+    fn use_copy(&mut self, incident: Incident) {
+        let copy = self.new_instance("copy");
+        let (method, blocks) = self.machine.disk.copy(&self.current.directory, &copy.directory, &mut self.rng);
+        self.note(format_args!("copy with {method}"));
+        self.blocks = self.blocks.max(blocks);
+        let mut original = std::mem::replace(&mut self.current, copy);
+        let boot = self.machine.boot();
+        let log = self.recover_from(incident).unwrap();
+        let round = Round { history_seed: self.rng.u64(..), stop: Stop::Clean, incident: Incident::None };
+        self.use_and_stop(log, round);
+        if self.machine.boot() != boot {
+            original.stop = Stop::PowerLoss;
+            original.model.record_stop(Stop::PowerLoss);
+        }
+        let copy = std::mem::replace(&mut self.current, original);
+        self.copies.push(copy);
+        self.note("back to the original");
+    }
+
+    fn interrupt_recovery(&mut self) {
+        // A power loss after the damage could explain it.
+        let stop = if self.current.damage.is_some() || self.rng.bool() { Stop::Kill } else { Stop::PowerLoss };
+        self.note(format_args!("{stop:?} during recovery"));
+        self.machine.process.stop_soon(&mut self.rng);
+        let log = self.machine.open(&self.current.directory);
+        self.machine.process.stop();
+        drop(log);
+        self.current.stop = self.current.stop.max(stop);
+        self.restart(stop);
+    }
+
+    /// Checks the observers that change nothing, and returns their views. The verifier's comes first.
+    fn observe_stopped(&self) -> Vec<View> {
+        let observers = self.observers();
+        let verified = observers.verify();
+        let mut read = observers.read_only();
+        let tolerated = verified.reports.iter().filter(|report| exemptions::is_tolerated_loss(&self.oracle(), report));
+        read.reports.extend(tolerated.cloned());
+        let mut views = vec![verified, read, observers.back_up(&self.machine.path("backup"))];
+        if !self.machine.plan.is_cluster() {
+            views.push(observers.export());
+        }
+        for view in &views {
+            self.oracle().check(view);
+        }
+        views
+    }
+
+    fn open(&mut self) -> (Option<Log>, View) {
+        self.note("open");
+        let log = self.machine.open(&self.current.directory);
+        let mut view = match &log {
+            Ok(log) => self.observers().read_open(log),
+            Err(error) => View::of_failure(Observer::Open, error),
+        };
+        if let (Ok(log), Some(damage)) = (&log, &self.current.damage) {
+            view.add_unclean_election(log, damage.directory());
+        }
+        self.oracle().check(&view);
+        if self.current.damage.is_none() {
+            self.oracle().check(&self.observers().verify());
+        }
+        (log.ok(), view)
+    }
+
+    /// Follows the runbook for a damaged log: accepts the losses while it is open, or closes and repairs it.
+    fn remedy(&mut self, log: Option<Log>, view: View) -> Option<Log> {
+        let mut reports = view.reports;
+        if self.machine.plan.is_cluster() && !(reports.is_empty() && self.observers().verify().reports.is_empty()) {
+            return None;
+        }
+        let Some(mut log) = log else { return Some(self.repair(Vec::new())) };
+        if !reports.is_empty() && self.rng.bool() {
+            self.note("acknowledge");
+            for (name, _) in log.recovery_problems() {
+                log.partition(name).unwrap().acknowledge_corruption().expect("a loss should be accepted");
+            }
+        }
+        if self.observers().verify().reports.is_empty() {
+            // These errors describe the last time that the groups were loaded.
+            if !log.group_load_errors().is_empty() {
+                log.close().unwrap();
+                log = self.machine.open(&self.current.directory).unwrap();
+            }
+            self.resume(&log, reports);
+            return Some(log);
+        }
+        reports.retain(|report| report.subject != Subject::Log);
+        drop(log);
+        Some(self.repair(reports))
+    }
+
+    /// Repairs the closed log and opens it. The operator has already seen `reports`.
+    fn repair(&mut self, mut reports: Vec<Report>) -> Log {
+        self.note("repair");
+        let repair = self.observers().repair().unwrap_or_else(|error| panic!("the repair fails: {error}"));
+        assert!(repair.remaining.is_empty(), "the repair leaves {}", repair.remaining[0]);
+        reports.extend(repair.repaired.iter().map(Report::of_problem));
+        reports.retain(|report| report.subject != Subject::UnreplayedJournal);
+        let log = self.machine.open(&self.current.directory);
+        let log = log.unwrap_or_else(|error| panic!("the repaired log does not open: {error}"));
+        self.resume(&log, reports);
+        log
+    }
+
+    /// Checks that the log is healthy again, and has lost only what `reports` announced.
+    fn resume(&mut self, log: &Log, reports: Vec<Report>) {
+        let mut view = self.observers().read_open(log);
+        let remaining = [view.reports, self.observers().verify().reports].concat();
+        assert!(remaining.is_empty(), "a problem remains: {}", remaining[0].text);
+        view.reports = reports;
+        self.oracle().check(&view);
+        self.oracle().check_loss_is_confined(&view);
+        let has_loss = view.reports.iter().any(|report| report.subject != Subject::DerivedFile);
+        if has_loss || exemptions::may_lose_outcome(&self.oracle()) {
+            self.current.model.transactions.fill(Outcome::Damaged);
+        }
+        if view.warns_of(&Subject::Log) {
+            self.configure_topics(log);
+        }
+        self.current.model.record_view(&view);
+        self.current.damage = None;
+        self.machine.bad_blocks.clear();
+    }
+}
