@@ -283,12 +283,16 @@ impl PendingReplays {
         Ok(self.0.get_or_init(|| found))
     }
 
-    /// Returns the tokens whose entries differ from the segments.
+    /// Returns the tokens whose entries differ from the segments, or may do so.
     fn find(storage: &dyn Storage, log_directory: &Path) -> Result<Vec<JournalToken>> {
         let Some(LogTokens { mut tokens, .. }) = LogTokens::find(storage, log_directory)? else {
             return Ok(Vec::new());
         };
         let contents = JournalContents::read(storage, log_directory, &tokens)?;
+        let is_unreadable = contents.is_incomplete && check_exists(storage, log_directory, &tokens).is_ok();
+        if is_unreadable {
+            return Ok(tokens);
+        }
         tokens.retain(|token| match contents.matches_segments(storage, token) {
             Ok(matches) => !matches,
             // A segment that cannot be read may lack data too.

@@ -28,6 +28,7 @@
 //!   no synced records. It is deleted unless the log reaches its base offset.
 //! - All other corrupt ranges are reported and left in place. Reads fail there and can resume after them.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -219,6 +220,9 @@ impl LogLoader<'_> {
         let tolerates_loss = !self.dir.fails_on_corruption() && !self.reserves_lost_offsets();
         let starts_after_loss = has_no_segments && !offsets.is_empty() && tolerates_loss;
         let log_start = if starts_after_loss { offsets.end } else { offsets.start };
+        if has_no_segments && !offsets.is_empty() {
+            self.record_loss_of_all_segments(offsets.clone())?;
+        }
         let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start, is_new)?;
         state.report.may_have_lost_tail = may_have_lost_tail;
         if starts_after_loss {
@@ -229,6 +233,17 @@ impl LogLoader<'_> {
             self.sync_first_segment()?;
         }
         Ok(state)
+    }
+
+    /// Saves the loss before recovery creates the files that would hide it from the next recovery.
+    fn record_loss_of_all_segments(&self, offsets: Range<Offset>) -> Result<()> {
+        if matches!(self.dir.corruption.handling(), CorruptionHandling::Report(_)) {
+            self.dir.corruption.with_state(|state| {
+                state.findings.lost_offsets.get_or_insert(offsets);
+            });
+            skip_if_disk_full(self.dir.save_findings())?;
+        }
+        Ok(())
     }
 
     /// Reports any durable records that are missing from the end of the log. If their offsets must not be reused, also
@@ -799,6 +814,9 @@ impl LogLoader<'_> {
         }
         let requires_sync = self.config.durability != Durability::Os;
         let had_failed_sync = self.dir.has_failed_sync()?;
+        // Without this flag, the next recovery takes the sealed segments to be synced. It may have been lost.
+        let syncs_segments =
+            requires_sync || (!state.flags.has_unsynced_rolls && from.segment + 1 < state.segments.len());
         // After a failed fsync, later fsyncs only cover data that is written again. Always assume such a failure,
         // because the previous process may have been unable to record it.
         for (index, segment) in state.segments.iter_mut().enumerate().skip(from.segment) {
@@ -807,7 +825,7 @@ impl LogLoader<'_> {
                 start = start.max(segment.reader().approximate_position(rewrite_from)?);
             }
             segment.rewrite(start)?;
-            if requires_sync {
+            if syncs_segments {
                 segment.reader().sync()?;
             }
         }
@@ -816,6 +834,9 @@ impl LogLoader<'_> {
             self.dir.clear_failed_sync()?;
         }
         if !requires_sync {
+            if syncs_segments {
+                self.dir.sync_directory()?;
+            }
             return Ok(state.recovery_point.min(end));
         }
         // No later recovery would replace a snapshot below the recovery point that a power loss has torn.

@@ -5,6 +5,7 @@
 //! *flags* (for example, whether the log has ever had offset gaps) and the *findings* (the unresolved corruption and
 //! data loss).
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::problem::{Problem, ProblemKind};
@@ -27,7 +28,7 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::recovery::expected_log::{Evidence, ExpectedLog, UnsyncedWrites};
 use crate::partition::recovery::merged_segments::{Merge, find_merges};
 use crate::partition::recovery::unsynced_tail::find_torn_segment;
-use crate::segment::SegmentFileName;
+use crate::segment::{FileScan, ReadBounds, Region, SegmentFileName};
 use crate::storage::checkpoint::{
     OffsetCheckpoint, clean_shutdown_file, partition_metadata, read_all, read_epochs, read_framed,
 };
@@ -148,7 +149,12 @@ impl StoredState {
         if may_have_rebooted {
             // After a power loss, some records may be only in the log's write-ahead journal.
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
-            journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries))?;
+            match journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries)) {
+                Err(error @ Error::CorruptFile { .. }) => {
+                    problems.push(Problem::new(ProblemKind::Records, path, error.to_string()))
+                }
+                result => result?,
+            }
         }
         // A lock file shows that the partition was last opened without its log, so the log's clean-shutdown file does
         // not apply to the partition.
@@ -211,6 +217,9 @@ impl StoredState {
         state.list_segments(&entries, &manifest);
         if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
             state.segments.retain(|base, _| *base <= torn);
+        }
+        for (base, _) in files(&entries, ".log.swap") {
+            state.problems.extend(check_swap_file(storage, path, base)?);
         }
         state.check_snapshots(storage, path, &entries)?;
         #[cfg(feature = "tiering")]
@@ -298,6 +307,26 @@ fn files(entries: &[DirEntry], suffix: &str) -> Vec<(Offset, u64)> {
         }
     }
     files
+}
+
+/// Returns the first corruption in a `.log.swap` file, as a problem of the segment that recovery will make of it.
+fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Result<Option<Problem>> {
+    let path = SegmentFileName::new(base, ".log.swap").path_in(directory);
+    let read_error = |error| Error::io("read", &path, error);
+    let file = match storage.open_read_only(&path) {
+        // A running writer has completed the swap.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        result => result.map_err(read_error)?,
+    };
+    let mut scan = FileScan::new(&*file, base, &ReadBounds::default()).map_err(read_error)?;
+    while let Some((bytes, region)) = scan.next_region().map_err(read_error)? {
+        if let Region::Corrupt { reason, .. } = region {
+            let description = format!("the `.swap` file that replaces it is corrupt: {reason}");
+            let problem = Problem::new(ProblemKind::Records, &path.with_extension(""), description);
+            return Ok(Some(Problem { position: Some(bytes.start), ..problem }));
+        }
+    }
+    Ok(None)
 }
 
 /// Adds the `.log.swap` files among `entries` whose original segment is already gone from `logs`.

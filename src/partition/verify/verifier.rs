@@ -99,6 +99,8 @@ struct Scan<'a> {
     next_offset: Offset,
     /// The highest leader epoch of the batches scanned so far.
     epoch: Option<LeaderEpoch>,
+    /// The offset above which batches count towards `epoch`.
+    epochs_start: Offset,
     /// Set if a batch's leader epoch contradicts the checkpoint or an earlier batch.
     epoch_mismatch: Option<Corruption>,
     /// The producers that are known to have an open transaction.
@@ -132,6 +134,8 @@ impl<'a> Scan<'a> {
             state,
             next_offset: Offset::ZERO,
             epoch: None,
+            // Without a checkpoint, recovery derives the epochs from all batches, including deleted ones.
+            epochs_start: if epochs.entries().is_empty() { Offset::ZERO } else { state.log_start },
             epoch_mismatch: None,
             producers: ProducerState::default(),
             producers_end: Offset::ZERO,
@@ -335,7 +339,7 @@ impl<'a> Scan<'a> {
             self.report_unreadable(ProblemKind::Unsupported, path, position, header.next_offset(), description);
         }
         self.next_offset = header.next_offset();
-        if self.next_offset > self.state.log_start {
+        if self.next_offset > self.epochs_start {
             self.epoch = self.epoch.max(header.leader_epoch());
         }
         let summary = &mut self.result.summary;

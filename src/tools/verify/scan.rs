@@ -220,7 +220,12 @@ impl<'a> Scanner<'a> {
         // A partition with a checkpoint should exist, even if its directory is missing.
         if self.layout != Layout::WithoutMetadata {
             for name in self.checkpoints.partitions() {
-                sizes.insert(name.clone(), 0);
+                let is_deleted = metadata.is_some_and(|metadata| {
+                    metadata.complete_log.is_some() && metadata.image.topic(&name.topic).is_none()
+                });
+                if !is_deleted {
+                    sizes.insert(name.clone(), 0);
+                }
             }
         }
         for name in entries.iter().filter_map(|entry| parse_partition_dir(entry).ok().flatten()) {

@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
+use taffrail::config::{CorruptionPolicy, JournalConfig};
 use taffrail::storage::{MemoryStorage, Storage as _};
 use taffrail::tools::KafkaExport;
 use taffrail::tools::verify::{RepairMode, Verifier};
-use taffrail::{CleanupPolicy, Log, LogBuilder, Offset, ReadOptions, Record, TopicConfig};
+use taffrail::{CleanupPolicy, Durability, Log, LogBuilder, Offset, ReadOptions, Record, TopicConfig};
 
 use crate::support::bad_blocks::BadBlocks;
-use crate::support::damage::{Damage, assert_verifies, reboot};
+use crate::support::damage::{Damage, assert_verifies, files_in, reboot};
 use crate::support::kafka::FORMATTED_BROKER;
 
 const SEGMENT: &str = "/log/t-0/00000000000000000000.log";
@@ -178,4 +179,90 @@ fn segment_list_from_before_a_compaction_is_no_loss() {
     builder(&storage).open().unwrap().compact(("t", 0)).unwrap();
     storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
     assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+}
+
+fn repair(storage: &MemoryStorage) {
+    let report = Verifier::new("/log").storage(storage.shared()).repair(RepairMode::Write).unwrap();
+    assert_ne!(report.repaired, []);
+    assert_eq!(report.remaining, []);
+}
+
+fn journaled_log_after_power_loss() -> MemoryStorage {
+    let storage = MemoryStorage::new(1);
+    let log = builder(&storage).journal(JournalConfig::new().min_partitions(1)).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    send_three(&log);
+    reboot(&storage)
+}
+
+#[test]
+fn missing_journal_can_be_repaired() {
+    let storage = journaled_log_after_power_loss();
+    Damage::Delete.apply(&storage, "/log/journal-0.taffrail");
+    repair(&storage);
+    assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+}
+
+#[test]
+fn unreadable_journal_does_not_verify() {
+    let disk = BadBlocks::new(journaled_log_after_power_loss().shared());
+    disk.add("/log/journal-0.taffrail", 0..4096);
+    assert_ne!(Verifier::new("/log").storage(disk.shared()).verify().unwrap().problems, []);
+}
+
+#[test]
+fn corrupt_swap_file_is_repaired() {
+    let (storage, _log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    let storage = storage.kill();
+    let swap = Path::new(SEGMENT).with_extension("log.swap");
+    storage.set_contents(&swap, &storage.contents(SEGMENT).unwrap()).unwrap();
+    Damage::Flip(70).apply(&storage, swap);
+    repair(&storage);
+}
+
+#[test]
+fn corrupt_epoch_of_a_deleted_batch_costs_no_later_records() {
+    const EPOCHS: &str = "/log/t-0/leader-epoch-checkpoint";
+    let storage = log_after_power_loss(1);
+    storage.set_contents(EPOCHS, b"0\n1\n0 0\n").unwrap();
+    Damage::Flip(13).apply(&storage, SEGMENT);
+    repair(&storage);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 2);
+}
+
+#[test]
+fn outdated_checkpoint_of_a_deleted_topic_verifies() {
+    const CHECKPOINT: &str = "/log/recovery-point-offset-checkpoint";
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    let outdated = storage.contents(CHECKPOINT).unwrap();
+    builder(&storage).open().unwrap().delete_topic("t").unwrap();
+    storage.set_contents(CHECKPOINT, &outdated).unwrap();
+    assert_verifies(&storage, "/log", "with an outdated checkpoint");
+}
+
+#[test]
+fn interrupted_recovery_still_reports_a_lost_directory() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    for path in files_in(&storage, "/log/t-0") {
+        storage.remove(&path).unwrap();
+    }
+    let open = |storage: &MemoryStorage| builder(storage).corruption_policy(CorruptionPolicy::Tolerate).open();
+    let check = |storage: &MemoryStorage| assert_eq!(open(storage).unwrap().recovery_problems().len(), 1);
+    kill_everywhere(&storage, |storage| drop(open(storage)), check);
+}
+
+#[test]
+fn power_loss_after_the_flags_were_lost_is_no_corruption() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    log.set_topic_config("t", TopicConfig::new().durability(Durability::Os)).unwrap();
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+    let storage = storage.kill();
+    Damage::Empty.apply(&storage, "/log/t-0/history.taffrail");
+    let _log = builder(&storage).open().unwrap();
+    for seed in 0..16 {
+        assert_verifies(&storage.crash(seed), "/log", "after a power loss");
+    }
 }
