@@ -31,6 +31,9 @@ pub(crate) trait Disk {
 
     fn storage(&self) -> Arc<dyn Storage>;
 
+    /// Returns the unit in which half of the seeds preallocate segments, if the storage never does so by itself.
+    fn preallocation(&self) -> Option<u64>;
+
     /// Loses any of the unsynced changes. No file may be open.
     fn lose_power(&mut self, rng: &mut Rng);
 
@@ -119,6 +122,10 @@ impl Disk for SimulatedDisk {
 
     fn storage(&self) -> Arc<dyn Storage> {
         self.0.shared()
+    }
+
+    fn preallocation(&self) -> Option<u64> {
+        Some(4096)
     }
 
     fn lose_power(&mut self, rng: &mut Rng) {

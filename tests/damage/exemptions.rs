@@ -87,6 +87,15 @@ pub(crate) fn may_lose_outcome(oracle: &Oracle<'_>) -> bool {
         || oracle.plan.topics.iter().any(|topic| may_lose_tail(oracle, &topic.name))
 }
 
+/// A coordinator that has lost its state can hand out an epoch that the partitions have already fenced, as in Kafka.
+/// The clients then continue under a new transactional id.
+pub(crate) fn may_fence_producer(oracle: &Oracle<'_>) -> bool {
+    let Some(damage) = oracle.damage else { return false };
+    let directory = damage.directory();
+    (directory.is_empty() || directory.starts_with("__transaction_state"))
+        && !damage.offsets_at_risk(directory).is_empty()
+}
+
 fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
     let Some(damage) = oracle.damage else { return false };
     let directory = damage.directory();
@@ -121,10 +130,11 @@ fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
 }
 
 /// "Only `segments.taffrail` tells a short segment from a compacted one", and a crash can leave it without the size of
-/// a sealed segment.
+/// a sealed segment. If it is torn, nothing tells a missing first segment from one deleted on a full disk either.
 fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
     let is_shorter = matches!(damage.change, Change::Deleted | Change::Shortened { .. } | Change::Outdated);
-    let is_sealed = is_segment(&damage.path) && Some(&damage.path) < last_segment(damage, directory);
+    let is_sealed = (is_segment(&damage.path) || damage.file_name().ends_with(".log.swap"))
+        && Some(&damage.path) < last_segment(damage, directory);
     if damage.directory() != directory || !is_sealed || !is_shorter {
         return false;
     }
@@ -132,7 +142,10 @@ fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
     let entry =
         [base_offset(&damage.path).to_be_bytes(), (damage.intact[&damage.path].len() as u64).to_be_bytes()].concat();
     let list = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).unwrap_or_default();
-    has_gaps && !list.windows(entry.len()).any(|window| window == entry)
+    let is_first =
+        !damage.intact.keys().any(|path| path.starts_with(directory) && is_segment(path) && *path < damage.path);
+    let resembles_retention = is_first && damage.change == Change::Deleted && list.is_empty();
+    (has_gaps || resembles_retention) && !list.windows(entry.len()).any(|window| window == entry)
 }
 
 fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> {

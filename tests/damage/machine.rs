@@ -141,5 +141,5 @@ fn is_real(disk: &dyn Disk) -> bool {
 }
 
 fn preallocation(plan: &Plan, disk: &dyn Disk) -> Option<u64> {
-    (plan.seed.is_multiple_of(2) && !is_real(disk)).then_some(4096)
+    disk.preallocation().filter(|_| plan.seed.is_multiple_of(2))
 }

@@ -66,6 +66,11 @@ impl Disk for Mount {
         Arc::clone(&self.storage)
     }
 
+    fn preallocation(&self) -> Option<u64> {
+        // On tmpfs, this stands for a log that comes from another file system.
+        if self.image.exists() { None } else { Some(64 << 10) }
+    }
+
     fn lose_power(&mut self, _: &mut Rng) {
         shell(self.file_system.lose_power, &self.image, &self.root);
     }

@@ -15,7 +15,6 @@ use taffrail::tools::{KafkaExport, ReadOnlyLog};
 use taffrail::{Error, IsolationLevel, Log, Offset, ReadOptions, Result, TopicConfig, TopicPartition};
 
 use crate::damage::is_segment;
-use crate::history::TRANSACTIONAL_ID;
 use crate::machine::{Machine, START};
 use crate::model::{Model, RecordId, Variable};
 use crate::support::kafka::FORMATTED_BROKER;
@@ -304,7 +303,7 @@ impl Observers<'_> {
     }
 
     fn end_transactions(self, log: &Log) -> Result<()> {
-        log.transactional_producer(TRANSACTIONAL_ID).open()?;
+        log.transactional_producer(&self.model.transactional_id).open()?;
         let is_stable = |name| log.partition(name).is_ok_and(|it| it.last_stable_offset() == it.log_end_offset());
         for _ in 0..100 {
             if self.model.partitions.keys().all(is_stable) {

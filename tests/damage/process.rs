@@ -19,6 +19,8 @@ enum State {
         changes: u32,
         last_write_percent: usize,
     },
+    /// Stops at the next sync of a file, when the most writes are in flight.
+    StoppingAtSync,
     Stopped,
 }
 
@@ -43,6 +45,10 @@ impl Process {
 
     /// Makes the process stop at one of its next changes to the disk.
     pub(crate) fn stop_soon(&self, rng: &mut Rng) {
+        if rng.u8(..3) == 0 {
+            *self.state.lock() = State::StoppingAtSync;
+            return;
+        }
         let limit = rng.choice([4, 16, 64]).unwrap();
         *self.state.lock() = State::Stopping { changes: rng.u32(..limit), last_write_percent: rng.usize(..=100) };
     }
@@ -58,7 +64,7 @@ impl Process {
     fn begin_change(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         match &mut *state {
-            State::Running => {}
+            State::Running | State::StoppingAtSync => {}
             State::Stopping { changes: 0, .. } | State::Stopped => {
                 *state = State::Stopped;
                 return Err(io::Error::other("the process has stopped"));
@@ -221,6 +227,10 @@ impl StorageFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
+        let state = *self.process.state.lock();
+        if state == State::StoppingAtSync {
+            self.process.stop();
+        }
         self.process.begin_change()?;
         self.inner.sync()
     }

@@ -320,8 +320,7 @@ impl World {
                 log.close().unwrap();
                 log = self.machine.open(&self.current.directory).unwrap();
             }
-            self.resume(&log, reports);
-            return Some(log);
+            return Some(self.resume(log, reports));
         }
         reports.retain(|report| report.subject != Subject::Log);
         drop(log);
@@ -337,13 +336,12 @@ impl World {
         reports.retain(|report| report.subject != Subject::UnreplayedJournal);
         let log = self.machine.open(&self.current.directory);
         let log = log.unwrap_or_else(|error| panic!("the repaired log does not open: {error}"));
-        self.resume(&log, reports);
-        log
+        self.resume(log, reports)
     }
 
     /// Checks that the log is healthy again, and has lost only what `reports` announced.
-    fn resume(&mut self, log: &Log, reports: Vec<Report>) {
-        let mut view = self.observers().read_open(log);
+    fn resume(&mut self, mut log: Log, reports: Vec<Report>) -> Log {
+        let mut view = self.observers().read_open(&log);
         let remaining = [view.reports, self.observers().verify().reports].concat();
         assert!(remaining.is_empty(), "a problem remains: {}", remaining[0].text);
         view.reports = reports;
@@ -353,11 +351,18 @@ impl World {
         if has_loss || exemptions::may_lose_outcome(&self.oracle()) {
             self.current.model.transactions.fill(Outcome::Damaged);
         }
+        if exemptions::may_fence_producer(&self.oracle()) {
+            self.current.model.transactional_id.push('+');
+        }
         if view.warns_of(&Subject::Log) {
-            self.configure_topics(log);
+            // As in the runbook, the settings are restored before the application starts.
+            self.configure_topics(&log);
+            log.close().unwrap();
+            log = self.machine.open(&self.current.directory).unwrap();
         }
         self.current.model.record_view(&view);
         self.current.damage = None;
         self.machine.bad_blocks.clear();
+        log
     }
 }
