@@ -55,11 +55,19 @@ impl Lookahead {
             let last_stable = producers.update_last_stable(offsets.end);
             Ok(last_stable < end)
         })?;
-        // Every transaction below the last stable offset has a marker, so the scan reaches the log end only if a
-        // truncation has removed one.
-        match log_end {
-            Some(offset) => Err(Error::LogChanged { offset }),
-            None => Ok(next),
+        let Some(log_end) = log_end else { return Ok(next) };
+        // Every transaction below the last stable offset had a marker, so a truncation or a repair has removed one.
+        if !files.expected.has_had_gaps || log_end < files.expected.end {
+            return Err(Error::LogChanged { offset: log_end });
         }
+        // As in a backup or an export, a transaction whose marker is lost counts as aborted.
+        for (producer_id, producer) in producers.iter() {
+            if let Some(first_offset) = producer.txn_first_offset {
+                aborted.push(AbortedRange { producer_id, first_offset, last_offset: log_end });
+            }
+        }
+        // The next read must not continue this scan.
+        *offsets = Range::default();
+        Ok(next)
     }
 }

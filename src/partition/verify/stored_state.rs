@@ -255,7 +255,10 @@ impl StoredState {
                 self.expect_segment(base);
             }
         }
-        if let Some(base) = manifest.active_base_offset() {
+        // If later segments follow, recovery attributes the loss to the previous one.
+        if let Some(base) = manifest.active_base_offset()
+            && (logs.last() < Some(&(base, 0)) || self.expected.has_had_gaps)
+        {
             self.expect_segment(base);
         }
         self.segments.retain(|base, _| !self.merges.iter().any(|merge| merge.replaces(*base)));

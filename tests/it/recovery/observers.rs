@@ -266,3 +266,32 @@ fn power_loss_after_the_flags_were_lost_is_no_corruption() {
         assert_verifies(&storage.crash(seed), "/log", "after a power loss");
     }
 }
+
+#[test]
+fn missing_segment_that_is_listed_as_active_is_repaired() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    let outdated = storage.contents(SEGMENT_LIST).unwrap();
+    send_three(&log);
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+    log.close().unwrap();
+    storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+    for extension in ["log", "index", "timeindex"] {
+        let _ = storage.remove(&Path::new("/log/t-0/00000000000000000003").with_extension(extension));
+    }
+    repair(&storage);
+}
+
+#[test]
+fn read_only_log_continues_after_a_repair_has_discarded_a_marker() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("aborted")).unwrap().wait().unwrap();
+    transaction.abort().unwrap();
+    log.partition(("t", 0)).unwrap().roll().unwrap();
+    send_three(&log);
+    log.close().unwrap();
+    Damage::Flip(storage.contents(SEGMENT).unwrap().len() - 1).apply(&storage, SEGMENT);
+    repair(&storage);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 3);
+}
