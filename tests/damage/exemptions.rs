@@ -70,6 +70,10 @@ pub(crate) fn may_lose_record(oracle: &Oracle<'_>, name: &TopicPartition, sent: 
     }
     match oracle.stop {
         Stop::Clean => false,
+        // A torn list of segments no longer shows that there was no reboot.
+        Stop::Kill if frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).is_none() => {
+            resembles_power_loss(damage, directory)
+        }
         Stop::Kill => sent.guarantee == Guarantee::Written && resembles_interrupted_write(damage, directory),
         Stop::PowerLoss => resembles_power_loss(damage, directory),
     }

@@ -293,7 +293,8 @@ impl<'a> History<'a> {
 
     /// Creates, configures or deletes a topic without records.
     fn change_topic(&mut self, log: &Log) -> Result<()> {
-        let name = format!("extra{}", self.rng.u8(..3));
+        let name_count = if self.machine.plan.is_cluster() { 12 } else { 3 };
+        let name = format!("extra{}", self.rng.u8(..name_count));
         let exists = self.log.list_topics().contains(&name);
         let setting = if exists && self.rng.bool() { None } else { Some(self.rng.u64(1000..1_000_000)) };
         self.model.record_request(Variable::Setting(name.clone()), setting);
@@ -334,8 +335,9 @@ impl<'a> History<'a> {
 
     /// Creates topics with the longest settings, until the log refuses one or they total 300 MB.
     pub(crate) fn create_huge_metadata(&mut self) {
-        let config = TopicConfig::new().retention(Retention::forever().hold_for_groups(["g".repeat(32_000)], 1));
-        for index in 0..9_400 {
+        // Each comma is stored with an escape character.
+        let config = TopicConfig::new().retention(Retention::forever().hold_for_groups([",".repeat(16_380)], 1));
+        for index in 0..9_100 {
             if self.log.create_topic(&format!("long{index}"), config.clone()).is_err() {
                 break;
             }

@@ -4,12 +4,13 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use fastrand::Rng;
 use parking_lot::Mutex;
-use taffrail::Timestamp;
 use taffrail::storage::{BootId, DirEntry, FileStorage, LockMode, Storage, StorageFile, StorageLock};
+use taffrail::{Log, Timestamp};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
@@ -19,7 +20,7 @@ enum State {
         changes: u32,
         last_write_percent: usize,
     },
-    /// Stops at the next sync of a file, when the most writes are in flight.
+    /// Stops at the next sync of a file that has several writes in flight.
     StoppingAtSync,
     Stopped,
 }
@@ -28,6 +29,8 @@ enum State {
 pub(crate) struct Process {
     inner: Arc<dyn Storage>,
     state: Arc<Mutex<State>>,
+    /// A log that runs during the next sync, as its other threads would.
+    pub(crate) runs_during_sync: Arc<Mutex<Option<Log>>>,
     boot: u32,
     /// The unit in which segments are preallocated, as `FileStorage` does on some systems. `None` leaves it to `inner`.
     preallocation: Option<u64>,
@@ -36,7 +39,7 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn new(inner: Arc<dyn Storage>, boot: u32, preallocation: Option<u64>) -> Self {
         let state = Arc::new(Mutex::new(State::Running));
-        Self { inner, state, boot, preallocation }
+        Self { inner, state, runs_during_sync: Arc::default(), boot, preallocation }
     }
 
     pub(crate) fn shared(&self) -> Arc<Self> {
@@ -75,7 +78,7 @@ impl Process {
     }
 
     fn wrap(&self, inner: Arc<dyn StorageFile>) -> Arc<dyn StorageFile> {
-        Arc::new(File { inner, process: self.clone() })
+        Arc::new(File { inner, process: self.clone(), unsynced_writes: AtomicU32::new(0) })
     }
 }
 
@@ -166,6 +169,7 @@ impl Storage for Process {
 struct File {
     inner: Arc<dyn StorageFile>,
     process: Process,
+    unsynced_writes: AtomicU32,
 }
 
 impl StorageFile for File {
@@ -180,6 +184,7 @@ impl StorageFile for File {
             self.inner.write(position, &[IoSlice::new(&bytes)])?;
         }
         self.process.begin_change()?;
+        self.unsynced_writes.fetch_add(1, Ordering::Relaxed);
         self.inner.write(position, slices)
     }
 
@@ -227,8 +232,12 @@ impl StorageFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let state = *self.process.state.lock();
-        if state == State::StoppingAtSync {
+        let concurrent = self.process.runs_during_sync.lock().take();
+        if let Some(log) = concurrent {
+            log.tick();
+        }
+        let writes = self.unsynced_writes.swap(0, Ordering::Relaxed);
+        if writes > 1 && *self.process.state.lock() == State::StoppingAtSync {
             self.process.stop();
         }
         self.process.begin_change()?;

@@ -19,7 +19,7 @@ const DAILY_BYTES: u64 = 100_000;
 const RETAINED_DAYS: u32 = 4;
 const RETAINED_BYTES: u64 = RETAINED_DAYS as u64 * DAILY_BYTES;
 
-/// Opens the log for up to half a second a day, and checks that it keeps about as much as `limit` allows.
+/// Opens the log for half a second a day, and checks that it keeps about as much as `limit` allows.
 pub(crate) fn check_short_runs(machine: &mut Machine, directory: &Path, limit: Limit, rng: &mut Rng) {
     let usual_stop = weighted(rng, &[(2, Stop::Clean), (1, Stop::Kill), (1, Stop::PowerLoss)]);
     for _ in 0..5 * RETAINED_DAYS {
@@ -35,7 +35,7 @@ pub(crate) fn check_short_runs(machine: &mut Machine, directory: &Path, limit: L
         let producer = log.producer().open().unwrap();
         for _ in 0..4 {
             producer.send("daily", Record::new(&vec![1; DAILY_BYTES as usize / 4])).unwrap().wait().unwrap();
-            machine.pass_time(&log, Duration::from_millis(rng.u64(..125)));
+            machine.pass_time(&log, Duration::from_millis(125));
         }
         if usual_stop != Stop::Clean {
             machine.process.stop();
@@ -83,7 +83,9 @@ pub(crate) fn check_files_expire(machine: &Machine, log: Log, directory: &Path) 
     for topic in topics {
         let files = machine.disk.files(&directory.join(format!("{}-0", topic.name)));
         let first_segment = files.keys().find(|path| is_segment(path)).unwrap().with_extension("");
-        let leftover = files.keys().find(|path| **path < first_segment && !path.ends_with(".lock"));
+        // Files are quarantined only with a report, and are the operator's to delete.
+        let mut unreported = files.keys().filter(|path| path.extension().is_some_and(|extension| extension != "kept"));
+        let leftover = unreported.find(|path| **path < first_segment);
         assert!(leftover.is_none(), "a file of {} outlives its segment: {leftover:?}", topic.name);
     }
 }

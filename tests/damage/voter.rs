@@ -45,8 +45,8 @@ fn is_ready(log: &Log) -> Result<bool> {
     Ok(cluster.readiness()? == Readiness::Ready && cluster.describe()?.offline.is_empty())
 }
 
-/// Makes `calls` on another node while the voter does not run. They time out, and the voter then gets all their
-/// requests at once, as it would from several threads.
+/// Makes `calls` on another node while the voter does not run, so that they time out. The voter then gets the later
+/// requests while it syncs the first, as it would from several threads.
 pub(crate) fn call_concurrently(machine: &Machine, voter: &Log, calls: impl FnOnce(&Log)) {
     let id = NodeId(machine.unique_number());
     let clock = Arc::new(ManualClock::at(START));
@@ -62,7 +62,9 @@ pub(crate) fn call_concurrently(machine: &Machine, voter: &Log, calls: impl FnOn
     }
     *link.peer.lock() = None;
     calls(&client);
+    *machine.process.runs_during_sync.lock() = Some(voter.clone());
     voter.tick();
+    *machine.process.runs_during_sync.lock() = None;
     *link.peer.lock() = Some(voter.clone());
     drop(client);
     *link.peer.lock() = None;
