@@ -58,6 +58,12 @@ pub(crate) fn may_undo_deletion(oracle: &Oracle<'_>) -> bool {
     damage.file_name() == "log-start-offset-checkpoint" && oracle.stop != Stop::Clean
 }
 
+/// Outdated flags can remove the only evidence of a first compaction. The batch after a gap then seems to have a
+/// corrupt base offset, so a repair reports and discards it.
+pub(crate) fn may_mistake_gaps_for_corruption(damage: &Damage) -> bool {
+    damage.file_name() == "history.taffrail" && damage.change == Change::Outdated
+}
+
 /// Nothing but a record itself shows that it existed, until the stored synced offset has passed it.
 pub(crate) fn may_lose_record(oracle: &Oracle<'_>, name: &TopicPartition, sent: &Sent) -> bool {
     let Some(damage) = oracle.damage else { return false };
