@@ -127,7 +127,7 @@ impl DamagedBatch {
         }
         // A CRC is linear. Running it backwards from the mismatch yields the bits that would have to differ.
         let zero_bits = (zeros.end - zeros.start) * 8;
-        let mut difference = (0..zero_bits).fold(mismatch, |crc, _| unshift(crc));
+        let difference = (0..zero_bits).fold(mismatch, |crc, _| unshift(crc));
         if zero_bits < u32::BITS.into() {
             return Ok(difference >> zero_bits == 0);
         }
@@ -136,13 +136,48 @@ impl DamagedBatch {
         if zeros.end < cursor.end() {
             return Ok(true);
         }
-        for _ in self.checksummed_start() * 8..zeros.start * 8 {
-            difference = unshift(difference);
-            if difference == 1 {
-                return Ok(false);
+        Ok(!is_one_flipped_bit(mismatch, zeros.end - self.checksummed_start()))
+    }
+
+    /// Returns whether the bytes up to `written_end`, which only zeros follow, can be one batch with parts missing.
+    pub(super) fn may_lack_parts(
+        &self,
+        cursor: &mut BatchCursor<'_>,
+        expected: Offset,
+        written_end: u64,
+    ) -> io::Result<bool> {
+        let written_len = written_end - self.position;
+        if written_len > MAX_SEARCH_BYTES {
+            return Ok(false);
+        }
+        // A later header is only taken as a sign of corruption. Nothing resumes there.
+        let written = cursor.read_bytes(self.position, written_len)?;
+        if written.windows(HEADER_BYTES).skip(HEADER_BYTES).any(|bytes| BatchHeader::parse(bytes).is_ok()) {
+            return Ok(false);
+        }
+        let declared_end = self.declared_end();
+        let lacks_length = self.field(8) == 0;
+        if lacks_length {
+            return Ok(true);
+        }
+        if declared_end < written_end {
+            return Ok(false);
+        }
+        for end in self.checksum_fits(cursor, declared_end)? {
+            if self.is_intact_up_to(cursor, end)? {
+                return Ok(end == declared_end && self.lacks_base_offset(expected));
             }
         }
-        Ok(!mismatch.is_power_of_two())
+        if declared_end > cursor.end() {
+            return Ok(true);
+        }
+        let mismatch = cursor.checksum(self.checksummed_start()..declared_end)? ^ self.checksum();
+        Ok(!is_one_flipped_bit(mismatch, declared_end - self.checksummed_start()))
+    }
+
+    /// Returns whether the base offset is zero instead of `expected`, and one flipped bit does not explain that.
+    fn lacks_base_offset(&self, expected: Offset) -> bool {
+        self.base_offset() == Offset::ZERO && expected.0.count_ones() > 1
     }
 
     /// Returns whether the records lead beyond the declared end, and are intact up to there.
@@ -272,6 +307,18 @@ fn record_size(bytes: &[u8]) -> Option<u64> {
     let mut rest = bytes;
     let length = u64::try_from(varint::read_i32(&mut rest)?).ok()?;
     if length < MIN_RECORD_LENGTH { None } else { Some((bytes.len() - rest.len()) as u64 + length) }
+}
+
+/// Returns whether one flipped bit, in the checksum or in the `len` bytes that it covers, explains `mismatch`.
+fn is_one_flipped_bit(mismatch: u32, len: u64) -> bool {
+    let mut difference = mismatch;
+    for _ in 0..len * 8 {
+        difference = unshift(difference);
+        if difference == 1 {
+            return true;
+        }
+    }
+    mismatch.is_power_of_two()
 }
 
 /// Advances a CRC-32C by one zero bit.

@@ -319,6 +319,16 @@ impl<'a> FileScan<'a> {
         Ok(is_incomplete == Some(true))
     }
 
+    /// Returns whether the invalid bytes at the current position may be what a failed last write leaves: any parts of
+    /// one batch. A batch with a flipped bit is not.
+    pub(crate) fn is_failed_write(&self) -> io::Result<bool> {
+        let mut cursor = self.new_cursor();
+        let Some(written_end) = if_readable(cursor.end_of_data(self.position()))? else { return Ok(false) };
+        let Some(batch) = DamagedBatch::read(&mut cursor, self.position())? else { return Ok(false) };
+        let may_lack_parts = if_readable(batch.may_lack_parts(&mut cursor, self.next_offset(), written_end))?;
+        Ok(may_lack_parts == Some(true))
+    }
+
     /// Returns the position at which the scan would resume after the corrupt batch at the current position.
     pub(super) fn find_resume_position(&self) -> io::Result<Option<u64>> {
         if self.is_at_end() {

@@ -66,7 +66,7 @@ pub(crate) use plain_records::{RecordRun, is_plain, read_plain_records};
 pub use reader::SegmentReader;
 pub use records::SegmentRecords;
 pub(crate) use recovery::{
-    InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery,
+    InvalidTail, RecoveryChecks, RecoveryMode, RecoveryOptions, SegmentCorruption, SegmentRecovery, TailCause,
 };
 pub(crate) use roll::RollParams;
 pub use writer::Segment;

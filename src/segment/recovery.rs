@@ -131,10 +131,20 @@ pub(crate) struct InvalidTail {
     pub(crate) reason: Corruption,
     /// Whether the tail contains only zeros, as left by preallocation.
     pub(crate) all_zeros: bool,
-    /// See [`FileScan::is_interrupted_write`].
-    pub(crate) is_interrupted_write: bool,
+    pub(crate) cause: TailCause,
     /// The magic byte, if the tail starts with a valid message in Kafka's v0 or v1 format.
     pub(crate) legacy_magic: Option<i8>,
+}
+
+/// The most harmless explanation of an [`InvalidTail`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TailCause {
+    /// See [`FileScan::is_interrupted_write`].
+    InterruptedWrite,
+    /// See [`FileScan::is_failed_write`].
+    FailedWrite,
+    /// Only a power loss or corruption explains it.
+    Other,
 }
 
 /// A corrupt range that recovery leaves in place.
@@ -243,7 +253,7 @@ impl RecoveryScan<'_> {
             ends_in_corruption = true;
             if self.options.mode == RecoveryMode::Active || self.is_at_leftover_preallocation()? {
                 let tail = self.inspect_tail(reason.clone())?;
-                let is_last = tail.is_interrupted_write || tail.legacy_magic.is_some();
+                let is_last = tail.cause == TailCause::InterruptedWrite || tail.legacy_magic.is_some();
                 let resume_position = if is_last { None } else { self.batches.find_resume_position()? };
                 // Of several consecutive invalid batches, keep the first as the start of the tail. If the scan
                 // accepts a later batch, `invalid_tail` is cleared again.
@@ -326,10 +336,16 @@ impl RecoveryScan<'_> {
     fn inspect_tail(&mut self, reason: Corruption) -> io::Result<InvalidTail> {
         let position = self.batches.position();
         let all_zeros = self.cursor.is_zero_filled(position)?;
-        let is_interrupted_write =
-            all_zeros || (reason != Corruption::Unreadable && self.batches.is_interrupted_write()?);
+        let is_readable = reason != Corruption::Unreadable;
+        let cause = if all_zeros || (is_readable && self.batches.is_interrupted_write()?) {
+            TailCause::InterruptedWrite
+        } else if is_readable && self.batches.is_failed_write()? {
+            TailCause::FailedWrite
+        } else {
+            TailCause::Other
+        };
         let legacy_magic = self.cursor.legacy_magic(position)?;
-        Ok(InvalidTail { position, reason, all_zeros, is_interrupted_write, legacy_magic })
+        Ok(InvalidTail { position, reason, all_zeros, cause, legacy_magic })
     }
 
     /// Copies the old index entries from byte `position` onwards, so that a scan can still resume there if the invalid

@@ -34,6 +34,10 @@ pub(crate) fn restart_majority(world: &World) {
         world.cluster.run_until(&format!("{topic}-{index} is led by one of {running:?}"), || {
             let Ok(states) = log.partition_states(topic) else { return false };
             let state = &states[index as usize];
+            // A move was ending during the outage, so the earlier ISR does not show which replicas have returned.
+            if state.replicas != before.replicas {
+                return true;
+            }
             let has_only_running_members = state.isr.iter().all(|node| running.contains(&node.0));
             state.leader_epoch > before.leader_epoch && state.isr.len() == returned && has_only_running_members
         });

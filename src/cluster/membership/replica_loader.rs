@@ -444,7 +444,7 @@ impl ReplicaLoader {
         let has_lost_unsynced = report.may_have_lost_tail || report.restarted_at.is_some();
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
-        if has_lost_end || (has_lost_unsynced && !self.state.may_have_lost_data) {
+        if has_lost_end || report.has_lost_journal || (has_lost_unsynced && !self.state.may_have_lost_data) {
             self.state.update(self.log_manager.log_dir(), |state| {
                 state.incomplete.insert(request.id());
             })?;

@@ -107,7 +107,7 @@ impl ExpectedLog {
         if offset < self.end {
             CrashDamage::None
         } else if offset < self.holes_possible_from {
-            CrashDamage::InterruptedWrite
+            CrashDamage::LastWrite
         } else {
             CrashDamage::Any
         }
@@ -118,8 +118,8 @@ impl ExpectedLog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrashDamage {
     None,
-    /// The start of one batch, followed by preallocated zeros or the end of the log.
-    InterruptedWrite,
+    /// Parts of one batch, followed by preallocated zeros or the end of the log.
+    LastWrite,
     Any,
 }
 

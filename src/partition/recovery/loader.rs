@@ -58,7 +58,9 @@ use crate::partition::producers::txn_index_checksums::TxnIndexChecksums;
 use crate::partition::published::{LogOffsets, LogSegments};
 use crate::partition::segment_list::SegmentList;
 use crate::partition::write::local_log::LocalLogFiles;
-use crate::segment::{InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader};
+use crate::segment::{
+    InvalidTail, PENDING_LOG_SUFFIX, Segment, SegmentConfig, SegmentFileName, SegmentReader, TailCause,
+};
 use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::storage::directory::parent_of;
 use crate::types::{LeaderEpoch, Offset};
@@ -148,6 +150,7 @@ impl LogLoader<'_> {
         }
         mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
         if has_lost_journal {
+            state.report.has_lost_journal = true;
             self.record_unknown_loss(&mut state);
         }
         self.handle_lost_tail(&mut state, &integrity)?;
@@ -356,9 +359,8 @@ impl LogLoader<'_> {
     }
 
     /// Returns whether records may have been lost with the journal, given the tokens that remain after the replay.
-    /// Always `false` for a replica, because its node assumes a loss after any reboot.
     fn has_lost_journal(&self, remaining: &[JournalToken]) -> Result<bool> {
-        if remaining.is_empty() || self.replicated {
+        if remaining.is_empty() {
             return Ok(false);
         }
         // Records are written to the segments before the journal. Only a reboot can lose those writes.
@@ -695,12 +697,14 @@ impl LogLoader<'_> {
         if is_unreadable {
             let bytes = state.segments[index].size() - position;
             self.expect_unreadable_records(state, bytes);
-        } else if !tail.is_interrupted_write {
+        } else if tail.cause != TailCause::InterruptedWrite {
             match state.expected.crash_damage_at(state.end) {
                 CrashDamage::None => {}
-                CrashDamage::InterruptedWrite => self.record_unknown_loss(state),
+                CrashDamage::LastWrite if tail.cause == TailCause::Other => self.record_unknown_loss(state),
                 // The records may have been acknowledged without a sync.
-                CrashDamage::Any => state.report.may_have_lost_tail |= self.config.durability != Durability::Sync,
+                CrashDamage::LastWrite | CrashDamage::Any => {
+                    state.report.may_have_lost_tail |= self.config.durability != Durability::Sync;
+                }
             }
         }
         let is_active = index + 1 == state.segments.len();

@@ -9,6 +9,7 @@ use crate::types::{LeaderEpoch, Offset};
 /// The problems found and the repairs made while opening a partition.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent observation")]
 pub struct RecoveryReport {
     /// Whether the partition is new or was closed cleanly, and so needed no recovery.
     pub clean_shutdown: bool,
@@ -41,6 +42,8 @@ pub struct RecoveryReport {
     /// Whether the end of the log shows corruption that a process crash alone cannot cause, so that acknowledged but
     /// unsynced records may be missing.
     pub(crate) may_have_lost_tail: bool,
+    /// Whether synced records may have been lost together with the journal.
+    pub(crate) has_lost_journal: bool,
 }
 
 impl RecoveryReport {

@@ -69,7 +69,7 @@ fn is_torn(
             Region::Zeros if valid_end == offsets.end => {}
             // A failed read is no evidence of a lost write.
             Region::Corrupt { reason: Corruption::Unreadable, resume_offset } => {
-                valid_end = resume_offset.unwrap_or(offsets.end)
+                valid_end = resume_offset.unwrap_or(offsets.end);
             }
             _ if valid_end >= expected.holes_possible_from => return Ok(true),
             _ => {}
@@ -89,7 +89,7 @@ pub(crate) fn is_end_of_log(scan: &mut FileScan<'_>, expected: &ExpectedLog) -> 
     }
     match expected.crash_damage_at(scan.next_offset()) {
         CrashDamage::None => Ok(false),
-        CrashDamage::InterruptedWrite => was_being_written(scan),
+        CrashDamage::LastWrite => Ok(was_being_written(scan)? || scan.is_failed_write()?),
         CrashDamage::Any => Ok(scan.peek()?.err() != Some(Corruption::Unreadable)),
     }
 }

@@ -151,7 +151,7 @@ impl StoredState {
             let log_directory = parent_of(path).unwrap_or(Path::new("."));
             match journal::check_exists(storage, log_directory, &JournalToken::find(path, &entries)) {
                 Err(error @ Error::CorruptFile { .. }) => {
-                    problems.push(Problem::new(ProblemKind::Records, path, error.to_string()))
+                    problems.push(Problem::new(ProblemKind::Records, path, error.to_string()));
                 }
                 result => result?,
             }

@@ -343,7 +343,7 @@ fn recovers_tail_torn_at_any_byte() {
                 recovery.invalid_tail.as_ref().map(|tail| tail.position),
                 (torn > 0).then_some(valid_len as u64)
             );
-            assert!(recovery.invalid_tail.is_none_or(|tail| tail.is_interrupted_write));
+            assert!(recovery.invalid_tail.is_none_or(|tail| tail.cause == crate::segment::TailCause::InterruptedWrite));
             segment.truncate_bytes(recovery.valid_bytes).unwrap();
             append(&mut segment, &batches[5]);
             assert_eq!(read_all(segment.reader(), Offset(BASE), 500, &bounds(6)).unwrap(), batches);

@@ -91,7 +91,7 @@ fn active_recovery_stops_at_first_invalid_batch() {
     let tail = recovery.invalid_tail.unwrap();
     assert!(matches!(tail.reason, Corruption::Checksum { .. }));
     assert_eq!(
-        (tail.position, tail.all_zeros, tail.is_interrupted_write, tail.legacy_magic),
+        (tail.position, tail.all_zeros, tail.cause == crate::segment::TailCause::InterruptedWrite, tail.legacy_magic),
         (200, false, false, None)
     );
     assert_eq!(recovery.corrupt_ranges, []);
@@ -111,7 +111,7 @@ fn recovery_distinguishes_zero_tail_from_corruption() {
         let recovery = segment.recover(&RecoveryOptions::active(), &mut ()).unwrap();
         let tail = recovery.invalid_tail.unwrap();
         assert_eq!(
-            (recovery.valid_bytes, tail.all_zeros, tail.is_interrupted_write),
+            (recovery.valid_bytes, tail.all_zeros, tail.cause == crate::segment::TailCause::InterruptedWrite),
             (300, true, true),
             "{}",
             dir.name

@@ -610,12 +610,11 @@ impl StorageFile for FileHandle {
             stable_end = self.prepare_overwrite(&mut writer, position, slices)?;
         }
         let result = writer.write(position, slices);
-        match result {
-            Ok(end) => writer.extent.advance_stable_end(end.max(stable_end)),
-            Err(_) => {
-                writer.extent.advance_stable_end(stable_end);
-                Self::refresh_length(&writer);
-            }
+        if let Ok(end) = result {
+            writer.extent.advance_stable_end(end.max(stable_end));
+        } else {
+            writer.extent.advance_stable_end(stable_end);
+            Self::refresh_length(&writer);
         }
         self.mark_dirty();
         if let Err(error) = result {

@@ -160,7 +160,8 @@ fn acknowledged_records_survive_a_process_crash_at_every_operation() {
     for operation in workload_operations() {
         let storage = MemoryStorage::new(operation);
         let partition = open(&storage);
-        storage.kill_at(operation);
+        // Failing every later operation simulates a dead process.
+        storage.fail_from(operation, Fault::Io);
         let mut progress = Progress::default();
         run_workload(partition, &mut progress).unwrap_err();
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 use taffrail::clock::{Clock, ManualClock};
 use taffrail::config::{Durability, Retention};
 use taffrail::partition::TruncateMode;
-use taffrail::storage::MemoryStorage;
+use taffrail::storage::{Fault, MemoryStorage};
 use taffrail::testkit::PartitionTestExt as _;
 use taffrail::{Partition, PartitionConfig, Result, Timestamp};
 
@@ -192,7 +192,8 @@ fn survives_process_crash_at_every_operation() {
     };
     for operation in (0..operation_count).step_by(fault_stride()) {
         let storage = MemoryStorage::new(operation);
-        storage.kill_at(operation);
+        // Failing every later operation simulates a dead process.
+        storage.fail_from(operation, Fault::Io);
         let mut oracle = Oracle::default();
         assert!(run_workload(&storage, Durability::Os, &mut oracle).is_err(), "operation {operation} did not fail");
         let survivor = storage.kill();

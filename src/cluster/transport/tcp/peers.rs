@@ -134,7 +134,7 @@ impl Peers {
     /// Disconnects the peers that turn out to be foreign, and reconnects to all peers, so that they can do the same.
     pub(super) fn set_cluster(&self, cluster: ClusterIdentity) {
         let mut state = self.state.write();
-        for (&node, peer) in state.peers.iter_mut() {
+        for (&node, peer) in &mut state.peers {
             peer.disconnect_if_foreign(&cluster);
             match self.start_links(Some(&cluster), node, &peer.addresses.candidates()) {
                 Ok(outgoing) => peer.outgoing = outgoing,
