@@ -267,7 +267,7 @@ impl Node {
     ) -> Result<()> {
         if let ControllerMode::Standalone(controller) = self.controller.mode() {
             controller.start(self.env.node_id(), meta, cluster_id)?;
-            self.log_manager.finish_startup()?;
+            self.log_manager.finish_startup(&self.metadata.image())?;
             self.producer_ids.skip_known();
             #[cfg(feature = "tiering")]
             if let Some(gate) = self.log_manager.tier() {

@@ -152,7 +152,9 @@ impl DamagedBatch {
         }
         // A later header is only taken as a sign of corruption. Nothing resumes there.
         let written = cursor.read_bytes(self.position, written_len)?;
-        if written.windows(HEADER_BYTES).skip(HEADER_BYTES).any(|bytes| BatchHeader::parse(bytes).is_ok()) {
+        let later_offsets = expected.plus(1)..expected.plus(i32::MAX.unsigned_abs().into());
+        let mut headers = written.windows(HEADER_BYTES).skip(HEADER_BYTES).flat_map(BatchHeader::parse);
+        if headers.any(|header| later_offsets.contains(&header.base_offset())) {
             return Ok(false);
         }
         let declared_end = self.declared_end();

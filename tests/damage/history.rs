@@ -184,7 +184,7 @@ impl<'a> History<'a> {
         &mut self,
         (partition, sent): (TopicPartition, Sent),
         acks: Acks,
-        send: impl FnOnce(&str, Record<'_>) -> Result<Delivery>,
+        produce: impl FnOnce(&str, Record<'_>) -> Result<Delivery>,
     ) -> Result<()> {
         let id = self.model.next_id;
         self.model.next_id += 1;
@@ -193,7 +193,7 @@ impl<'a> History<'a> {
         let key = [sent.key];
         let record = sent.value.as_ref().map_or(Record::null(), Record::new).key(&key);
         let delivery =
-            send(&partition.topic, record.partition(partition.partition).timestamp(Timestamp(START.0 + id)))?;
+            produce(&partition.topic, record.partition(partition.partition).timestamp(Timestamp(START.0 + id)))?;
         self.in_flight.push(InFlight { partition, id, acks, delivery });
         Ok(())
     }

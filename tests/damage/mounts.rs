@@ -134,9 +134,9 @@ fn run_in_child(seed: u64) -> Result<(), String> {
         command.env(name, value.unwrap());
     }
     let output = child::spawn(&mut command).wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    trace(format_args!("{text}"));
-    match text.lines().find_map(|line| line.strip_prefix(VIOLATION_PREFIX)) {
+    let printed = String::from_utf8_lossy(&output.stdout);
+    trace(format_args!("{printed}"));
+    match printed.lines().find_map(|line| line.strip_prefix(VIOLATION_PREFIX)) {
         Some(violation) => Err(violation.to_owned()),
         None if output.status.success() => Ok(()),
         None => Err(format!("the process ends with {}", output.status)),

@@ -73,7 +73,7 @@ pub(crate) fn check_files_expire(machine: &Machine, log: Log, directory: &Path) 
     for topic in topics.clone() {
         let producer = log.producer().idempotent(false).open().unwrap();
         let delivery = producer.send(&topic.name, Record::new("last").partition(0));
-        delivery.and_then(|delivery| delivery.wait()).expect("a recovered log should accept records");
+        delivery.and_then(taffrail::Delivery::wait).expect("a recovered log should accept records");
         let partition = log.partition((topic.name.as_str(), 0)).unwrap();
         partition.roll().unwrap();
         partition.delete_records(None).unwrap();

@@ -158,6 +158,8 @@ impl World {
                     snapshot.is_intact = false;
                     continue;
                 }
+                // A remote read runs the log's tasks while it waits, so retention can overtake it.
+                Err(Error::OffsetOutOfRange { .. }) if partition.log_start_offset().0 > next => return false,
                 Err(error) => {
                     self.trace.log(format_args!("  {partition_id:?} cannot be read at {next}: {error}"));
                     self.assert_error_allowed(&error, "read failed");

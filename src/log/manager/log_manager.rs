@@ -228,7 +228,9 @@ impl LogManager {
 
     /// Checkpoints the recovered partitions, then deletes their own checkpoint and lock files. A partition has such
     /// files if it was once opened on its own, outside a log.
-    pub(crate) fn finish_startup(&self) -> Result<()> {
+    pub(crate) fn finish_startup(&self, image: &MetadataImage) -> Result<()> {
+        // An outdated checkpoint can list a deleted topic, whose offsets must not apply to a new topic of that name.
+        self.checkpoints.retain(&|name| image.topic(&name.topic).is_some() || name.to_string() == METADATA_DIR);
         let topics = self.topics.snapshot();
         for partition in self.all_partitions(&topics) {
             partition.stage_checkpoints()?;

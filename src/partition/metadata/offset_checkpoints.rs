@@ -228,6 +228,16 @@ impl OffsetCheckpoints {
         }
     }
 
+    /// Removes the entries of all partitions that do not satisfy `filter`, in memory.
+    pub(crate) fn retain(&self, filter: &dyn Fn(&TopicPartition) -> bool) {
+        for kind in CheckpointKind::ALL {
+            let mut state = self.state(kind).lock();
+            let count = state.entries.len();
+            state.entries.retain(|partition, _| filter(partition));
+            state.is_dirty |= state.entries.len() < count;
+        }
+    }
+
     /// Writes all files that have unsaved changes.
     pub(crate) fn save(&self) -> Result<()> {
         for kind in CheckpointKind::ALL {

@@ -106,6 +106,8 @@ pub(crate) struct StoredState {
     pub(crate) log_start: Offset,
     pub(crate) recovery_point: Offset,
     pub(crate) expected: ExpectedLog,
+    /// Whether a truncation was interrupted while it replaced the last batch with a `.log.swap` file.
+    pub(crate) is_splitting_batch: bool,
     /// Whether the partition was shut down cleanly.
     pub(crate) is_clean: bool,
     /// Whether the directory lacks taffrail's flags file, as a broker's does.
@@ -175,8 +177,10 @@ impl StoredState {
         // Determine the offsets that the segments must cover.
         let logs = files(&entries, ".log");
         let is_metadata_log = name.topic.starts_with("__taffrail_");
+        let swaps = files(&entries, ".log.swap");
+        let is_splitting_batch = matches!((logs.last(), &swaps[..]), (Some((last, _)), [(swap, _)]) if last < swap);
         let mut expected = ExpectedLog::new(&Evidence {
-            files: &with_swap_files(&logs, &entries),
+            files: &with_swap_files(&logs, if is_splitting_batch { &[] } else { &swaps }),
             manifest: &manifest,
             checkpoints,
             synced_marker: synced_marker::find(&entries),
@@ -187,7 +191,7 @@ impl StoredState {
         });
 
         // Recovery would first complete an interrupted compaction.
-        let is_swapping = !files(&entries, ".log.swap").is_empty();
+        let is_swapping = !swaps.is_empty();
         let merges = if is_swapping { Vec::new() } else { find_merges(storage, path, &logs, !is_imported, &manifest)? };
         if is_swapping || !merges.is_empty() {
             expected.has_had_gaps = true;
@@ -204,6 +208,7 @@ impl StoredState {
             log_start: checkpoints.log_start.unwrap_or(manifest.log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected,
+            is_splitting_batch,
             is_clean,
             is_imported,
             topic_id: Problem::record_if_invalid(&mut problems, topic_id)?.map(TopicId),
@@ -218,7 +223,7 @@ impl StoredState {
         if let Some(torn) = find_torn_segment(storage, path, &logs, &state.expected, state.epochs.entries())? {
             state.segments.retain(|base, _| *base <= torn);
         }
-        for (base, _) in files(&entries, ".log.swap") {
+        for (base, _) in swaps {
             state.problems.extend(check_swap_file(storage, path, base)?);
         }
         state.check_snapshots(storage, path, &entries)?;
@@ -332,10 +337,10 @@ fn check_swap_file(storage: &dyn Storage, directory: &Path, base: Offset) -> Res
     Ok(None)
 }
 
-/// Adds the `.log.swap` files among `entries` whose original segment is already gone from `logs`.
-fn with_swap_files(logs: &[(Offset, u64)], entries: &[DirEntry]) -> Vec<(Offset, u64)> {
+/// Adds the `.log.swap` files whose original segment is already gone from `logs`.
+fn with_swap_files(logs: &[(Offset, u64)], swaps: &[(Offset, u64)]) -> Vec<(Offset, u64)> {
     let mut all = logs.to_vec();
-    for (base, len) in files(entries, ".log.swap") {
+    for &(base, len) in swaps {
         if let Err(index) = all.binary_search_by_key(&base, |(other, _)| *other) {
             all.insert(index, (base, len));
         }

@@ -208,7 +208,7 @@ impl<'a> Scan<'a> {
             if is_in_unsynced_tail
                 && regions.peek().map_err(read_error)?.is_err()
                 && !regions.is_legacy().map_err(read_error)?
-                && is_end_of_log(&mut regions, &state.expected).map_err(read_error)?
+                && (state.is_splitting_batch || is_end_of_log(&mut regions, &state.expected).map_err(read_error)?)
             {
                 break;
             }

@@ -295,3 +295,17 @@ fn read_only_log_continues_after_a_repair_has_discarded_a_marker() {
     repair(&storage);
     assert_eq!(count_read_only(builder(&storage)).unwrap(), 3);
 }
+
+#[test]
+fn outdated_checkpoint_of_a_deleted_topic_does_not_apply_to_its_successor() {
+    const CHECKPOINT: &str = "/log/recovery-point-offset-checkpoint";
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    let outdated = storage.contents(CHECKPOINT).unwrap();
+    builder(&storage).open().unwrap().delete_topic("t").unwrap();
+    storage.set_contents(CHECKPOINT, &outdated).unwrap();
+
+    let log = builder(&storage).open().unwrap();
+    log.create_topic("t", TopicConfig::new()).unwrap();
+    assert!(log.recovery_problems().is_empty());
+}
