@@ -121,8 +121,10 @@ impl MetadataLog {
             let result = raft_log.apply(raft_log.snapshot_marker(last_included));
             result.map_err(|reason| self.corruption_error(last_included.index, reason))?;
         }
-        // Recovery may have kept entries that were never acknowledged. From now on, they count as stored.
-        self.partition.persist_synced_offset()?;
+        if !self.partition.recovery().clean_shutdown {
+            // Recovery may have kept entries that were never acknowledged. From now on, they count as stored.
+            self.partition.persist_synced_offset()?;
+        }
         Ok((raft_log, snapshot))
     }
 

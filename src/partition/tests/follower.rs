@@ -345,47 +345,40 @@ fn repeated_recovery_reads_the_segments_of_an_interrupted_swap() {
     }
 }
 
-#[test]
-fn recovery_reports_corruption_again_until_it_is_repaired() {
+/// Returns the storage of a killed replica whose last synced batch, at offset 9, is missing.
+fn replica_with_lost_end() -> MemoryStorage {
+    const SEGMENT: &str = "data/t-0/00000000000000000000.log";
     let storage = MemoryStorage::new(1);
-    let config = PartitionConfig::new().segment_bytes(200);
-    let partition = open_replica(&storage, config.clone());
-    for offset in 0..10 {
+    let partition = open_replica(&storage, PartitionConfig::new());
+    for offset in 0..9 {
         replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
     }
-    let mut corrupt_count = 0;
-    for seed in 0..50 {
-        let recovered = open_replica(&storage.crash(seed), config.clone());
-        let first = recovered.recovery().first_corrupt_offset();
-        recovered.recover().unwrap();
-        assert_eq!(recovered.recovery().first_corrupt_offset(), first, "seed {seed}");
-        corrupt_count += usize::from(first.is_some());
-    }
-    assert!(corrupt_count > 0);
+    let shorter = storage.contents(SEGMENT).unwrap();
+    replicate(&partition, &encoded_at(batch(1), 9, 0)).unwrap();
+    partition.sync().unwrap();
+    let storage = storage.kill();
+    storage.set_contents(SEGMENT, &shorter).unwrap();
+    storage
+}
+
+#[test]
+fn recovery_reports_corruption_again_until_it_is_repaired() {
+    let recovered = open_replica(&replica_with_lost_end(), PartitionConfig::new());
+    assert_eq!(recovered.recovery().first_corrupt_offset(), Some(Offset(9)));
+    recovered.recover().unwrap();
+    assert_eq!(recovered.recovery().first_corrupt_offset(), Some(Offset(9)));
 }
 
 #[test]
 fn gap_found_on_a_full_disk_is_reported_by_the_next_open() {
-    let storage = MemoryStorage::new(1);
-    let config = PartitionConfig::new().segment_bytes(200);
-    let partition = open_replica(&storage, config.clone());
-    for offset in 0..10 {
-        replicate(&partition, &encoded_at(batch(1), offset, 0)).unwrap();
-    }
-    let mut gap_count = 0;
-    for seed in 0..50 {
-        let gap = open_replica(&storage.crash(seed), config.clone()).recovery().first_corrupt_offset();
-        let crashed = storage.crash(seed);
-        crashed.fail_when(|operation| {
-            operation.path.to_str()?.contains(corruption::findings::FINDINGS_FILE).then_some(Fault::NoSpace)
-        });
-        // Opening may fail at the injected fault.
-        let _ = builder(&crashed, config.clone()).in_log(context(&crashed, /* clean_shutdown */ false)).open();
-        crashed.clear_faults();
-        assert_eq!(open_replica(&crashed, config.clone()).recovery().first_corrupt_offset(), gap, "seed {seed}");
-        gap_count += usize::from(gap.is_some());
-    }
-    assert!(gap_count > 0);
+    let storage = replica_with_lost_end();
+    storage.fail_when(|operation| {
+        operation.path.to_str()?.contains(corruption::findings::FINDINGS_FILE).then_some(Fault::NoSpace)
+    });
+    // Opening may fail at the injected fault.
+    let _ = builder(&storage, PartitionConfig::new()).in_log(context(&storage, /* clean_shutdown */ false)).open();
+    storage.clear_faults();
+    assert_eq!(open_replica(&storage, PartitionConfig::new()).recovery().first_corrupt_offset(), Some(Offset(9)));
 }
 
 #[test]
