@@ -169,8 +169,9 @@ fn corrupt_batch_is_reported_and_scan_continues() {
         "{problems:?}"
     );
     let (problems, batches) = dump_with_bit_flip(log, 9398 + 10); // batch length
-    assert_eq!(batches, 114, "{problems:?}");
-    assert!(problems[0].starts_with(&format!("{log} at byte 9398: 2068 bytes")), "{problems:?}");
+    // Nothing confirms the end of this batch, so the scan resumes at the next index entry.
+    assert_eq!(batches, 108, "{problems:?}");
+    assert!(problems[0].starts_with(&format!("{log} at byte 9398: 4876 bytes")), "{problems:?}");
     let (problems, batches) = dump_with_bit_flip(log, 9398 + 6); // base offset, not covered by the checksum
     assert_eq!(batches, 114, "{problems:?}");
     assert!(
