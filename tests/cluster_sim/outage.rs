@@ -28,16 +28,15 @@ pub(crate) fn restart_majority(world: &World) {
     for (topic, index) in world.plan.partitions() {
         let before = world.model.lock().partitions[&(topic, index)].state().clone();
         let returned = before.isr.iter().filter(|node| running.contains(&node.0)).count();
-        if returned < world.plan.min_isr_of(topic) {
+        // Growing a topic to three replicas raises its minimum to two.
+        let has_grown = before.replicas.len() >= 3 && world.plan.replication_factor < 3;
+        let min_isr = if has_grown { 2 } else { world.plan.min_isr_of(topic) };
+        if returned < min_isr {
             continue;
         }
         world.cluster.run_until(&format!("{topic}-{index} is led by one of {running:?}"), || {
             let Ok(states) = log.partition_states(topic) else { return false };
             let state = &states[index as usize];
-            // A move was ending during the outage, so the earlier ISR does not show which replicas have returned.
-            if state.replicas != before.replicas {
-                return true;
-            }
             let has_only_running_members = state.isr.iter().all(|node| running.contains(&node.0));
             state.leader_epoch > before.leader_epoch && state.isr.len() == returned && has_only_running_members
         });
