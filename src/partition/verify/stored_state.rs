@@ -178,7 +178,8 @@ impl StoredState {
         let logs = files(&entries, ".log");
         let is_metadata_log = name.topic.starts_with("__taffrail_");
         let swaps = files(&entries, ".log.swap");
-        let is_splitting_batch = matches!((logs.last(), &swaps[..]), (Some((last, _)), [(swap, _)]) if last < swap);
+        let last_segment = logs.last().map(|(base, _)| *base).max(manifest.active_base_offset());
+        let is_splitting_batch = matches!((last_segment, &swaps[..]), (Some(last), &[(swap, _)]) if last < swap);
         let mut expected = ExpectedLog::new(&Evidence {
             files: &with_swap_files(&logs, if is_splitting_batch { &[] } else { &swaps }),
             manifest: &manifest,
