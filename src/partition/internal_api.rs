@@ -151,9 +151,7 @@ impl Partition {
     }
 
     pub(crate) fn producer_state(&self, id: ProducerId) -> Option<ProducerStateEntry> {
-        let producers = self.inner.producers.lock();
-        let (_, entry) = producers.iter().find(|(other, _)| *other == id)?;
-        Some(entry.clone())
+        self.inner.producers.lock().get(id).cloned()
     }
 
     #[cfg(feature = "wire")]

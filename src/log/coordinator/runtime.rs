@@ -188,6 +188,10 @@ impl<K: CoordinatorKind> CoordinatorRuntime<K> {
         Ok(self.get_or_init(&topic))
     }
 
+    pub(crate) fn topics(&self) -> &LocalTopics {
+        &self.topics
+    }
+
     /// Returns the contexts, initializing them on first use, or an empty slice if the state topic does not exist. Also
     /// works during shutdown.
     pub(crate) fn contexts_if_topic_exists(&self) -> &[Mutex<K>] {

@@ -60,8 +60,8 @@ impl TxnMarkerEntry {
                 on_append(&appended, self.result);
                 Ok(Some(appended.ticket()))
             }
-            // The partition has seen a later producer epoch, so this marker is obsolete.
-            Err(Error::ProducerFenced { epoch, current, .. }) if epoch < current => Ok(None),
+            // The partition has seen a later producer epoch or a later transaction, so this marker is obsolete.
+            Err(Error::ProducerFenced { .. }) => Ok(None),
             // In a standalone log, `append` returns this error only if the producer has no open transaction, so there
             // is nothing to end.
             Err(Error::Transaction(TransactionError::CoordinatorFenced { .. })) if !partition.is_replicated() => {

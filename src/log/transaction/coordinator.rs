@@ -89,6 +89,13 @@ impl TransactionCoordinator {
                     let producer_id = self.producer_ids.allocate_async(deadline).await?;
                     new_producer_id = Some(producer_id);
                 }
+                // The shard has lost the records of later epochs, so no epoch of this producer id is known to be unused.
+                Ok(Reply::Identity(producer))
+                    if request.is_takeover() && new_producer_id.is_none() && self.was_used(producer) =>
+                {
+                    let responder = self.submit(context, id, Command::Remove { id: id.to_owned(), producer }, epoch)?;
+                    self.runtime.complete(context, &responder).await?;
+                }
                 // The previous transaction is not complete, so wait for its markers and submit the request again.
                 Ok(Reply::Aborting) | Err(Error::Transaction(TransactionError::ConcurrentTransactions)) => {
                     if marker_waits == MAX_MARKER_WAITS {
@@ -119,6 +126,14 @@ impl TransactionCoordinator {
                 result => return result,
             }
         }
+    }
+
+    /// Returns whether a partition on this node has seen the epoch of `producer`, or a later one.
+    fn was_used(&self, producer: ProducerIdentity) -> bool {
+        let topics = self.runtime.topics().snapshot();
+        let mut partitions = topics.values().flat_map(|topic| topic.local_partitions());
+        partitions
+            .any(|partition| partition.producer_state(producer.id).is_some_and(|state| state.epoch >= producer.epoch))
     }
 
     /// Submits a command to the shard, unless `epoch` is given and differs from the coordinator epoch.

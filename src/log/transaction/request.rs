@@ -55,6 +55,11 @@ impl TxnRequest<'_> {
         }
     }
 
+    /// Returns whether a new producer asks for the transactional id.
+    pub(super) const fn is_takeover(self) -> bool {
+        matches!(self, Self::InitProducerId { expected: None, .. })
+    }
+
     /// Fails if the request names a partition that is not in `topics`.
     pub(crate) fn check_partitions(self, topics: &Topics) -> Result<()> {
         let Self::AddPartitions { partitions, .. } = self else { return Ok(()) };

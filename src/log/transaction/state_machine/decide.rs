@@ -41,6 +41,7 @@ pub(super) fn decide(shard: &mut TransactionCoordinatorShard, now: ClockReading,
         Command::VerifyPartitions { id, producer, partitions } => verify_partitions(shard, &id, producer, &partitions),
         Command::Complete { id, producer } => Ok((complete(shard, now, id, producer), Reply::Done)),
         Command::AbortTimedOut { id, producer } => Ok((abort_timed_out(shard, now, id, producer), Reply::Done)),
+        Command::Remove { id, producer } => Ok((remove(shard, id, producer), Reply::Done)),
         Command::Expire { ids } => Ok((expire(shard, now, ids), Reply::Done)),
     }
 }
@@ -347,6 +348,14 @@ fn abort_timed_out(
     }
     let next = prepare_end(metadata, now, TransactionResult::Aborted, None);
     vec![update_event(id, next, Some(BumpReason::Timeout(producer.epoch)))]
+}
+
+fn remove(shard: &TransactionCoordinatorShard, id: String, producer: ProducerIdentity) -> Vec<Event> {
+    let Some(TransactionEntry { metadata, .. }) = shard.transaction(&id) else { return Vec::new() };
+    if metadata.state != TransactionState::Empty || identity(metadata) != producer {
+        return Vec::new();
+    }
+    vec![Event::Removed { id }]
 }
 
 fn expire(shard: &mut TransactionCoordinatorShard, now: ClockReading, ids: Vec<String>) -> Vec<Event> {

@@ -104,6 +104,8 @@ pub(crate) enum Command {
     Complete { id: String, producer: ProducerIdentity },
     /// Aborts the transaction if it has exceeded its timeout.
     AbortTimedOut { id: String, producer: ProducerIdentity },
+    /// Removes the id if `producer` holds it and has begun no transaction, so that it gets a new producer id.
+    Remove { id: String, producer: ProducerIdentity },
     /// Removes these ids if they have expired.
     Expire { ids: Vec<String> },
 }

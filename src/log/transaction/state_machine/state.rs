@@ -217,9 +217,10 @@ impl TransactionMetadata {
         let is_tracked = self.producer_id == producer.id && self.contains(partition);
         match self.state {
             TransactionState::Ongoing if is_tracked && self.producer_epoch == producer.epoch => None,
+            TransactionState::Prepared(_) if is_tracked && self.is_successor_of(producer) => None,
             // Before transaction version 2, markers have the same epoch as the records.
             TransactionState::Prepared(_)
-                if is_tracked && (self.is_successor_of(producer) || self.producer_epoch == producer.epoch) =>
+                if is_tracked && !self.bumps_epoch() && self.producer_epoch == producer.epoch =>
             {
                 None
             }

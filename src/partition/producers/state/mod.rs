@@ -371,6 +371,10 @@ impl ProducerState {
         open
     }
 
+    pub(crate) fn get(&self, id: ProducerId) -> Option<&ProducerStateEntry> {
+        self.entries.get(&id)
+    }
+
     pub(crate) fn open_transaction_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
         let producer = self.entries.get(&id)?;
         if producer.txn_first_offset.is_some() { Some(producer.epoch) } else { None }
