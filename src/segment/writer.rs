@@ -619,6 +619,15 @@ impl Segment {
         self.shrink(size, /* file_len */ size, Offset::MAX)
     }
 
+    /// Like [`Self::truncate_bytes`], if only zeros follow. They remain as preallocated space if the disk is too full
+    /// to remove them, as it can be if the file has other links.
+    pub(crate) fn truncate_zeros(&mut self, size: u64) -> Result<()> {
+        match self.truncate_bytes(size) {
+            Err(error) if error.is_disk_full() => self.shrink(size, self.file_len, Offset::MAX),
+            result => result,
+        }
+    }
+
     /// Replaces the reader with one that ends before the batch that contains `offset`. Unlike `truncate`, this leaves
     /// the hidden batches in the file until the segment is sealed, so the previous reader can still read them until
     /// then.

@@ -440,11 +440,10 @@ impl ReplicaLoader {
         let report = partition.recovery();
         // Only damage to the end of the log counts as a loss, because it can hide that records are missing. Corruption
         // elsewhere in the log is repaired in place.
-        let has_lost_end = report.lost_offsets.is_some() || report.first_corrupt_offset().is_some();
-        let has_lost_unsynced = report.may_have_lost_tail || report.restarted_at.is_some();
+        //
         // If `may_have_lost_data` is set, the node's registration has already reported that unsynced records may be
         // lost. Such a loss then needs no report for the individual replica.
-        if has_lost_end || report.has_lost_journal || (has_lost_unsynced && !self.state.may_have_lost_data) {
+        if report.may_lack_synced_tail() || (report.may_lack_unsynced_tail() && !self.state.may_have_lost_data) {
             self.state.update(self.log_manager.log_dir(), |state| {
                 state.incomplete.insert(request.id());
             })?;
@@ -456,7 +455,7 @@ impl ReplicaLoader {
         if partition.is_discarding_log() || (partition.has_lost_compacted_tail() && can_fetch_again) {
             // The leader may have compacted away the tombstones that this replica lost, so copy the whole log again.
             partition.discard_log()?;
-        } else if has_lost_end && partition.stats().bytes == 0 && is_replicated {
+        } else if report.has_lost_end() && partition.stats().bytes == 0 && is_replicated {
             // No record is left. Start at offset zero, so that the log does not appear to be up to date.
             partition.truncate_fully_and_start_at(Offset::ZERO)?;
         } else if is_incomplete && can_fetch_again {

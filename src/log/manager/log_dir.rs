@@ -122,7 +122,7 @@ impl LogDir {
         let has_metadata_log = contains(&entries, METADATA_DIR);
         let is_in_cluster = contains(&entries, NODE_STATE_FILE);
         let has_reserved_entry = entries.iter().any(|entry| entry.name.starts_with(RESERVED_PREFIX));
-        let is_existing_log = is_in_cluster || has_reserved_entry;
+        let is_existing_log = is_in_cluster || has_reserved_entry || has_had_metadata_log(&*storage, directory)?;
         if !is_existing_log {
             check_subdirectory_names(directory, &entries)?;
             check_importable(&*storage, directory, &entries)?;
@@ -607,6 +607,13 @@ pub(crate) fn reject_partition_dir(directory: &Path, entries: &[DirEntry]) -> Re
         return Err(Error::InvalidLogDir { path: directory.to_owned(), reason: LogDirProblem::IsPartition });
     }
     Ok(())
+}
+
+/// Returns whether the directory's recovery points include that of a metadata log.
+fn has_had_metadata_log(storage: &dyn Storage, directory: &Path) -> Result<bool> {
+    let kind = CheckpointKind::RecoveryPoint;
+    let offsets = kind.read(storage, &directory.join(kind.file_name()))?.unwrap_or_default();
+    Ok(offsets.keys().any(|name| name.topic.starts_with(RESERVED_PREFIX)))
 }
 
 /// Checks, before the first open writes anything, that every directory named like a partition is one.

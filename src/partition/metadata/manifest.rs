@@ -8,7 +8,7 @@
 //!  first    8  offset below which the log is synced
 //!  second  ..  string with the boot id, empty if unknown
 //!           4  count of segments; for each: 8 base offset, 8 size (0 if the segment is active or being replaced)
-//!           8  log start offset, which stands in for a lost checkpoint
+//!           8  log start offset, which stands in for a lost or outdated checkpoint
 //!           8  lowest base offset of the segments that were written entirely in this boot
 //!           1  1 if the last listed segment and all later ones end where the next one begins, or 0 if that is unknown
 //! ```

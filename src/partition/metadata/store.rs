@@ -24,7 +24,7 @@ use crate::partition::published::{LogSegments, PublishedState};
 use crate::partition::replica::high_watermark::HighWatermark;
 use crate::partition::write::flush_state::FlushState;
 use crate::record::header::BatchHeader;
-use crate::storage::checkpoint::lacked_space;
+use crate::storage::checkpoint::{lacked_space, skip_if_disk_full};
 use crate::types::{LeaderEpoch, Offset};
 use crate::util::mutants;
 
@@ -342,6 +342,17 @@ impl MetadataStore {
     /// Returns whether the leader epoch checkpoint may still have epochs from below the log start offset.
     pub(crate) const fn has_forgotten_epochs(&self) -> bool {
         self.has_forgotten_epochs
+    }
+
+    /// Writes a cleaner checkpoint before the first compaction, so that the flags are not the only evidence of its gaps.
+    pub(crate) fn ensure_cleaner_checkpoint(&mut self) -> Result<()> {
+        if self.current.flags.has_gaps {
+            return Ok(());
+        }
+        let cleaned = self.current.cleaned_offset.unwrap_or(self.published.view().local_log_start);
+        skip_if_disk_full(self.dir.write_checkpoint(CheckpointKind::Cleaner, cleaned))?;
+        self.current.cleaned_offset = Some(cleaned);
+        Ok(())
     }
 
     pub(crate) fn set_cleaned_offset(&mut self, cleaned: Offset) -> Result<()> {

@@ -79,6 +79,8 @@ pub(crate) struct PartitionFiles {
     pub(crate) high_watermark: Option<Offset>,
     /// The offset ranges of the segments that are known to be missing or too short.
     pub(super) missing: Vec<Range<Offset>>,
+    /// The offsets that an earlier recovery found missing from the end of the log. They may have been used again.
+    pub(super) lost_tail: Option<Range<Offset>>,
     /// The error for a loss that the writer has recorded, and that has been neither repaired nor acknowledged.
     pub(super) loss: Option<Error>,
     /// The offsets of the producer snapshots, in ascending order.
@@ -332,10 +334,17 @@ impl PartitionFiles {
     }
 
     /// Returns the names and contents of the metadata files for a copy of the partition that ends at `end`.
-    pub(crate) fn metadata_files(&self, topic_id: TopicId, end: Offset) -> [(&'static str, Vec<u8>); 3] {
+    /// `has_transactions` tells whether the copy has a transactional batch.
+    pub(crate) fn metadata_files(
+        &self,
+        topic_id: TopicId,
+        end: Offset,
+        has_transactions: bool,
+    ) -> [(&'static str, Vec<u8>); 3] {
         // Always set `has_producers`, because the writer stores it only some time after the first producer's batch.
         let highest_epoch = self.flags.highest_epoch.max(self.latest_epoch());
         let mut flags = PartitionFlags { has_producers: true, highest_epoch, ..self.flags };
+        flags.has_transactions |= has_transactions;
         if self.log_start() < self.local_log_start {
             // This replica may never have had the remote records, so its flags do not describe them.
             flags.has_gaps = true;

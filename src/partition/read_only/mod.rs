@@ -191,8 +191,9 @@ impl ReadOnlyPartition {
         })
     }
 
-    /// Returns the offsets of the segments that are missing or too short. No batches are checked; use a
-    /// [`Verifier`](crate::tools::verify::Verifier) to find corruption within a segment.
+    /// Returns the offsets of the segments that are missing or too short, and those of an unacknowledged loss from the
+    /// end of the log. No batches are checked; use a [`Verifier`](crate::tools::verify::Verifier) to find corruption
+    /// within a segment.
     ///
     /// # Errors
     ///
@@ -204,6 +205,11 @@ impl ReadOnlyPartition {
                 missing.push(files.local_log_start..files.expected.end.max(tail.log_end));
             }
             missing.retain(|offsets| offsets.end > offsets.start.max(files.local_log_start));
+            if let Some(lost) = &files.lost_tail
+                && !missing.contains(lost)
+            {
+                missing.push(lost.clone());
+            }
             Ok(missing)
         })
     }

@@ -287,6 +287,7 @@ impl PartitionSource {
             high_watermark: self.high_watermark(&manifest, &checkpoints, &expected),
             missing: missing_ranges(&expected, &findings),
             loss: self.loss_error(&findings),
+            lost_tail: findings.lost_offsets,
             flags: PartitionFlags {
                 has_gaps: expected.has_had_gaps,
                 ..stored_flags.unwrap_or(PartitionFlags::UNKNOWN)

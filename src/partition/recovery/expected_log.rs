@@ -132,8 +132,9 @@ impl Evidence<'_> {
         self.files.last().map(|(base, _)| *base)
     }
 
+    /// Either file can be outdated. The manifest is retracted before the log start offset is lowered.
     fn stored_log_start(&self) -> Offset {
-        self.checkpoints.log_start.unwrap_or(self.manifest.log_start)
+        self.checkpoints.log_start.unwrap_or_default().max(self.manifest.log_start)
     }
 
     fn synced_end(&self) -> Offset {

@@ -37,7 +37,7 @@ use super::integrity_check::{IntegrityCheck, RecoveryCause};
 use super::leftover_files::{DirectoryContents, clean_up_directory};
 use super::merged_segments::{find_merges, replace_sources};
 use super::replay::{LogPosition, RecoveryState, readers_of};
-use super::report::{RecoveryReport, TruncatedTail};
+use super::report::{PossibleLoss, RecoveryReport, TruncatedTail};
 use super::segment_split;
 use super::unsynced_tail::find_torn_segment;
 use crate::clock::Clock;
@@ -140,9 +140,13 @@ impl LogLoader<'_> {
         // Verify the batches, and record any loss.
         self.cut_after_torn_segment(&mut state)?;
         integrity.prepare(&mut state)?;
+        let initial_flags = state.flags;
         let verified_from = self.verify_segments(&mut state, has_active_txn_index)?;
         for (base, len) in pending_files {
             self.recover_pending_segment(&mut state, verified_from, base, len)?;
+        }
+        if state.flags != initial_flags {
+            self.dir.write_flags(state.flags)?;
         }
         integrity.check_segment_ends(&state)?;
         if self.dir.fails_on_corruption() {
@@ -150,7 +154,7 @@ impl LogLoader<'_> {
         }
         mutants::inject!(REUSED_OFFSET, state.discard_verified(verified_from)?);
         if has_lost_journal {
-            state.report.has_lost_journal = true;
+            state.report.suspect(PossibleLoss::Synced);
             self.record_unknown_loss(&mut state);
         }
         self.handle_lost_tail(&mut state, &integrity)?;
@@ -227,7 +231,9 @@ impl LogLoader<'_> {
             self.record_loss_of_all_segments(offsets.clone())?;
         }
         let mut state = self.load_state(contents, checkpoints, stored_flags, expected, log_start, is_new)?;
-        state.report.may_have_lost_tail = may_have_lost_tail;
+        if may_have_lost_tail {
+            state.report.suspect(PossibleLoss::Unsynced);
+        }
         if starts_after_loss {
             state.record_lost(offsets);
         }
@@ -269,7 +275,7 @@ impl LogLoader<'_> {
     /// Records that an unknown number of records is missing after the last valid batch. At least one offset counts as
     /// lost. A replica leaves the loss to the controller instead, because no other replica may ever have that offset.
     fn record_unknown_loss(&self, state: &mut RecoveryState) {
-        state.report.may_have_lost_tail = true;
+        state.report.suspect(PossibleLoss::Unsynced);
         if !self.replicated {
             let found_end = state.end.max(state.log_start);
             state.expected.end = state.expected.end.max(found_end.plus(1));
@@ -301,7 +307,7 @@ impl LogLoader<'_> {
         }
         self.dir.sync_directory()?;
         state.report.truncated_tail = Some(tail);
-        state.report.may_have_lost_tail = true;
+        state.report.suspect(PossibleLoss::Unsynced);
         state.report.clean_shutdown = false;
         Ok(())
     }
@@ -625,7 +631,6 @@ impl LogLoader<'_> {
 
     /// Like [`Self::scan_segments`], if the producer state already covers the log before `from`.
     fn continue_scan(&self, state: &mut RecoveryState, from: LogPosition) -> Result<()> {
-        let had_producers = state.flags.has_producers;
         for index in from.segment..state.segments.len() {
             if index > from.segment {
                 state.write_snapshot(self.dir, index);
@@ -634,9 +639,6 @@ impl LogLoader<'_> {
             if let Some(tail) = scan.invalid_tail {
                 self.truncate_tail(state, index, &tail)?;
             }
-        }
-        if state.flags.has_producers && !had_producers {
-            self.dir.write_flags(state.flags)?;
         }
         // The scan has rebuilt the transaction indexes. In a compacted log, their entries can differ from the old ones.
         state.txn_checksums.record_rebuilt(self.dir, &readers_of(&state.segments));
@@ -703,7 +705,9 @@ impl LogLoader<'_> {
                 CrashDamage::LastWrite if tail.cause == TailCause::Other => self.record_unknown_loss(state),
                 // The records may have been acknowledged without a sync.
                 CrashDamage::LastWrite | CrashDamage::Any => {
-                    state.report.may_have_lost_tail |= self.config.durability != Durability::Sync;
+                    if self.config.durability != Durability::Sync {
+                        state.report.suspect(PossibleLoss::Unsynced);
+                    }
                 }
             }
         }
@@ -714,7 +718,7 @@ impl LogLoader<'_> {
         }
         let segment = &mut state.segments[index];
         if tail.all_zeros {
-            return segment.truncate_bytes(position);
+            return segment.truncate_zeros(position);
         }
         if is_corruption && (is_unreadable || self.reserves_lost_offsets()) {
             state.corrupt_tail = Some((position, reason));
@@ -741,7 +745,7 @@ impl LogLoader<'_> {
         let count = if self.clean_shutdown || self.replicated { 1 } else { bytes };
         let found_end = state.end.max(state.log_start);
         state.expected.end = state.expected.end.max(found_end.plus(count));
-        state.report.may_have_lost_tail = true;
+        state.report.suspect(PossibleLoss::Unsynced);
     }
 
     /// Fails if synced records are corrupt or missing.

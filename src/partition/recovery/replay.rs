@@ -155,13 +155,12 @@ impl RecoveryState {
             epochs: &mut self.epochs,
             rebuild_epochs: self.rebuild_epochs,
             producers: &mut self.producers,
-            has_producers: self.flags.has_producers,
+            flags: &mut self.flags,
             now: self.now,
         };
         let Some(segment) = self.segments.get_mut(index) else { return Ok(SegmentRecovery::default()) };
         let base = segment.base_offset();
         let scan = segment.recover(&options, &mut replayer)?;
-        self.flags.has_producers |= replayer.has_producers;
         if scan.next_offset.is_none() && start_position > 0 {
             // The batch at `start_position` was invalid, so scan the whole segment to find where the log ends.
             if self.flags.has_producers {
@@ -193,8 +192,7 @@ struct BatchReplayer<'a> {
     epochs: &'a mut LeaderEpochCache,
     rebuild_epochs: bool,
     producers: &'a mut ProducerState,
-    /// Whether the partition has ever had a batch with a producer id.
-    has_producers: bool,
+    flags: &'a mut PartitionFlags,
     now: Timestamp,
 }
 
@@ -209,7 +207,8 @@ impl RecoveryChecks for BatchReplayer<'_> {
         if header.producer_id().is_none() {
             return Ok(None);
         }
-        self.has_producers = true;
+        self.flags.has_producers = true;
+        self.flags.has_transactions |= header.is_transactional();
         Ok(self.producers.apply(header, parse_control_record(header, bytes), self.now))
     }
 }
@@ -275,6 +274,7 @@ impl RecoveryState {
                 segment.rebuild_txn_index(0, &entries)?;
             }
         }
+        self.flags.has_transactions |= !producers.open_transactions().is_empty();
         self.producers = producers;
         Ok(())
     }

@@ -9,7 +9,6 @@ use crate::types::{LeaderEpoch, Offset};
 /// The problems found and the repairs made while opening a partition.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "each is an independent observation")]
 pub struct RecoveryReport {
     /// Whether the partition is new or was closed cleanly, and so needed no recovery.
     pub clean_shutdown: bool,
@@ -39,11 +38,18 @@ pub struct RecoveryReport {
     pub quarantined: Vec<PathBuf>,
     /// The leader epoch that was started because of an unclean shutdown.
     pub new_leader_epoch: Option<LeaderEpoch>,
-    /// Whether the end of the log shows corruption that a process crash alone cannot cause, so that acknowledged but
-    /// unsynced records may be missing.
-    pub(crate) may_have_lost_tail: bool,
-    /// Whether synced records may have been lost together with the journal.
-    pub(crate) has_lost_journal: bool,
+    pub(crate) possible_loss: PossibleLoss,
+}
+
+/// The acknowledged records that may be missing from the end of the log, although their offsets are not known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PossibleLoss {
+    #[default]
+    None,
+    /// The end of the log has damage that a process crash alone cannot cause.
+    Unsynced,
+    /// The journal was lost.
+    Synced,
 }
 
 impl RecoveryReport {
@@ -52,6 +58,25 @@ impl RecoveryReport {
     #[must_use]
     pub fn is_intact(&self) -> bool {
         self.corrupt_ranges.is_empty() && self.lost_offsets.is_none() && self.restarted_at.is_none()
+    }
+
+    pub(super) fn suspect(&mut self, loss: PossibleLoss) {
+        self.possible_loss = self.possible_loss.max(loss);
+    }
+
+    /// Returns whether records are known to be missing from the end of the log.
+    pub(crate) fn has_lost_end(&self) -> bool {
+        self.lost_offsets.is_some() || self.first_corrupt_offset().is_some()
+    }
+
+    /// Returns whether synced records may be missing from the end of the log.
+    pub(crate) fn may_lack_synced_tail(&self) -> bool {
+        self.has_lost_end() || self.possible_loss == PossibleLoss::Synced
+    }
+
+    /// Returns whether records that were acknowledged without a sync may be missing from the end of the log.
+    pub(crate) fn may_lack_unsynced_tail(&self) -> bool {
+        self.possible_loss != PossibleLoss::None || self.restarted_at.is_some()
     }
 
     /// Returns the first corrupt offset in data that may never have been synced. A replica should truncate its log

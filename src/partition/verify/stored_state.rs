@@ -206,7 +206,7 @@ impl StoredState {
             merges,
             // A Kafka broker syncs its indexes, so a power loss does not explain damage to any of them.
             boot_start: if is_imported { Offset::ZERO } else { boot_start.unwrap_or(Offset::MAX) },
-            log_start: checkpoints.log_start.unwrap_or(manifest.log_start),
+            log_start: checkpoints.log_start.unwrap_or_default().max(manifest.log_start),
             recovery_point: checkpoints.recovery_point.unwrap_or_default(),
             expected,
             is_splitting_batch,

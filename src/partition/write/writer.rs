@@ -1271,6 +1271,7 @@ impl Writer {
         removed_markers: &[RemovedMarker],
     ) -> Result<()> {
         self.producers.close_transactions(removed_markers)?;
+        self.metadata.ensure_cleaner_checkpoint()?;
         self.replace_segments(old, new, /* has_gaps */ true)
     }
 

@@ -54,6 +54,8 @@ pub(super) struct PartitionCopy {
     tail: Tail,
     /// The source's latest leader epoch at the last `synchronize`. If it changes, the source may have been truncated.
     epoch: Option<LeaderEpoch>,
+    /// Whether a transactional batch has been copied. The flags of the source may be outdated.
+    has_transactions: bool,
     /// The names and contents of the files other than segments.
     metadata_files: Vec<(&'static str, Vec<u8>)>,
 }
@@ -85,6 +87,7 @@ impl PartitionCopy {
             needs_full_comparison: true,
             tail: Tail::default(),
             epoch: None,
+            has_transactions: false,
             metadata_files: Vec::new(),
         }
     }
@@ -119,7 +122,7 @@ impl PartitionCopy {
             }
             self.log_start = files.local_log_start;
             self.epoch = files.latest_epoch();
-            self.metadata_files = files.metadata_files(self.topic_id, self.end().offset).into();
+            self.metadata_files = files.metadata_files(self.topic_id, self.end().offset, self.has_transactions).into();
             Ok(tail)
         })?;
         self.needs_full_comparison = false;
@@ -171,7 +174,7 @@ impl PartitionCopy {
                 remote.scan_as_segments(from..files.local_log_start, segment_bytes, &mut copy_batch)?;
             }
             let log_end = files.scan(from.max(files.local_log_start), &mut hint, &mut copy_batch)?;
-            self.metadata_files = files.metadata_files(self.topic_id, from).into();
+            self.metadata_files = files.metadata_files(self.topic_id, from, self.has_transactions).into();
             if log_end == Some(self.end().offset) { Ok(()) } else { Err(changed.clone()) }
         })
     }
@@ -279,6 +282,7 @@ impl PartitionCopy {
             if batch.header.next_offset() > limit {
                 return Ok(/* continue the scan */ false);
             }
+            self.has_transactions |= batch.header.is_transactional();
             let is_new = batch.header.next_offset() > copy.end_offset;
             if is_new {
                 if batch.position != copy.len {

@@ -14,6 +14,7 @@ use crate::support::kafka::FORMATTED_BROKER;
 
 const SEGMENT: &str = "/log/t-0/00000000000000000000.log";
 const SEGMENT_LIST: &str = "/log/t-0/segments.taffrail";
+const FLAGS: &str = "/log/t-0/history.taffrail";
 
 fn builder(storage: &MemoryStorage) -> LogBuilder {
     Log::builder("/log").storage(storage.shared()).background_threads(false).disk_reserve_bytes(4096).seed(1)
@@ -308,4 +309,117 @@ fn outdated_checkpoint_of_a_deleted_topic_does_not_apply_to_its_successor() {
     let log = builder(&storage).open().unwrap();
     log.create_topic("t", TopicConfig::new()).unwrap();
     assert!(log.recovery_problems().is_empty());
+}
+
+#[test]
+fn outdated_checkpoint_brings_no_deleted_records_back() {
+    const CHECKPOINT: &str = "/log/log-start-offset-checkpoint";
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(1))).unwrap();
+    let outdated = storage.contents(CHECKPOINT).unwrap();
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(2))).unwrap();
+    log.close().unwrap();
+    storage.set_contents(CHECKPOINT, &outdated).unwrap();
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 1);
+    assert_eq!(builder(&storage).open().unwrap().partition(("t", 0)).unwrap().log_start_offset(), Offset(2));
+}
+
+#[test]
+fn lost_metadata_log_is_repaired_beside_an_unfinished_partition() {
+    const METADATA: &str = "/log/__taffrail_metadata-0";
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    storage.create_directory("/log/unfinished-0".as_ref()).unwrap();
+    for path in files_in(&storage, METADATA) {
+        storage.remove(&path).unwrap();
+    }
+    storage.remove_directory(METADATA.as_ref()).unwrap();
+    repair(&storage);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 3);
+}
+
+#[test]
+fn flags_from_before_the_first_transaction_expose_none_of_its_records() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let outdated = storage.contents(FLAGS).unwrap();
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("open")).unwrap().wait().unwrap();
+    let storage = storage.kill();
+    storage.set_contents(FLAGS, &outdated).unwrap();
+
+    builder(&storage).open_read_only().unwrap().backup("/backup").unwrap();
+    assert_eq!(count_read_only(Log::builder("/backup").storage(storage.shared())).unwrap(), 0);
+    let log = builder(&storage).open().unwrap();
+    send_three(&log);
+    assert_eq!(log.partition(("t", 0)).unwrap().last_stable_offset(), Offset(0));
+}
+
+#[test]
+fn flags_from_before_the_first_compaction_are_no_corruption() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    let outdated = storage.contents(FLAGS).unwrap();
+    log.compact(("t", 0)).unwrap();
+    let storage = storage.kill();
+    storage.set_contents(FLAGS, &outdated).unwrap();
+    assert_verifies(&storage, "/log", "with outdated flags");
+}
+
+#[test]
+fn transactional_id_stays_usable_after_its_latest_state_is_lost() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let mut producer = log.transactional_producer("id").open().unwrap();
+    for _ in 0..2 {
+        let transaction = producer.begin().unwrap();
+        transaction.send("t", Record::new("committed")).unwrap();
+        transaction.commit().unwrap();
+    }
+    let transaction = producer.begin().unwrap();
+    transaction.send("t", Record::new("open")).unwrap().wait().unwrap();
+    let killed = storage.kill();
+    let (path, bytes) = (0..50)
+        .map(|index| format!("/log/__transaction_state-{index}/00000000000000000000.log"))
+        .find_map(|path| Some((path.clone(), killed.contents(path).filter(|bytes| !bytes.is_empty())?)))
+        .unwrap();
+
+    let mut len = 0;
+    while bytes.get(len + 16) == Some(&2) {
+        let storage = killed.snapshot();
+        storage.set_contents(&path, &bytes[..len]).unwrap();
+        let log = builder(&storage).open().unwrap();
+        let mut producer = log.transactional_producer("id").open().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send("t", Record::new("committed")).unwrap();
+        transaction.commit().unwrap();
+        log.close().unwrap();
+        assert_eq!(count_read_only(builder(&storage)).unwrap(), 3, "with {len} bytes of state");
+        len += 12 + u32::from_be_bytes(bytes[len + 8..len + 12].try_into().unwrap()) as usize;
+    }
+}
+
+#[test]
+fn read_only_log_lists_a_tolerated_loss() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    send_three(&log);
+    log.close().unwrap();
+    Damage::Empty.apply(&storage, SEGMENT);
+    builder(&storage).corruption_policy(CorruptionPolicy::Tolerate).open().unwrap().close().unwrap();
+    let mut partition = builder(&storage).open_read_only().unwrap().partition(("t", 0)).unwrap();
+    assert_eq!(partition.missing_offsets().unwrap(), [Offset(0)..Offset(3)]);
+}
+
+#[test]
+fn linked_segment_with_preallocated_space_opens_on_a_full_disk() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    send_three(&log);
+    let storage = storage.kill();
+    storage.open(SEGMENT.as_ref(), 0).unwrap().extend(8192).unwrap();
+    storage.link(SEGMENT.as_ref(), "/segment".as_ref()).unwrap();
+    storage.link("/log/reserve.taffrail".as_ref(), "/reserve".as_ref()).unwrap();
+    storage.set_capacity(Some(0));
+    let log = builder(&storage).open().unwrap();
+    assert_eq!(log.partition(("t", 0)).unwrap().high_watermark(), Offset(3));
+    storage.set_capacity(None);
+    send_three(&log);
+    assert_eq!(count_read_only(builder(&storage)).unwrap(), 6);
 }
