@@ -13,13 +13,13 @@ use taffrail::storage::{MemoryStorage, Storage};
 pub(crate) type Files = BTreeMap<PathBuf, Bytes>;
 
 /// The disk space of a copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocks {
     Own,
     /// Zeros take no space, so the copy has no reserve.
     Sparse,
-    /// Hard links or reflinks.
-    Shared,
+    HardLinks,
+    Reflinks,
 }
 
 /// A way to copy a directory, with its name.
@@ -154,6 +154,6 @@ impl Disk for SimulatedDisk {
                 disk.write(&target, &bytes);
             }
         }
-        if uses_links { ("hard links", Blocks::Shared) } else { ("new files", Blocks::Own) }
+        if uses_links { ("hard links", Blocks::HardLinks) } else { ("new files", Blocks::Own) }
     }
 }

@@ -1,16 +1,15 @@
-//! All that the oracle tolerates: the known weaknesses in the guide's page on durability, damage that removes the
-//! evidence of itself, and the limits of a copy without disk space of its own.
+//! All that the oracle tolerates: the known weaknesses in the guide's page on durability, and damage that removes the
+//! evidence of itself.
 
 use std::path::{Path, PathBuf};
 use std::slice::SliceIndex;
 
-use taffrail::config::CorruptionPolicy;
+use bytes::Buf as _;
 use taffrail::{CleanupPolicy, TopicPartition};
 
 use crate::damage::{Change, Damage, base_offset, batch_ranges, is_segment};
-use crate::disk::Blocks;
 use crate::model::{Guarantee, Sent, Variable};
-use crate::observers::{Observer, Report};
+use crate::observers::Observer;
 use crate::oracle::Oracle;
 use crate::plan::Stop;
 
@@ -27,16 +26,6 @@ pub(crate) fn may_move(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
         && batches.iter().any(|batch| (batch.start..batch.start + 8).contains(position))
 }
 
-/// A log that shares its blocks with a copy needs room to change them, so a full disk may keep it from opening.
-pub(crate) fn needs_room_to_open(blocks: Blocks) -> bool {
-    blocks == Blocks::Shared
-}
-
-/// A sparse copy must open on a full disk, but has no reserve with which to change its topics there.
-pub(crate) fn lacks_reserve(blocks: Blocks) -> bool {
-    blocks == Blocks::Sparse
-}
-
 /// An outdated synced offset is just what a read-only reader finds while a running writer has yet to sync.
 pub(crate) fn may_stop_reading_early(oracle: &Oracle<'_>, directory: &str) -> bool {
     let Some(damage) = oracle.damage else { return false };
@@ -46,22 +35,12 @@ pub(crate) fn may_stop_reading_early(oracle: &Oracle<'_>, directory: &str) -> bo
         && damage.file_name() == SEGMENT_LIST
 }
 
-/// Under `Tolerate`, "offsets that were lost from the end are reused, so no read of them fails" once a recovery has
-/// reported the loss. Returns whether the verifier's `report` is about such a loss.
-pub(crate) fn is_tolerated_loss(oracle: &Oracle<'_>, report: &Report) -> bool {
-    oracle.plan.corruption_policy == CorruptionPolicy::Tolerate && report.text.ends_with("was reported earlier")
-}
-
 /// Only its checkpoint records the log start offset durably. After a crash, the list of segments may lack it too.
-pub(crate) fn may_undo_deletion(oracle: &Oracle<'_>) -> bool {
+pub(crate) fn may_undo_deletion(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
     let Some(damage) = oracle.damage else { return false };
-    damage.file_name() == "log-start-offset-checkpoint" && oracle.stop != Stop::Clean
-}
-
-/// Outdated flags can remove the only evidence of a first compaction. The batch after a gap then seems to have a
-/// corrupt base offset, so a repair reports and discards it.
-pub(crate) fn may_mistake_gaps_for_corruption(damage: &Damage) -> bool {
-    damage.file_name() == "history.taffrail" && damage.change == Change::Outdated
+    damage.file_name() == "log-start-offset-checkpoint"
+        && oracle.stop != Stop::Clean
+        && listed_log_start(damage, &name.to_string()) < oracle.model.partitions[name].start
 }
 
 /// Nothing but a record itself shows that it existed, until the stored synced offset has passed it.
@@ -97,15 +76,6 @@ pub(crate) fn may_lose_outcome(oracle: &Oracle<'_>) -> bool {
         || oracle.plan.topics.iter().any(|topic| may_lose_tail(oracle, &topic.name))
 }
 
-/// A coordinator that has lost its state can hand out an epoch that the partitions have already fenced, as in Kafka.
-/// The clients then continue under a new transactional id.
-pub(crate) fn may_fence_producer(oracle: &Oracle<'_>) -> bool {
-    let Some(damage) = oracle.damage else { return false };
-    let directory = damage.directory();
-    (directory.is_empty() || directory.starts_with("__transaction_state"))
-        && !damage.offsets_at_risk(directory).is_empty()
-}
-
 fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
     let Some(damage) = oracle.damage else { return false };
     let directory = damage.directory();
@@ -118,15 +88,10 @@ fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
     affects_topic && is_unnoticeable
 }
 
-/// A last segment that ends early, or whose last batch is invalid, is just what an earlier kill would have left.
+/// A last segment that ends early is just what an earlier kill would have left.
 fn resembles_interrupted_write(damage: &Damage, directory: &str) -> bool {
-    let last_batch_start = batch_ranges(&damage.intact[&damage.path]).last().map_or(0, |batch| batch.start);
-    let affects_only_the_end = match damage.change {
-        Change::Shortened { .. } | Change::Outdated => true,
-        Change::Flipped { position, .. } => position >= last_batch_start,
-        _ => false,
-    };
-    last_segment(damage, directory) == Some(&damage.path) && affects_only_the_end
+    let ends_early = matches!(damage.change, Change::Shortened { .. } | Change::Outdated);
+    last_segment(damage, directory) == Some(&damage.path) && ends_early
 }
 
 /// "The list of segments and the synced offset are not synced themselves", and only the synced offset reveals a damaged
@@ -165,6 +130,15 @@ fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> 
 fn stored_synced_offset(damage: &Damage, directory: &str) -> u64 {
     frame(damage, directory, SEGMENT_LIST, ..FIRST_FRAME_BYTES)
         .map_or(0, |field| u64::from_be_bytes(field.try_into().unwrap()))
+}
+
+fn listed_log_start(damage: &Damage, directory: &str) -> u64 {
+    let Some(mut list) = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..) else { return 0 };
+    let boot_id_len = list.get_u16();
+    list.advance(boot_id_len.into());
+    let segment_count = list.get_u32();
+    list.advance(16 * segment_count as usize);
+    list.get_u64()
 }
 
 /// Returns the content that the frame in `range` of a file had before the damage, if it was valid.

@@ -18,6 +18,7 @@ use crate::plan::{InternalTopics, Topic, Workload, one_in, weighted};
 use crate::values::Destination;
 use crate::{trace, voter};
 
+pub(crate) const TRANSACTIONAL_ID: &str = "writer";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const CODEC: Compression = if cfg!(feature = "zstd") { Compression::Zstd } else { Compression::None };
 
@@ -234,7 +235,7 @@ impl<'a> History<'a> {
             Some(producer) => producer,
             None => self
                 .log
-                .transactional_producer(&self.model.transactional_id)
+                .transactional_producer(TRANSACTIONAL_ID)
                 .batch_size(1000)
                 .delivery_timeout(DELIVERY_TIMEOUT)
                 .open()?,

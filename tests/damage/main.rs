@@ -72,12 +72,13 @@ fn check_seeds(check: impl Fn(u64) -> Result<(), String>) {
     let mut failures = Vec::new();
     for seed in seeds() {
         let Err(violation) = check(seed) else { continue };
-        failures.push(format!("seed {seed} fails: {violation}"));
+        println!("seed {seed} fails: {violation}");
+        failures.push(seed);
         if env_count("SIM_KEEP_GOING", 0) == 0 {
             break;
         }
     }
-    assert!(failures.is_empty(), "{} seeds failed; SIM_SEED repeats one:\n{}", failures.len(), failures.join("\n"));
+    assert!(failures.is_empty(), "{} seeds failed; SIM_SEED repeats one: {failures:?}", failures.len());
 }
 
 #[test]

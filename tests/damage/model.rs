@@ -88,14 +88,13 @@ pub(crate) struct Model {
     pub(crate) transactions: Vec<Outcome>,
     /// The last confirmed value of each variable, followed by those that were requested since.
     pub(crate) variables: BTreeMap<Variable, Vec<Option<u64>>>,
-    pub(crate) transactional_id: String,
     pub(crate) next_id: RecordId,
     pub(crate) has_lost_power: bool,
 }
 
 impl Model {
     pub(crate) fn new(plan: &Plan) -> Self {
-        let mut model = Self { transactional_id: "writer".to_owned(), ..Self::default() };
+        let mut model = Self::default();
         for topic in &plan.topics {
             let empty = PartitionModel {
                 durability: topic.durability,

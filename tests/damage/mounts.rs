@@ -19,12 +19,12 @@ use crate::{check_seeds, run, trace};
 const COPY_COMMANDS: [CopyMethod; 10] = [
     ("cp -a --reflink=never $1 $2", Blocks::Own),
     ("cp -r --reflink=never $1 $2", Blocks::Own),
-    ("cp -al $1 $2", Blocks::Shared),
+    ("cp -al $1 $2", Blocks::HardLinks),
     ("cp -a --reflink=never --sparse=always $1 $2", Blocks::Sparse),
-    ("cp -a --reflink=auto $1 $2", Blocks::Shared),
+    ("cp -a --reflink=auto $1 $2", Blocks::Reflinks),
     ("rsync -a $1/ $2", Blocks::Own),
     ("rsync -aS $1/ $2", Blocks::Sparse),
-    ("rsync -a --link-dest=$1 $1/ $2", Blocks::Shared),
+    ("rsync -a --link-dest=$1 $1/ $2", Blocks::HardLinks),
     ("mkdir $2; tar -C $1 -c . | tar -C $2 -x", Blocks::Own),
     ("mkdir $2; tar -C $1 -cS . | tar -C $2 -x", Blocks::Sparse),
 ];

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use taffrail::admin::GroupDescription;
+use taffrail::config::CorruptionPolicy;
 use taffrail::error::LogDirProblem;
 use taffrail::partition::FetchData;
 use taffrail::record::{Batches, RecordView};
@@ -15,6 +16,7 @@ use taffrail::tools::{KafkaExport, ReadOnlyLog};
 use taffrail::{Error, IsolationLevel, Log, Offset, ReadOptions, Result, TopicConfig, TopicPartition};
 
 use crate::damage::is_segment;
+use crate::history::TRANSACTIONAL_ID;
 use crate::machine::{Machine, START};
 use crate::model::{Model, RecordId, Variable};
 use crate::support::kafka::FORMATTED_BROKER;
@@ -169,6 +171,16 @@ impl View {
         }
     }
 
+    /// Reports the losses that no read finds, because their offsets are used again.
+    fn add_missing_offsets(&mut self, log: &ReadOnlyLog, model: &Model) {
+        for name in model.partitions.keys() {
+            let missing = log.partition(name).and_then(|mut partition| partition.missing_offsets());
+            for offsets in missing.unwrap_or_default() {
+                self.report(Subject::of_partition(name), format_args!("{name} lacks {offsets:?}"));
+            }
+        }
+    }
+
     fn report(&mut self, subject: Subject, text: impl Display) {
         self.reports.push(Report::new(subject, text));
     }
@@ -255,6 +267,9 @@ impl Observers<'_> {
                 partition.read(options)
             })
         });
+        if self.machine.plan.corruption_policy == CorruptionPolicy::Tolerate {
+            view.add_missing_offsets(&log, self.model);
+        }
         let config = |name: &str| {
             let topic = log.topic(name)?;
             // A node lists the directory of a deleted topic until it has removed it.
@@ -303,7 +318,7 @@ impl Observers<'_> {
     }
 
     fn end_transactions(self, log: &Log) -> Result<()> {
-        log.transactional_producer(&self.model.transactional_id).open()?;
+        log.transactional_producer(TRANSACTIONAL_ID).open()?;
         let is_stable = |name| log.partition(name).is_ok_and(|it| it.last_stable_offset() == it.log_end_offset());
         for _ in 0..100 {
             if self.model.partitions.keys().all(is_stable) {

@@ -68,9 +68,6 @@ impl Oracle<'_> {
     /// Checks that a repaired log lacks only records that were in the damaged file, whatever was reported.
     pub(crate) fn check_loss_is_confined(&self, view: &View) {
         let damage = self.damage.unwrap();
-        if exemptions::may_mistake_gaps_for_corruption(damage) {
-            return;
-        }
         for (name, seen) in &view.partitions {
             let mut lost = damage.offsets_at_risk(&name.to_string());
             if self.model.partitions[name].cleanup == CleanupPolicy::Compact {
@@ -83,7 +80,7 @@ impl Oracle<'_> {
 
     fn check_deletion_holds(&self, observer: Observer, name: &TopicPartition, seen: &PartitionView) {
         // The segments of an export are read without their checkpoint.
-        if observer == Observer::Export || exemptions::may_undo_deletion(self) {
+        if observer == Observer::Export || exemptions::may_undo_deletion(self, name) {
             return;
         }
         let start = self.model.partitions[name].start;

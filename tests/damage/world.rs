@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fastrand::Rng;
-use taffrail::Log;
+use taffrail::{Error, Log};
 
 use crate::damage::Damage;
 use crate::disk::{Blocks, Disk, Files};
@@ -35,7 +35,7 @@ pub(crate) struct World {
     copies: Vec<Instance>,
     /// The files at some time during the last history.
     earlier_files: Files,
-    /// The least independent kind of copy that has been made.
+    /// Whether the current log has disk space of its own.
     blocks: Blocks,
     events: Vec<String>,
 }
@@ -200,10 +200,15 @@ impl World {
         }
         let stopped_views = self.observe_stopped();
         let needs_repair = stopped_views[0].reports.iter().any(|report| report.subject != Subject::UnreplayedJournal);
-        if needs_repair && !self.machine.plan.is_cluster() && one_in(&mut self.rng, 3) {
-            return Some(self.repair(Vec::new()));
+        if needs_repair && one_in(&mut self.rng, 3) {
+            if !self.machine.plan.is_cluster() {
+                return Some(self.repair(Vec::new()));
+            }
+            // This gives up no records of a node, so the next open must still report any loss.
+            self.note("repair");
+            self.observers().repair().unwrap_or_else(|error| panic!("the repair fails: {error}"));
         }
-        if incident == Incident::FullDisk {
+        if matches!(incident, Incident::FullDisk | Incident::CopyAndFullDisk) {
             self.fill_disk();
         }
         let (log, view) = self.open();
@@ -216,7 +221,7 @@ impl World {
         let log = log.unwrap();
         self.current.model.record_view(&view);
         if self.machine.is_full() {
-            if !exemptions::lacks_reserve(self.blocks) {
+            if self.blocks == Blocks::Own {
                 space::check_runbook(&self.machine, &log, &mut self.current.model);
             }
             self.machine.free_disk();
@@ -228,11 +233,21 @@ impl World {
     fn fill_disk(&mut self) {
         self.note("full disk");
         self.machine.fill_disk();
-        if exemptions::needs_room_to_open(self.blocks) {
-            if let Err(error) = self.machine.open(&self.current.directory) {
-                assert!(error.is_disk_full(), "a linked log does not open: {error}");
-            }
+        // Cutting a torn write from shared blocks needs room, so such a copy may be refused.
+        if matches!(self.blocks, Blocks::HardLinks | Blocks::Reflinks)
+            && self.current.stop != Stop::Clean
+            && let Some(error) = self.open_error()
+        {
+            assert!(error.is_disk_full(), "a linked copy does not open: {error}");
             self.machine.free_disk();
+        }
+    }
+
+    /// Returns the reason why the log or one of its topics cannot be opened.
+    fn open_error(&self) -> Option<Error> {
+        match self.machine.open(&self.current.directory) {
+            Ok(log) => log.list_topics().iter().find_map(|topic| log.partition((topic.as_str(), 0)).err()),
+            Err(error) => Some(error),
         }
     }
 
@@ -240,7 +255,9 @@ impl World {
         let copy = self.new_instance("copy");
         let (method, blocks) = self.machine.disk.copy(&self.current.directory, &copy.directory, &mut self.rng);
         self.note(format_args!("copy with {method}"));
-        self.blocks = self.blocks.max(blocks);
+        // Unlike a hard link, a reflink is invisible to the log, and stays until its blocks are overwritten.
+        let has_reflinks = self.blocks == Blocks::Reflinks || blocks == Blocks::Reflinks;
+        self.blocks = blocks;
         let mut original = std::mem::replace(&mut self.current, copy);
         let boot = self.machine.boot();
         let log = self.recover_from(incident).unwrap();
@@ -252,6 +269,7 @@ impl World {
         }
         let copy = std::mem::replace(&mut self.current, original);
         self.copies.push(copy);
+        self.blocks = if has_reflinks { Blocks::Reflinks } else { Blocks::Own };
         self.note("back to the original");
     }
 
@@ -270,12 +288,10 @@ impl World {
     /// Checks the observers that change nothing, and returns their views. The verifier's comes first.
     fn observe_stopped(&self) -> Vec<View> {
         let observers = self.observers();
-        let verified = observers.verify();
-        let mut read = observers.read_only();
-        let tolerated = verified.reports.iter().filter(|report| exemptions::is_tolerated_loss(&self.oracle(), report));
-        read.reports.extend(tolerated.cloned());
-        let mut views = vec![verified, read, observers.back_up(&self.machine.path("backup"))];
-        if !self.machine.plan.is_cluster() {
+        let mut views =
+            vec![observers.verify(), observers.read_only(), observers.back_up(&self.machine.path("backup"))];
+        // A node can be exported only after a clean shutdown.
+        if !self.machine.plan.is_cluster() || self.current.stop == Stop::Clean {
             views.push(observers.export());
         }
         for view in &views {
@@ -350,9 +366,6 @@ impl World {
         let has_loss = view.reports.iter().any(|report| report.subject != Subject::DerivedFile);
         if has_loss || exemptions::may_lose_outcome(&self.oracle()) {
             self.current.model.transactions.fill(Outcome::Damaged);
-        }
-        if exemptions::may_fence_producer(&self.oracle()) {
-            self.current.model.transactional_id.push('+');
         }
         if view.warns_of(&Subject::Log) {
             // As in the runbook, the settings are restored before the application starts.
