@@ -101,6 +101,7 @@ pub(crate) use producers::state::ProducerState;
 pub(crate) use retention::clock_monitor::ClockMonitor;
 #[cfg(feature = "tiering")]
 pub(crate) use tier::{
+    evidence::Destruction,
     state::UploadStatus,
     upload::{Upload, UploadReader},
 };

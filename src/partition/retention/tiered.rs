@@ -8,6 +8,7 @@ use super::rules::{
 use crate::config::BucketAccess;
 use crate::error::Result;
 use crate::partition::published::LogSegments;
+use crate::partition::tier::evidence::Destruction;
 use crate::partition::tier::recovery::save_tier_flag;
 use crate::partition::tier::remote_spans::{RemoteSpan, remote_spans};
 use crate::partition::tier::state::TierState;
@@ -138,7 +139,7 @@ impl<'a> TieredRetention<'a> {
     /// Returns the limits for evicting the segments below `end`.
     fn eviction_limits(&self, end: Offset) -> Result<DeletionLimits> {
         let is_compacted = self.local.lock_writer()?.settings().is_compacted();
-        let keeps_all = is_compacted || self.tier.is_eviction_suspended || self.local.pins.has_local_pin();
+        let keeps_all = is_compacted || self.local.pins.has_local_pin();
         Ok(DeletionLimits {
             log_start: Offset::ZERO,
             high_watermark: end.min(self.local.published.last_stable()),
@@ -149,7 +150,7 @@ impl<'a> TieredRetention<'a> {
 
     /// Returns the leading segments that are uploaded, end at or below `end`, and may leave the disk.
     fn evictable_segments(&self, end: Offset) -> Result<Vec<SegmentSummary>> {
-        let limits = self.eviction_limits(end.min(self.tier.tiered_offset))?;
+        let limits = self.eviction_limits(end.min(self.tier.permitted_end(Destruction::Evict)))?;
         // The lock keeps the size of the active segment consistent with its end offset.
         let _writer = self.local.lock_writer()?;
         let (view, offsets) = self.local.published.load();

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::contradiction;
+use super::evidence::Destruction;
 use super::state::{CompactionSuspension, TierState, UploadStatus};
 use crate::config::PartitionTiering;
 use crate::error::{Error, Result, TierProblem};
@@ -35,6 +36,16 @@ impl Partition {
     /// Returns the partition's tier and its settings. Does not block.
     pub(crate) fn tiering(&self) -> Option<PartitionTiering> {
         self.inner.dir.tier.with_state(|state| state.config)
+    }
+
+    /// Returns the offset below which the evidence permits `destruction`. It is 0 without a tier. Does not block.
+    pub(crate) fn permitted_end(&self, destruction: Destruction) -> Offset {
+        self.inner.dir.tier.with_state(|state| state.permitted_end(destruction)).unwrap_or_default()
+    }
+
+    /// Returns whether the evidence permits `destruction` at every offset. Does not block.
+    pub(crate) fn permits(&self, destruction: Destruction) -> bool {
+        self.permitted_end(destruction) == Offset::MAX
     }
 
     /// Returns the manifest last passed to [`Self::set_manifest`], which may be out of date. Does not block.

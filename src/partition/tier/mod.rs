@@ -2,6 +2,7 @@
 
 pub(super) mod api;
 mod contradiction;
+pub(super) mod evidence;
 pub(super) mod file;
 pub(super) mod recovery;
 pub(super) mod remote_chunk;

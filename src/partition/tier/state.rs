@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::evidence::Destruction;
 use super::file::{TierFile, TierFiles};
 use crate::clock::MonotonicTime;
 use crate::config::{BucketAccess, PartitionTiering};
@@ -102,15 +103,12 @@ impl TierTracker {
         self.with_state(|state| state.log_start)
     }
 
-    /// Returns the offset at which compaction must stop, so that the copy in the bucket misses no tombstone or marker.
+    /// Returns the offset at which compaction must stop.
     pub(crate) fn cleanable_end(&self) -> Offset {
         if Arc::strong_count(&self.suspension.0) > 1 {
             return Offset::ZERO;
         }
-        match &*self.state.lock() {
-            Some(state) if state.config.access == BucketAccess::Owner => state.tiered_offset,
-            _ => Offset::MAX,
-        }
+        self.with_state(|state| state.permitted_end(Destruction::Compact)).unwrap_or(Offset::MAX)
     }
 
     pub(crate) fn suspend_compaction(&self) -> CompactionSuspension {

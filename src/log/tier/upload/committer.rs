@@ -10,6 +10,7 @@ use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use crate::clock::MonotonicTime;
 use crate::error::{Error, Result, TierProblem};
+use crate::partition::Destruction;
 use crate::tiering::ObjectVersion;
 use crate::tiering::bucket::{Replacement, StoreBackoff, Stored};
 use crate::tiering::format::{Encoded, Manifest};
@@ -43,6 +44,7 @@ impl Committer {
             self.led.changed.until_true(|| self.has_changes()).await;
             self.update_draft().await;
         }
+        self.led.until_permitted(Destruction::Replace).await;
         self.commit().await
     }
 
@@ -84,9 +86,15 @@ impl Committer {
     }
 
     fn has_changes(&self) -> bool {
-        let has_expired_records = self.led.partition().log_start_offset() > self.draft.manifest.log_start;
+        let has_expired_records = self.expired_end() > self.draft.manifest.log_start;
         let has_uploads = self.objects.lock().is_oldest_upload_finished();
         (has_expired_records || has_uploads) && self.led.is_leading()
+    }
+
+    /// Returns the offset below which objects may leave the manifest.
+    fn expired_end(&self) -> Offset {
+        let partition = self.led.partition();
+        partition.log_start_offset().min(partition.permitted_end(Destruction::Expire))
     }
 
     /// Tells the partition about the committed manifest.
@@ -121,7 +129,7 @@ impl Committer {
         for object in uploaded {
             self.draft.add_object(object);
         }
-        let log_start = self.led.partition().log_start_offset();
+        let log_start = self.expired_end();
         if self.led.is_leading() {
             self.draft.advance_log_start(log_start);
         }
@@ -173,5 +181,6 @@ impl Committer {
 
 /// Returns whether compaction has shrunk the partition to less than half of its copy in the store.
 pub(crate) fn is_worth_replacing(led: &LedPartition, manifest: &Manifest) -> bool {
-    led.is_compacted && manifest.bytes() / 2 > led.partition().stats().bytes
+    let partition = led.partition();
+    led.is_compacted && partition.permits(Destruction::Replace) && manifest.bytes() / 2 > partition.stats().bytes
 }

@@ -8,7 +8,7 @@ use crate::config::TopicTiering;
 use crate::error::{Corruption, Error, Result, TierProblem};
 use crate::log::replica::Replica;
 use crate::log::tier::remote::Remote;
-use crate::partition::{Partition, UploadStatus};
+use crate::partition::{Destruction, Partition, UploadStatus};
 use crate::tiering::bucket::{Bucket, StoreBackoff};
 use crate::tiering::format::PartitionPrefix;
 use crate::types::{LeaderEpoch, Offset};
@@ -89,6 +89,10 @@ impl LedPartition {
     /// Returns `false` until the replica has become the leader, and from when it resigns.
     pub(crate) fn is_leading(&self) -> bool {
         self.replica.check_leader(Some(self.epoch)).is_ok()
+    }
+
+    pub(crate) async fn until_permitted(&self, destruction: Destruction) {
+        self.changed.until_true(|| self.partition().permits(destruction)).await;
     }
 
     /// Returns the topic's settings, or `None` if no more records should be uploaded.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::led_partition::{Activity, LedPartition};
 use super::objects::ClaimObjects;
 use crate::error::Result;
+use crate::partition::Destruction;
 use crate::tiering::format::{Manifest, ObjectId, Page};
 use crate::util::sync::Mutex;
 
@@ -53,6 +54,7 @@ impl Sweeper {
             after = Some(last.clone());
             // Each attempt uses the latest manifest, because retention may have deleted a page of an earlier one.
             let unused = self.led.retry(Activity::Sweep, || self.select_unused(&keys)).await;
+            self.led.until_permitted(Destruction::Sweep).await;
             self.delete(unused).await;
         }
     }
