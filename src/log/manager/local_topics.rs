@@ -22,7 +22,7 @@ pub(crate) struct LocalTopics {
     topics: ArcCell<Topics>,
     by_id: ArcCell<SortedMap<TopicId, Arc<Topic>>>,
     /// The topics of a standalone log that exist but were not opened at startup, because one of their partition
-    /// directories is a link to a missing target.
+    /// directories is a link to a missing target, or because the disk was full.
     unavailable: Mutex<SortedMap<String, UnavailableTopic>>,
     version: AtomicU64,
     changed: Notify,
@@ -65,7 +65,7 @@ impl LocalTopics {
         }
     }
 
-    /// Makes requests for a topic that could not be opened fail with `cause`, until the topic is deleted.
+    /// Makes requests for a topic that could not be opened fail with `cause`, until it is published or deleted.
     pub(crate) fn mark_unavailable(&self, name: &str, id: TopicId, cause: Error) {
         self.unavailable.lock().insert(name.to_owned(), UnavailableTopic { id, cause });
     }
@@ -98,7 +98,9 @@ impl LocalTopics {
     pub(crate) fn publish(&self, topics: Topics) {
         let by_id = topics.values().map(|topic| (topic.id, Arc::clone(topic))).collect();
         self.by_id.store(sync::Arc::new(by_id));
-        self.topics.store(sync::Arc::new(topics));
+        let topics = sync::Arc::new(topics);
+        self.topics.store(sync::Arc::clone(&topics));
+        self.unavailable.lock().retain(|name, _| !topics.contains_key(name.as_str()));
         self.notify_change();
     }
 

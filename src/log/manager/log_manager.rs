@@ -276,10 +276,12 @@ impl LogManager {
     }
 
     /// Opens and reconfigures partitions to match `image`. Skips the topics in `failures`, and adds those that fail or
-    /// are unavailable.
+    /// are unreachable.
     pub(crate) fn apply_image(&self, image: &MetadataImage, failures: &mut TopicErrors) {
         for topic in image.topics() {
-            if let Err(error) = self.topics.check_available(&topic.name) {
+            if let Err(error) = self.topics.check_available(&topic.name)
+                && !error.is_disk_full()
+            {
                 failures.insert(topic.name.clone(), error);
             }
         }

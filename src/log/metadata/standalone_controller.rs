@@ -114,8 +114,8 @@ impl StandaloneController {
         let image = self.metadata.image();
         let failures = self.lock()?.reconcile();
         for (topic, error) in failures {
-            let is_deleted = image.topic(&topic).is_none();
-            if is_deleted || self.log_manager.topics().check_available(&topic).is_err() {
+            let Some(metadata) = image.topic(&topic) else { continue };
+            if self.log_manager.topics().check_available(&topic).is_err() {
                 continue;
             }
             let can_create_later = error.is_disk_full() && self.log_manager.log_dir().is_unwritten(&topic)?;
@@ -123,6 +123,8 @@ impl StandaloneController {
                 return Err(error);
             }
             trace::warn(self.env.directory(), || format!("failed to create topic {topic}, will retry: {error}"));
+            // The journal may have records of the topic, so it must not pass for deleted.
+            self.log_manager.topics().mark_unavailable(&topic, metadata.id, error);
             // Until the topic's partitions are open, closing the log must not mark the shutdown as clean.
             self.log_manager.set_needs_recovery(true);
         }
