@@ -81,7 +81,8 @@ impl HangingTransactions {
     }
 
     /// Lists the open transactions of each affected partition once per leader epoch, and drops those that have ended.
-    /// A partition is affected if this node leads it, and it or `__transaction_state` has had an unclean election.
+    /// A partition is affected if this node leads it, and it or `__transaction_state` has had an unclean election. So
+    /// is a sole replica, because no election reveals damage that its recovery takes for an unsynced tail.
     fn find_suspects(
         &self,
         image: &MetadataImage,
@@ -93,7 +94,9 @@ impl HangingTransactions {
         // that the controller did not allocate. The application is responsible for ending those transactions.
         for topic in image.topics().filter(|topic| !topic.imported) {
             for (index, metadata) in (0..).zip(&topic.partitions) {
-                let is_affected = state_topic_had_unclean_election || metadata.unclean_leader_epoch.is_some();
+                let is_affected = state_topic_had_unclean_election
+                    || metadata.unclean_leader_epoch.is_some()
+                    || metadata.replication_factor() == 1;
                 if !is_affected {
                     continue;
                 }
