@@ -223,17 +223,6 @@ impl LogFile {
         copy.sync().map_err(|e| Error::io("sync", destination, e))
     }
 
-    pub(super) fn write_zeros(&self, range: Range<u64>) -> io::Result<()> {
-        let zeros = vec![0; usize::try_from((range.end - range.start).min(CHUNK_BYTES)).unwrap_or(0)];
-        let mut position = range.start;
-        while position < range.end {
-            let len = usize::try_from(range.end - position).unwrap_or(usize::MAX).min(zeros.len());
-            self.file().write(position, &[IoSlice::new(&zeros[..len])])?;
-            position += len as u64;
-        }
-        Ok(())
-    }
-
     /// Reads the data from byte `from` onwards and writes it back unchanged, so that the next sync covers it. After a
     /// failed fsync, the operating system may otherwise treat the data as already written. Skips unreadable blocks.
     pub(super) fn rewrite(&self, from: u64) -> Result<()> {

@@ -36,7 +36,7 @@ use super::records::SegmentRecords;
 use super::recovery::{RecoveryChecks, RecoveryOptions, RecoveryOutput, SegmentRecovery, recover_log};
 use super::roll::{self, RollParams, RollReason, SegmentState};
 use super::validator::{BatchValidator, ExpectedOffset};
-use crate::error::{Corruption, DataError, Error, Result, is_out_of_space};
+use crate::error::{Corruption, DataError, Error, Result};
 use crate::record::batches::Batches;
 use crate::record::builder::BatchBuilder;
 use crate::record::header::BatchHeader;
@@ -453,14 +453,11 @@ impl Segment {
     /// Leaves only zeros or the end of the file in `range`, which follows the data.
     fn erase_range(&mut self, range: Range<u64>) -> io::Result<()> {
         let preallocated = range.start..self.file_len.clamp(range.start, range.end);
-        match self.reader.log.write_zeros(preallocated.clone()) {
-            // Overwriting can need space. If the write has left anything, give up the preallocated space instead.
-            Err(error) if is_out_of_space(&error) => {
-                if self.reader.log.file().read(preallocated)?.iter().any(|byte| *byte != 0) {
-                    self.file_len = range.start;
-                }
-            }
-            result => result?,
+        // Overwriting with zeros can need space, and would look like corruption if a kill interrupted it.
+        let is_untouched =
+            self.reader.log.file().read(preallocated).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0));
+        if !is_untouched {
+            self.file_len = range.start;
         }
         self.truncate_file(self.file_len)
     }
