@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use fastrand::Rng;
 
 use crate::disk::Files;
@@ -26,7 +27,9 @@ pub(crate) enum Change {
     },
     Unreadable(Range<u64>),
     /// The file is replaced with an earlier version of itself.
-    Outdated,
+    Outdated {
+        len: usize,
+    },
 }
 
 pub(crate) struct Damage {
@@ -53,7 +56,7 @@ impl Damage {
             (8 * has_bytes, Change::Shortened { len: position }),
             (16 * has_bytes, Change::Flipped { position, bit: rng.u8(..8) }),
             (8 * has_bytes, Change::Unreadable(block..(block + block_len).min(bytes.len() as u64))),
-            (12 * has_changed, Change::Outdated),
+            (12 * has_changed, Change::Outdated { len: earlier.get(&path).map_or(0, Bytes::len) }),
         ];
         let change = weighted(rng, &changes);
         let target = &directory.join(&path);
@@ -67,7 +70,7 @@ impl Damage {
                 machine.disk.write(target, &bytes);
             }
             Change::Unreadable(range) => machine.bad_blocks.add(target, range.clone()),
-            Change::Outdated => machine.disk.write(target, &earlier[&path]),
+            Change::Outdated { .. } => machine.disk.write(target, &earlier[&path]),
         }
         Self { path, change, intact }
     }

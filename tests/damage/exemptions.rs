@@ -30,7 +30,7 @@ pub(crate) fn may_move(oracle: &Oracle<'_>, name: &TopicPartition) -> bool {
 pub(crate) fn may_stop_reading_early(oracle: &Oracle<'_>, directory: &str) -> bool {
     let Some(damage) = oracle.damage else { return false };
     oracle.stop == Stop::Kill
-        && damage.change == Change::Outdated
+        && matches!(damage.change, Change::Outdated { .. })
         && damage.directory().starts_with(directory)
         && damage.file_name() == SEGMENT_LIST
 }
@@ -47,7 +47,9 @@ pub(crate) fn may_undo_deletion(oracle: &Oracle<'_>, name: &TopicPartition) -> b
 pub(crate) fn may_lose_record(oracle: &Oracle<'_>, name: &TopicPartition, sent: &Sent) -> bool {
     let Some(damage) = oracle.damage else { return false };
     let directory = &name.to_string();
-    if oracle.stop != Stop::Clean && resembles_compaction(damage, directory) {
+    if is_earlier_compaction(damage, directory)
+        || (oracle.stop != Stop::Clean && resembles_compaction(damage, directory))
+    {
         return true;
     }
     if sent.offset < Some(stored_synced_offset(damage, directory)) {
@@ -85,12 +87,12 @@ fn may_lose_tail(oracle: &Oracle<'_>, topic: &str) -> bool {
         Stop::Kill => resembles_compaction(damage, directory),
         Stop::PowerLoss => resembles_compaction(damage, directory) || resembles_power_loss(damage, directory),
     };
-    affects_topic && is_unnoticeable
+    affects_topic && (is_unnoticeable || is_earlier_compaction(damage, directory))
 }
 
 /// A last segment that ends early is just what an earlier kill would have left.
 fn resembles_interrupted_write(damage: &Damage, directory: &str) -> bool {
-    let ends_early = matches!(damage.change, Change::Shortened { .. } | Change::Outdated);
+    let ends_early = matches!(damage.change, Change::Shortened { .. } | Change::Outdated { .. });
     last_segment(damage, directory) == Some(&damage.path) && ends_early
 }
 
@@ -107,20 +109,32 @@ fn resembles_power_loss(damage: &Damage, directory: &str) -> bool {
 /// "Only `segments.taffrail` tells a short segment from a compacted one", and a crash can leave it without the size of
 /// a sealed segment. If it is torn, nothing tells a missing first segment from one deleted on a full disk either.
 fn resembles_compaction(damage: &Damage, directory: &str) -> bool {
-    let is_shorter = matches!(damage.change, Change::Deleted | Change::Shortened { .. } | Change::Outdated);
+    let is_shorter = matches!(damage.change, Change::Deleted | Change::Shortened { .. } | Change::Outdated { .. });
     let is_sealed = (is_segment(&damage.path) || damage.file_name().ends_with(".log.swap"))
         && Some(&damage.path) < last_segment(damage, directory);
     if damage.directory() != directory || !is_sealed || !is_shorter {
         return false;
     }
-    let has_gaps = frame(damage, directory, "history.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1);
     let entry =
         [base_offset(&damage.path).to_be_bytes(), (damage.intact[&damage.path].len() as u64).to_be_bytes()].concat();
     let list = frame(damage, directory, SEGMENT_LIST, FIRST_FRAME_BYTES..).unwrap_or_default();
     let is_first =
         !damage.intact.keys().any(|path| path.starts_with(directory) && is_segment(path) && *path < damage.path);
     let resembles_retention = is_first && damage.change == Change::Deleted && list.is_empty();
-    (has_gaps || resembles_retention) && !list.windows(entry.len()).any(|window| window == entry)
+    (has_gaps(damage, directory) || resembles_retention) && !list.windows(entry.len()).any(|window| window == entry)
+}
+
+/// An outdated segment of a compacted log that has just the listed size is a valid result of compaction.
+fn is_earlier_compaction(damage: &Damage, directory: &str) -> bool {
+    damage.change == Change::Outdated { len: damage.intact[&damage.path].len() }
+        && damage.directory() == directory
+        && is_segment(&damage.path)
+        && Some(&damage.path) < last_segment(damage, directory)
+        && has_gaps(damage, directory)
+}
+
+fn has_gaps(damage: &Damage, directory: &str) -> bool {
+    frame(damage, directory, "history.taffrail", ..).is_none_or(|flags| flags[0] & 1 == 1)
 }
 
 fn last_segment<'a>(damage: &'a Damage, directory: &str) -> Option<&'a PathBuf> {

@@ -233,7 +233,7 @@ impl World {
     fn fill_disk(&mut self) {
         self.note("full disk");
         self.machine.fill_disk();
-        // Cutting a torn write from shared blocks needs room, so such a copy may be refused.
+        // Recovery needs room to change shared blocks, so such a copy may be refused.
         if matches!(self.blocks, Blocks::HardLinks | Blocks::Reflinks)
             && self.current.stop != Stop::Clean
             && let Some(error) = self.open_error()

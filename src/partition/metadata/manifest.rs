@@ -125,6 +125,13 @@ impl Manifest {
         recorded_size > 0 && recorded_size < len
     }
 
+    /// Returns whether the manifest has a size for the segment at `base`, and that size is not `len` bytes.
+    pub(crate) fn has_other_size(&self, base: Offset, len: u64) -> bool {
+        let recorded_size = size_of_segment(&self.segments, base);
+        // Zero means that no size is recorded. Neither it nor the placeholder can be compared with the file.
+        recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len
+    }
+
     pub(crate) fn first_base_offset(&self) -> Option<Offset> {
         self.segments.first().map(|(base, _)| *base)
     }
@@ -148,11 +155,8 @@ impl Manifest {
         let mut unrecorded = Vec::new();
         for &(base, len) in sealed {
             let is_newer = self.has_contiguous_tail && self.active_base_offset().is_some_and(|active| base >= active);
-            let recorded_size = size_of_segment(&self.segments, base);
-            // Zero means that no size is recorded. Neither it nor the placeholder can be compared with the file.
-            let has_other_size = recorded_size > MERGED_SEGMENT_SIZE && recorded_size != len;
             let was_corrupt = findings.ranges.iter().any(|range| range.segment() == Some(base));
-            if is_newer || (has_other_size && !was_corrupt) {
+            if is_newer || (self.has_other_size(base, len) && !was_corrupt) {
                 unrecorded.push(base);
             }
         }

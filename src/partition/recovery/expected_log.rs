@@ -91,7 +91,7 @@ impl ExpectedLog {
             holes_possible_from: evidence.holes_possible_from(end.max(log_start)),
             unrecorded_segments: evidence.unrecorded_segments(&incomplete),
             incomplete,
-            has_had_gaps: evidence.flags().has_gaps || evidence.checkpoints.cleaned_offset.is_some(),
+            has_had_gaps: evidence.has_had_gaps(),
         }
     }
 
@@ -128,6 +128,16 @@ impl Evidence<'_> {
         self.flags.unwrap_or(PartitionFlags::UNKNOWN)
     }
 
+    fn has_had_gaps(&self) -> bool {
+        self.flags().has_gaps || self.checkpoints.cleaned_offset.is_some()
+    }
+
+    /// Returns the file that comes last among those that start at or before `offset`.
+    fn file_at(&self, offset: Offset) -> Option<(Offset, u64)> {
+        let count = self.files.partition_point(|(base, _)| *base <= offset);
+        self.files[..count].last().copied()
+    }
+
     fn last_file(&self) -> Option<Offset> {
         self.files.last().map(|(base, _)| *base)
     }
@@ -158,6 +168,12 @@ impl Evidence<'_> {
 
     /// Returns the first offset of a missing directory or active segment, unless a clean shutdown recorded its end.
     fn start_of_unknown_loss(&self) -> Option<Offset> {
+        if let Some(lost) = &self.findings.lost_offsets
+            && self.files.iter().all(|(_, len)| *len == 0)
+        {
+            // An interrupted recovery has already created some of the files again.
+            return Some(lost.start);
+        }
         let has_existed = self.checkpoints.recovery_point.is_some();
         let is_directory_lost = has_existed && self.files.is_empty() && self.flags.is_none();
         let active = self.manifest.active_base_offset();
@@ -170,12 +186,32 @@ impl Evidence<'_> {
 
     fn incomplete_segments(&self, end: Offset) -> Vec<Range<Offset>> {
         let mut incomplete = self.manifest.incomplete_segments(self.files, self.stored_log_start()..end);
+        incomplete = self.join_merged_segments(incomplete);
         if let Some(lost) = self.loss_before_first_file()
             && !incomplete.iter().any(|offsets| offsets.start < lost.end)
         {
             incomplete.insert(0, lost);
         }
         incomplete
+    }
+
+    /// If the manifest predates a compaction, the records of a missing segment may be in the file before it. Replaces
+    /// such segments with that file, which must then reach the next one.
+    fn join_merged_segments(&self, incomplete: Vec<Range<Offset>>) -> Vec<Range<Offset>> {
+        let mut joined = Vec::new();
+        for mut offsets in incomplete {
+            if self.has_had_gaps()
+                && let Some((base, len)) = self.file_at(offsets.start)
+                && self.manifest.has_other_size(base, len)
+                && let Some(&(next_base, _)) = self.files.iter().find(|(other, _)| *other > base)
+                && next_base <= self.known_end()
+            {
+                offsets = base..next_base;
+            }
+            joined.push(offsets);
+        }
+        joined.dedup();
+        joined
     }
 
     /// Returns the offsets before the first file that were not deleted on purpose.
@@ -196,12 +232,18 @@ impl Evidence<'_> {
         let mut segments = self.manifest.unrecorded_segments(self.files, self.findings);
         // A missing segment that may have been unsynced must not pass for a gap after the previous one.
         for offsets in self.manifest.incomplete_segments(self.files, self.stored_log_start()..Offset::MAX) {
-            let previous_file = self.files.iter().rfind(|(base, _)| *base <= offsets.start);
-            if let Some(&(base, _)) = previous_file
+            if let Some((base, _)) = self.file_at(offsets.start)
                 && !incomplete.contains(&offsets)
             {
                 segments.push(base);
             }
+        }
+        // Nor must the segment that was active when the manifest was written.
+        if let Some(active) = self.manifest.active_base_offset()
+            && let Some((base, _)) = self.file_at(active)
+            && base < active
+        {
+            segments.push(base);
         }
         segments
     }

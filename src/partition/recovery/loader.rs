@@ -459,8 +459,8 @@ impl LogLoader<'_> {
     ) -> Result<RecoveryState> {
         let DirectoryContents { segment_files, snapshots, saved_tails, .. } = contents;
         // A crash during creation can leave an empty first segment without a flags file.
-        let has_only_empty_segments = segment_files.iter().all(|(_, len)| *len == 0);
-        let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_empty_segments);
+        let has_only_initial_segment = segment_files.iter().all(|file| *file == (FIRST_OFFSET, 0));
+        let is_unwritten = is_new || (log_start == FIRST_OFFSET && has_only_initial_segment);
         let flags = match stored_flags {
             Some(flags) => flags,
             None => self.write_initial_flags(is_unwritten)?,

@@ -54,19 +54,15 @@ pub(crate) struct IndexVerifier {
     /// Whether the transaction index matches its stored checksum. If so, an entry without an abort marker is not
     /// reported, because the index is known to be correct and the marker must have been lost.
     is_txn_index_confirmed: bool,
-    /// Whether an index file ends in zero-filled entries.
-    is_preallocated: bool,
-    has_time_index: bool,
     last_offset_entry: Option<IndexEntry>,
-    last_time_entry: Option<TimeIndexEntry>,
     max_timestamp: Option<Timestamp>,
     /// The first problem of each index, by file extension.
     problems: SortedMap<&'static str, String>,
 }
 
 impl IndexVerifier {
-    /// Reads the indexes of the segment at `log`. A missing or empty offset or time index is valid: it is built on
-    /// first use.
+    /// Reads the indexes of the segment at `log`. An offset or time index that is missing, or lacks its last entries
+    /// because the disk was full, is valid: it is built on first use.
     ///
     /// `may_be_torn` means that a power loss may have damaged the files that are never synced: the offset index, the
     /// time index, and the file from which `checksums` was read. Such damage is not reported, because the log validates
@@ -101,7 +97,6 @@ impl IndexVerifier {
             verifier.report(IndexKind::Transaction, "the entries do not match their checksum".to_owned());
         }
         verifier.last_offset_entry = verifier.offsets.back().copied();
-        verifier.last_time_entry = verifier.times.back().copied();
         Ok(verifier)
     }
 
@@ -112,12 +107,6 @@ impl IndexVerifier {
             Some(last_nonzero) => (last_nonzero + 1).next_multiple_of(entry_bytes),
             None => 0,
         };
-        if used + entry_bytes <= bytes.len() {
-            self.is_preallocated = true;
-        }
-        if kind == IndexKind::Time && !bytes.is_empty() {
-            self.has_time_index = true;
-        }
         let entries = bytes.get(..used).unwrap_or(bytes);
         match kind {
             IndexKind::Offset => self.offsets = OffsetIndex::from_bytes(base, entries)?.entries().into(),
@@ -175,7 +164,7 @@ impl IndexVerifier {
     }
 
     /// Returns the problems by file extension. `end` is the offset at which the segment ends.
-    pub(crate) fn finish(mut self, end: Offset, is_sealed: bool) -> SortedMap<&'static str, String> {
+    pub(crate) fn finish(mut self, end: Offset) -> SortedMap<&'static str, String> {
         if let Some(entry) = self.offsets.pop_front() {
             self.report_offset_entry(entry);
         } else if let Some(entry) = self.last_offset_entry
@@ -185,11 +174,6 @@ impl IndexVerifier {
         }
         if let Some(entry) = self.times.pop_front() {
             self.report_time_entry(entry);
-        }
-        let is_time_index_final = is_sealed && self.has_time_index && !self.is_preallocated;
-        let max_indexed_timestamp = self.last_time_entry.map(|entry| entry.timestamp);
-        if is_time_index_final && max_indexed_timestamp < self.max_timestamp {
-            self.report(IndexKind::Time, "the segment's largest timestamp has no entry".to_owned());
         }
         if let Some(entry) = self.aborted.pop_back()
             && entry.last_offset >= end

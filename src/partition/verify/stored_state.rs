@@ -263,7 +263,7 @@ impl StoredState {
         }
         // If later segments follow, recovery attributes the loss to the previous one.
         if let Some(base) = manifest.active_base_offset()
-            && (logs.last() < Some(&(base, 0)) || self.expected.has_had_gaps)
+            && logs.last() < Some(&(base, 0))
         {
             self.expect_segment(base);
         }

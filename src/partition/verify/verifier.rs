@@ -245,8 +245,7 @@ impl<'a> Scan<'a> {
         if let Some(indexes) = indexes
             && self.missing_end(is_incomplete, bounds).is_none()
         {
-            let is_cleanly_sealed = state.is_clean && next_base.is_some();
-            for (extension, description) in indexes.finish(end.max(self.next_offset), is_cleanly_sealed) {
+            for (extension, description) in indexes.finish(end.max(self.next_offset)) {
                 self.report_file(&SegmentFileName::new(base, &format!(".{extension}")).to_string(), &description);
             }
         }
@@ -384,7 +383,7 @@ impl<'a> Scan<'a> {
         if state.is_clean && self.epoch.is_some() && state.epochs.latest().is_none() {
             self.report_file(EPOCH_CHECKPOINT_FILE, "the file is missing or empty");
         }
-        if state.is_clean && state.log_start > self.next_offset {
+        if state.log_start > self.next_offset {
             self.report_file(CheckpointKind::LogStart.file_name(), "the log start offset is after the end of the log");
         }
         match (state.topic_id, self.verifier.topic_id) {

@@ -423,3 +423,83 @@ fn linked_segment_with_preallocated_space_opens_on_a_full_disk() {
     send_three(&log);
     assert_eq!(count_read_only(builder(&storage)).unwrap(), 6);
 }
+
+#[test]
+fn segment_list_from_before_segments_were_merged_is_no_loss() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Compact);
+    let mut outdated_lists = Vec::new();
+    for _ in 0..2 {
+        outdated_lists.push(storage.contents(SEGMENT_LIST).unwrap());
+        send_three(&log);
+        log.partition(("t", 0)).unwrap().roll().unwrap();
+    }
+    log.compact(("t", 0)).unwrap();
+    log.close().unwrap();
+    for outdated in outdated_lists {
+        storage.set_contents(SEGMENT_LIST, &outdated).unwrap();
+        assert_verifies(&storage, "/log", "with an outdated list");
+        assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+    }
+}
+
+#[test]
+fn flags_are_repaired_after_all_records_were_lost() {
+    let (storage, log) = log_with_sealed_segment(CleanupPolicy::Delete);
+    log.close().unwrap();
+    for path in [SEGMENT, FLAGS] {
+        Damage::Empty.apply(&storage, path);
+        repair(&storage);
+    }
+}
+
+#[test]
+fn log_that_ends_below_its_start_after_a_power_loss_does_not_verify() {
+    let storage = log_after_power_loss(2);
+    Damage::Empty.apply(&storage, SEGMENT);
+    repair(&storage);
+    assert!(builder(&storage).open().unwrap().recovery_problems().is_empty());
+}
+
+#[test]
+fn interrupted_recovery_reuses_no_offset_of_a_lost_directory() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    log.close().unwrap();
+    let log = builder(&storage).open().unwrap();
+    send_three(&log);
+    let storage = storage.kill();
+    for path in files_in(&storage, "/log/t-0") {
+        storage.remove(&path).unwrap();
+    }
+    let check = |storage: &MemoryStorage| {
+        assert_ne!(builder(storage).open().unwrap().partition(("t", 0)).unwrap().log_end_offset(), Offset(0));
+    };
+    kill_everywhere(&storage, |storage| drop(builder(storage).open()), check);
+}
+
+#[test]
+fn corrupt_epoch_of_a_partly_deleted_batch_is_reported() {
+    let (storage, log) = empty_log(CleanupPolicy::Delete);
+    let producer = log.producer().linger(std::time::Duration::from_secs(60)).open().unwrap();
+    for _ in 0..2 {
+        producer.send("t", Record::new("value")).unwrap();
+    }
+    producer.flush().unwrap();
+    log.partition(("t", 0)).unwrap().delete_records(Some(Offset(1))).unwrap();
+    log.close().unwrap();
+    storage.set_contents("/log/t-0/leader-epoch-checkpoint", b"0\n1\n0 1\n").unwrap();
+    Damage::Flip(13).apply(&storage, SEGMENT);
+    count_read_only(builder(&storage)).unwrap_err();
+}
+
+#[test]
+fn topic_whose_journal_does_not_fit_on_the_disk_is_not_unknown() {
+    let storage = journaled_log_after_power_loss();
+    Damage::Empty.apply(&storage, SEGMENT);
+    storage.set_capacity(Some(0));
+    let log = builder(&storage).open().unwrap();
+    assert!(log.partition(("t", 0)).unwrap_err().is_disk_full());
+    storage.set_capacity(None);
+    log.create_topic("other", TopicConfig::new()).unwrap();
+    assert_eq!(log.describe_topic("t").unwrap().partitions.len(), 1);
+    assert_eq!(log.partition(("t", 0)).unwrap().high_watermark(), Offset(3));
+}
