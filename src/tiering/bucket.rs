@@ -206,19 +206,13 @@ impl Bucket {
         Ok(())
     }
 
-    /// Returns the version of a small object, if it exists.
-    pub(super) fn version(&self, key: &str) -> Result<Option<ObjectVersion>> {
-        let object = self.get(key, None)?;
-        Ok(object.map(|object| object.version))
-    }
-
     fn load<T: Encoded>(&self, key: &str) -> Result<Option<Stored<T>>> {
         let Some(object) = self.get(key, None)? else { return Ok(None) };
         let value = self.decode(key, &object.bytes)?;
         Ok(Some(Stored { value, version: object.version }))
     }
 
-    fn get(&self, key: &str, range: Option<&Range<u64>>) -> Result<Option<Object>> {
+    pub(super) fn get(&self, key: &str, range: Option<&Range<u64>>) -> Result<Option<Object>> {
         let object = self.request("read", key, &|| self.store.get(key, range.cloned()))?;
         if let Some(object) = &object {
             metrics::TIER_BYTES.increment(&["read"], object.bytes.len() as u64);

@@ -8,41 +8,98 @@ use bytes::Bytes;
 
 use super::bucket::Bucket;
 use super::format::PROBE_KEY;
-use super::store::{PutCondition, PutOutcome};
+use super::store::{Object, PutCondition, PutOutcome};
 use crate::error::{Error, Result, TierProblem};
 
+/// The limit for repeating a write because other nodes probe the store too.
+const MAX_ATTEMPTS: usize = 16;
+/// A store may reject a valid write while another one is in progress, so one rejection proves nothing.
+const MAX_WRONG_REJECTIONS: usize = 3;
+
 impl Bucket {
-    /// Fails if the store ignores a condition. Call this only once the prefix is known not to be another log's.
+    /// Fails unless the store accepts exactly the writes whose conditions hold. Call this only once the prefix is known
+    /// not to be another log's.
     pub(crate) fn probe_conditions(&self, random: u64) -> Result<()> {
-        // A version can be a hash of the content, so no content is written twice.
-        self.overwrite_probe(random)?;
-        let Some(outdated) = self.version(PROBE_KEY)? else {
-            return Err(self.error(PROBE_KEY, TierProblem::Unsupported, "the object was written, but does not exist"));
-        };
-        self.overwrite_probe(!random)?;
-        self.expect_rejection(&PutCondition::IfVersion(outdated), "If-Match")?;
-        self.expect_rejection(&PutCondition::IfAbsent, "If-None-Match")
+        let mut probe = Probe { bucket: self, content: random };
+        let mut stored = probe.read()?;
+        if stored.is_none() {
+            probe.replace(None)?;
+            stored = probe.read()?;
+        }
+        if stored.is_none() {
+            return Err(probe.unsupported("the object was written, but does not exist"));
+        }
+        // The log names the versions from both reads and writes.
+        let outdated = probe.replace(stored)?;
+        probe.replace(Some(outdated.clone()))?;
+        probe.expect_rejection(&PutCondition::IfVersion(outdated.version))?;
+        probe.expect_rejection(&PutCondition::IfAbsent)
+    }
+}
+
+struct Probe<'a> {
+    bucket: &'a Bucket,
+    /// A version can be a hash of the content, so no content is written twice.
+    content: u64,
+}
+
+impl Probe<'_> {
+    fn read(&self) -> Result<Option<Object>> {
+        retry_once(|| self.bucket.get(PROBE_KEY, None))
     }
 
-    fn overwrite_probe(&self, content: u64) -> Result<()> {
-        let content = Bytes::copy_from_slice(&content.to_be_bytes());
-        match self.put(PROBE_KEY, &[content], &PutCondition::Always)? {
-            PutOutcome::Written(_) => Ok(()),
-            PutOutcome::ConditionFailed => {
-                Err(self.error(PROBE_KEY, TierProblem::Unavailable, "another write is in progress"))
+    /// Conditionally replaces `expected`, or whatever another node has written since. Returns the new object.
+    fn replace(&mut self, mut expected: Option<Object>) -> Result<Object> {
+        let mut wrong_rejections = 0;
+        for _ in 0..MAX_ATTEMPTS {
+            self.content = self.content.wrapping_add(1);
+            let bytes = Bytes::copy_from_slice(&self.content.to_be_bytes());
+            let condition = match &expected {
+                Some(object) => PutCondition::IfVersion(object.version.clone()),
+                None => PutCondition::IfAbsent,
+            };
+            let outcome = self.bucket.put(PROBE_KEY, std::slice::from_ref(&bytes), &condition)?;
+            if let PutOutcome::Written(version) = outcome {
+                return Ok(Object::new(bytes, version));
+            }
+            let current = self.read()?;
+            if current.as_ref().map(|object| &object.bytes) == expected.as_ref().map(|object| &object.bytes) {
+                wrong_rejections += 1;
+            } else {
+                expected = current;
+                wrong_rejections = 0;
+            }
+            if wrong_rejections == MAX_WRONG_REJECTIONS {
+                let name = header_name(&condition);
+                return Err(
+                    self.unsupported(&format!("the store rejects writes although their condition {name} holds"))
+                );
             }
         }
+        Err(self.bucket.error(PROBE_KEY, TierProblem::Unavailable, "other nodes keep changing the object"))
     }
 
-    fn expect_rejection(&self, condition: &PutCondition, name: &str) -> Result<()> {
-        let mut outcome = self.put(PROBE_KEY, &[], condition);
-        // Some servers close the connection after a rejection. Repeating the whole probe would fail in the same way.
-        if let Err(Error::Tier { problem: TierProblem::Unavailable, .. }) = outcome {
-            outcome = self.put(PROBE_KEY, &[], condition);
-        }
-        if outcome? == PutOutcome::ConditionFailed {
+    fn expect_rejection(&self, condition: &PutCondition) -> Result<()> {
+        let outcome = retry_once(|| self.bucket.put(PROBE_KEY, &[], condition))?;
+        if outcome == PutOutcome::ConditionFailed {
             return Ok(());
         }
-        Err(self.error(PROBE_KEY, TierProblem::Unsupported, format!("the store ignored the condition {name}")))
+        Err(self.unsupported(&format!("the store ignored the condition {}", header_name(condition))))
     }
+
+    fn unsupported(&self, detail: &str) -> Error {
+        self.bucket.error(PROBE_KEY, TierProblem::Unsupported, detail)
+    }
+}
+
+/// Some servers close the connection after a rejection. Repeating the whole probe would fail in the same way.
+fn retry_once<T>(request: impl Fn() -> Result<T>) -> Result<T> {
+    match request() {
+        Err(Error::Tier { problem: TierProblem::Unavailable, .. }) => request(),
+        result => result,
+    }
+}
+
+const fn header_name(condition: &PutCondition) -> &'static str {
+    if matches!(condition, PutCondition::IfAbsent) { "If-None-Match" } else { "If-Match" }
 }

@@ -7,6 +7,7 @@ mod support;
 mod catalog;
 mod cluster;
 mod fixture;
+mod probe;
 mod read_replicas;
 mod reads;
 mod restore;
